@@ -290,6 +290,7 @@ OF_TOKENS = (
     Call("createToken", body=lambda c: {"name": f"own-{c.number}", "roles": ["consume:own-*"]}),
     Call("listTokens"),
     Call("getTokenKeys", variables=_own("token")),
+    Call("listTokenSchedules", query="max=1000&shard=shard-0", variables=_own("token")),
     Call("revokeToken", variables=_own("token")),
 )
 """These run once access control is on."""

@@ -16,7 +16,17 @@ _Topics = tuple[frozenset[str], tuple[str, ...]]
 class Caller:
     """The sender of a request, with their roles and quotas."""
 
-    __slots__ = ("_allowed", "_roles", "expires_ms", "is_revoked", "name", "quotas", "token_quota", "usage")
+    __slots__ = (
+        "_allowed",
+        "_roles",
+        "expires_ms",
+        "is_revoked",
+        "is_web_token",
+        "name",
+        "quotas",
+        "token_quota",
+        "usage",
+    )
 
     def __init__(self, name: str, roles: Sequence[str], expires_ms: int = 0, quotas: Quotas | None = NO_QUOTAS) -> None:
         """A role is "publish" for all topics, "publish:orders" for one, or "publish:orders.*" for a prefix.
@@ -24,6 +34,7 @@ class Caller:
         If `quotas` is None, not even the node's default quotas apply.
         """
         self.name = name
+        self.is_web_token = False
         self.expires_ms = expires_ms
         self.quotas = quotas
         self._roles = [(role, pattern or "*") for role, _, pattern in (each.partition(":") for each in roles)]

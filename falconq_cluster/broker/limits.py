@@ -61,6 +61,13 @@ class BrokerLimits:
     schedule_bytes_max: int = 65_536
     schedule_late_ms_max: int = 60_000
     """A schedule's run that is later than this counts as missed."""
+    schedule_hold_ms_max: int = 86_400_000
+    """After log time has gone back, a schedule leaves out the times that have run if they span no more than this."""
+    token_schedules_max: int = 0
+    token_publishes_per_second: int = 0
+    token_bytes_per_second: int = 0
+    token_stored_bytes_max: int = 0
+    """These limit a token's schedules and their runs, unless it has quotas of its own; 0 is no limit."""
     index_waits_max: int = 10_000
     searches_max: int = 1_000
     """Requests that search for a message by its id, or are queued to do so."""

@@ -73,7 +73,7 @@ def show_schedule(topic: Topic, name: Name, *, as_json: AsJson = False, connecti
         print_json(found)
         return
     given = dict(zip(found.__struct_encode_fields__, msgspec.structs.astuple(found), strict=True))
-    fields({field: value for field, value in given.items() if value is not None} | {"lastRun": _last_run(found)})
+    fields({field: value for field, value in given.items() if value not in (None, [])} | {"lastRun": _last_run(found)})
 
 
 @app.command("set")

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, duration_option, size_option, to_ms
-from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop, warn
+from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop, warn
 from falconq_cluster.cli.tables import table
 from falconq_cluster.client.answers import KeyPair
 from falconq_cluster.config.units import DAY_MS
+from falconq_cluster.errors import FalconQError
+
+if TYPE_CHECKING:
+    from falconq_cluster.client import Client
 
 app = App(help="Create, list and revoke access tokens.")
 QUOTAS = "Quotas"
@@ -130,13 +135,55 @@ def list_tokens(*, as_json: AsJson = False, connection: Connection) -> None:
 @app.command()
 @with_connection
 def revoke(name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
-    """Revoke a token, so that it no longer grants access.
+    """Revoke a token, so that it no longer grants access. Its schedules go on, and are named.
 
     Examples:
         falconq token revoke billing
     """
     with connection.client() as client:
         late = client.revoke_token(name)
-    show({"name": name} | ({"lateShards": late} if late else {}), as_json=as_json, text=f"revoked token {name}")
+        remaining, unknown = _schedules_of(client, name)
+    details = {field: names for field, names in (("lateShards", late), ("schedules", remaining)) if names}
+    show({"name": name} | details, as_json=as_json, text=f"revoked token {name}")
     if late:
         warn(f"the token is still accepted by {', '.join(late)} until shard-0 is heard there; see 'falconq shard list'")
+    if remaining and not as_json:
+        warn("these schedules of the token go on within its quotas; 'falconq schedule delete TOPIC NAME' ends one:")
+        echo(*(f"  {each}" for each in remaining), err=True)
+    for text in unknown:
+        warn(text)
+
+
+@app.command()
+@with_connection
+def schedules(name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+    """List the schedules that a token has set, also after it was revoked.
+
+    Examples:
+        falconq token schedules billing
+    """
+    with connection.client() as client:
+        found, unknown = _schedules_of(client, name)
+    if as_json:
+        print_json(found)
+    else:
+        table(("topic", "schedule"), [each.split("/") for each in found], shorten=())
+    if unknown:
+        raise stop("; ".join(unknown), EXIT_UNAVAILABLE)
+
+
+def _schedules_of(client: Client, token: str) -> tuple[list[str], list[str]]:
+    """Returns the token's schedules in all shards, and a sentence for each shard that could not list them."""
+    found: list[str] = []
+    unknown: list[str] = []
+    shards: list[str | None] = [None]
+    with suppress(FalconQError):
+        shards = [each.name for each in client.shards().shards if each.state in ("active", "lost")] or shards
+    for shard in shards:
+        try:
+            page: list[str] = []
+            while page := client.token_schedules(token, after=page[-1] if page else None, shard=shard):
+                found += page
+        except FalconQError as error:
+            unknown.append(f"the token's schedules{f' in {shard}' if shard else ''} could not be listed: {error}")
+    return sorted(found), unknown

@@ -251,6 +251,10 @@ class Schedule(Answer, frozen=True, dict=True):
     last_run: ScheduleRun | None
     runs: dict[str, int]
     """The number of runs with each outcome."""
+    owner: str | None = None
+    """The name of the token that set it, whose quotas its runs count toward."""
+    warnings: list[str] = []
+    """What in `cron` is valid, but hardly means what was wanted."""
 
     @cached_property
     def raw(self) -> bytes:

@@ -205,6 +205,7 @@ class AsyncClient:
     create_token = _asks(of_cluster.create_token)
     token_keys = _asks(of_cluster.token_keys)
     revoke_token = _asks(of_cluster.revoke_token)
+    token_schedules = _asks(of_schedules.token_schedules)
 
     shards = _asks(of_shards.shards)
     families = _asks(of_shards.families)

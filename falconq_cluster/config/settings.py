@@ -230,6 +230,11 @@ class Settings(FromAllSources):
     schedule_late_ms_max: int = Field(
         60_000, ge=1000, description="A schedule's run that is later than this counts as missed."
     )
+    schedule_hold_ms_max: int = Field(
+        86_400_000,
+        ge=0,
+        description="How long a cron schedule may stay silent after the clock was set back, so that no run repeats.",
+    )
     index_waits_max: int = Field(10_000, ge=1, description="Requests that wait for an index (429 beyond it).")
     fresh_wait_ms: int = Field(
         1000, ge=0, description="How long an empty response waits for the leader to confirm that it is current."
@@ -355,6 +360,9 @@ class Settings(FromAllSources):
     )
     token_in_flight_max: int = Field(0, ge=0, description="Default `inFlight` quota of tokens, or 0 for none.")
     token_polls_max: int = Field(0, ge=0, description="Waiting polls of one token (429 beyond it). 0 means no limit.")
+    token_schedules_max: int = Field(
+        0, ge=0, description="Schedules of one token in a shard (429 beyond it). 0 means no limit."
+    )
 
     # Metrics, logs and traces.
     metrics_topics_max: int = Field(

@@ -245,6 +245,8 @@ class HttpOperation:
             codes += PROBLEMS_OF_ACCESS
         if self.role != Role.EVERYBODY and not self.is_probe:
             codes += PROBLEMS_OF_SHARDS
+        if self.changes and self.role in (Role.MANAGE, Role.ADMIN):
+            codes.append("precondition_failed")  # No change ignores `If-Match`.
         if SHARD in self.parameters:
             codes.append("shard_not_found")
         if not self.is_open:

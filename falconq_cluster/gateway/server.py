@@ -94,6 +94,7 @@ class Gateway:
         """Without the lane, aiohttp parses all requests. The responses are the same."""
         self._service, self._work, self._tls = service, service.work, tls
         self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, _usages(limits, clock, service))
+        service.schedules.charge_runs_to(self.access.usages)
         self._shards = shards
         self._node, self._clock = node, clock
         self._metrics, self._limits = metrics, limits

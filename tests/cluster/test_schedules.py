@@ -1,7 +1,12 @@
 """Schedules on real nodes: their runs, their requests, and the tools that declare them."""
 
+import asyncio
 import json
+import subprocess
+import sys
 import time
+from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 from celery import Celery, chain
@@ -16,6 +21,7 @@ from falconq_cluster.client.errors import (
     Forbidden,
     KeyReused,
     Overloaded,
+    QuotaExceeded,
     ScheduleNotFound,
     TopicFull,
     TopicNotFound,
@@ -23,10 +29,15 @@ from falconq_cluster.client.errors import (
     UnknownPriority,
 )
 from tests.cluster.harness import Cluster
+from tests.cluster.processes import Node, free_ports, node_environment
+from tests.cluster.releases import earlier_release
 from tests.cluster.single import single_node
 from tests.cluster.timed_scenarios import client_of, ms_of, runs_across_a_killed_leader
 from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
+from tests.deploy.tools import leave_out
+from tests.history import RELEASE_0_3_0
 
+ADMIN = "an-admin-token-that-is-long-enough"
 RARELY = {"cron": "0 0 29 2 *"}
 SCHEDULED_AT = "falconq-scheduled-at"
 
@@ -105,6 +116,7 @@ def test_a_refused_run_is_visible_and_counted(node, client, topic):
         ({"cron": "0 25 * * *"}, BadRequest, "'25' as its hour"),
         ({"cron": "0 0 31 4 *"}, BadRequest, "never comes"),
         ({"cron": "@daily", "time_zone": "Berlin"}, BadRequest, "time zone 'Berlin'"),
+        ({"cron": "@daily", "time_zone": "Europe/__init__/x"}, BadRequest, "is not known"),
         ({}, BadRequest, "either 'cron' or 'everyMs'"),
         ({"every_ms": 999}, BadRequest, "everyMs"),
         ({"every_ms": 1000, "time_zone": "UTC"}, BadRequest, "only to 'cron'"),
@@ -113,7 +125,7 @@ def test_a_refused_run_is_visible_and_counted(node, client, topic):
         (RARELY | {"partition": 1}, UnknownPartition, "not 1"),
         (RARELY | {"headers": dict.fromkeys("abcdefghijklmnopq", "x" * 4000)}, BodyTooLarge, "schedule_bytes_max"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_a_bad_schedule_is_refused_with_the_cause(client, topic, options, error, cause):
     with pytest.raises(error, match=cause):
@@ -181,14 +193,142 @@ def test_each_run_of_a_celery_task_has_its_own_id_which_a_redelivery_keeps(node,
     assert (first.priority, json.loads(tasks[0]["body"])[0]) == ("9", [2, 3])
 
 
+def test_a_step_beyond_its_field_is_accepted_with_a_warning(node, client, topic, caplog):
+    [warning] = client.put_schedule(topic, "s", "job", cron="*/90 * * * SAT-SUN").warnings
+    assert "everyMs" in warning
+    assert warning in caplog.text
+    done = Cluster.cli("schedule", "set", topic, "s", "job", "--cron", "0 */36 * * *", "--url", node.url)
+    assert (done.returncode, done.stderr.count("everyMs")) == (0, 1)
+
+
+async def test_no_condition_of_a_change_is_ignored(node, client, topic, http):
+    async def ask(method, path, body=None, **headers):
+        named = {f"If-{name.title().replace('_', '-')}": value for name, value in headers.items()}
+        return await http.call(method, f"{node.url}/v1/topics/{topic}{path}", json=body, headers=named)
+
+    first, second = ({"message": text, **RARELY} for text in "ab")
+    assert (await ask("PUT", "/schedules/s", first, match="*")).status == 412
+    created = await ask("PUT", "/schedules/s", first, none_match="*")
+    assert (created.status, (await ask("PUT", "/schedules/s", second, none_match="*")).status) == (201, 412)
+    old = created.headers["Etag"]
+    racing = [ask("PUT", "/schedules/s", first | {"message": number}, match=old) for number in range(5)]
+    assert sorted(each.status for each in await asyncio.gather(*racing)) == [200, 412, 412, 412, 412]
+    for method, path in (("DELETE", ""), ("POST", "/pause"), ("POST", "/run")):
+        assert (await ask(method, f"/schedules/s{path}", match=old)).status == 412
+    assert (await ask("DELETE", "/schedules/s", match=(await ask("GET", "/schedules/s")).headers["Etag"])).status == 200
+
+    for path in ("/consumers/c", "/sqs-queue"):
+        conditions = {"match": "*"}, {"none_match": "*"}, {"none_match": "*"}, {"match": old}, {"match": "*"}
+        assert [(await ask("PUT", path, {}, **each)).status for each in conditions] == [412, 201, 412, 412, 200]
+    message_id = client.publish(topic, "stays").id
+    for method, path in (("DELETE", "/consumers/c"), ("DELETE", f"/messages/{message_id}"), ("POST", "/purge")):
+        assert (await ask(method, path, match=old)).status == 412
+    assert (await ask("DELETE", "/consumers/c", none_match="*")).status == 412
+    assert (await ask("DELETE", "/consumers/c", match="*")).status == 200
+    assert client.topic(topic).stored_count == 1
+    assert (await ask("POST", "/purge", match=(await ask("GET", "")).headers["Etag"])).status == 200
+
+
+@pytest.fixture(scope="module")
+def guarded(tmp_path_factory):
+    settings = {"admin_token": ADMIN, "schedules_max": 45, "token_schedules_max": 43}
+    with single_node(tmp_path_factory.mktemp("guarded"), token=ADMIN, **settings) as node:
+        yield node
+
+
+@pytest.fixture
+def admin(guarded):
+    with Client(guarded.url, token=ADMIN) as client:
+        client.put_topic("t")
+        yield client
+        client.delete_topic("t")
+
+
+def test_a_token_without_consume_sees_no_message_and_no_error(guarded, admin):
+    admin.put_schedule("t", "s", "secret", partition_key="secret", headers={"a": "secret"}, **RARELY)
+    admin.run_schedule("t", "s")
+    admin.pull("t", "c")[0].nack(error="secret")
+    with Client(guarded.url, token=admin.create_token("manager", ["manage", "publish"]).token) as manager:
+        schedules = [call("t", "s") for call in (manager.pause_schedule, manager.resume_schedule, manager.run_schedule)]
+        consumers = [
+            manager.put_consumer("t", "c"),
+            manager.pause("t", "c"),
+            manager.resume("t", "c"),
+        ]
+    assert "secret" not in repr([schedules, consumers])
+    assert admin.pause_schedule("t", "s").message == admin.pause("t", "c").last_errors[0].error == "secret"
+
+
+def test_runs_count_toward_the_quotas_of_their_token_also_after_its_revocation(guarded, admin):
+    made = admin.create_token("tenant", ["manage:t", "publish:t"], quotas={"storedBytes": 100_000})
+    with Client(guarded.url, token=made.token) as tenant:
+        for number in range(40):
+            assert tenant.put_schedule("t", f"s{number:02}", "x" * 6000, every_ms=1000).owner == "tenant"
+        with pytest.raises(QuotaExceeded, match="its share is 40"):
+            tenant.within(0.5).put_schedule("t", "more", 0, **RARELY)
+    admin.put_schedule("t", "of-admin", "small", every_ms=1000)
+    command = [sys.executable, "-m", "falconq_cluster", "token", "revoke", "tenant", "--url", guarded.url]
+    done = subprocess.run(command, env=node_environment({"token": ADMIN}), capture_output=True, text=True, check=True)
+    assert (done.stdout, done.stderr.split()[-40:]) == (
+        "revoked token tenant\n",
+        [f"t/s{each:02}" for each in range(40)],
+    )
+    assert admin.token_schedules("tenant", after="t/s37") == ["t/s38", "t/s39"]
+    before = admin.schedule("t", "s39").runs["refused"]
+    wait_for("more runs are refused", lambda: admin.schedule("t", "s39").runs["refused"] > before + 1)
+    assert admin.schedule("t", "s39").last_run.error == "quota_exceeded"
+    assert sum(each.runs["published"] for each in admin.schedules("t")[1:]) == 16
+    assert admin.schedule("t", "of-admin").runs["refused"] == 0
+
+
+def test_runs_take_from_the_rate_of_their_tokens_own_publishes_and_its_schedules_are_limited(guarded, admin):
+    with Client(guarded.url, token=admin.create_token("plain", ["manage", "publish"]).token) as plain:
+        for number in range(43):
+            plain.put_schedule("t", f"s{number}", 0, **RARELY)
+        with pytest.raises(QuotaExceeded, match="token_schedules_max"):
+            plain.within(0.5).put_schedule("t", "more", 0, **RARELY)
+    made = admin.create_token("slow", ["manage", "publish"], quotas={"bytesPerSecond": 10})
+    with Client(guarded.url, token=made.token) as slow:
+        slow.put_schedule("t", "large", "x" * 60_000, every_ms=1000)
+        wait_for("it has run", lambda: admin.schedule("t", "large").last_run)
+        with pytest.raises(QuotaExceeded, match="bytesPerSecond"):
+            slow.within(0.5).publish("t", 0)
+
+
+def wall_clock_at(*fields):
+    """Returns the variables of a process whose wall clock starts at this time in UTC."""
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+    if library is None:
+        leave_out("faketime is not installed")
+    offset_s = round(datetime(*fields, tzinfo=UTC).timestamp() - time.time())
+    return {"LD_PRELOAD": str(library), "FAKETIME": f"{offset_s:+}", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+
+
+def test_the_run_on_which_release_0_3_0_hangs_is_published_from_its_data(tmp_path):
+    node = Node("n1", tmp_path, *free_ports(1), 0)
+    try:
+        with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
+            node.start(**earlier_release(RELEASE_0_3_0, tmp_path).environment, **wall_clock_at(2027, 4, 3, 10))
+            client.put_topic("t")
+            set_first = client.put_schedule("t", "s", "job", cron="45 */3 * * *", time_zone="Pacific/Chatham")
+            assert set_first.next_run_at == "2027-04-03T11:00:00.000Z"
+            node.kill()
+            node.start(**wall_clock_at(2027, 4, 3, 11, 5))
+            [run] = client.pull("t", "c", wait_ms=20_000)
+            assert run.header(SCHEDULED_AT) == set_first.next_run_at
+            # The clocks go back from 03:45 to 02:45, so they show 03:45 only an hour later.
+            assert client.schedule("t", "s").next_run_at == "2027-04-03T15:00:00.000Z"
+    finally:
+        node.kill()
+
+
 def has_run_since(schedule, time_ms):
     return schedule.last_run is not None and ms_of(schedule.last_run.at) > time_ms
 
 
 def test_roles_the_limit_and_runs_that_an_outage_has_missed(tmp_path):
-    admin = "an-admin-token-that-is-long-enough"
-    settings = {"admin_token": admin, "schedules_max": 3, "schedule_late_ms_max": 1000}
-    with single_node(tmp_path, token=admin, **settings) as node, Client(node.url, token=admin) as client:
+    settings = {"admin_token": ADMIN, "schedules_max": 3, "schedule_late_ms_max": 1000}
+    with single_node(tmp_path, token=ADMIN, **settings) as node, Client(node.url, token=ADMIN) as client:
         client.put_topic("t")
         hourly = client.put_schedule("t", "hourly", 0, every_ms=3_600_000)
         with Client(node.url, token=client.create_token("m", ["manage", "publish:other"]).token) as manager:
@@ -214,8 +354,11 @@ def test_roles_the_limit_and_runs_that_an_outage_has_missed(tmp_path):
         wait_for("both have run", lambda: all(has_run_since(each, started_ms) for each in patient.schedules("t")[1:]))
         assert all(each.runs["missed"] for each in patient.schedules("t")[1:])
         stored = patient.peek("t", count=100).messages
-        made_up = [each for each in stored if ms_of(each.header(SCHEDULED_AT)) < started_ms < ms_of(each.timestamp)]
-        assert [each.message for each in made_up] == ["once"]
+        # The runs that were up to a second late are made up, and only one stands for the earlier ones.
+        planned = [
+            (each.message, ms_of(each.header(SCHEDULED_AT))) for each in stored if ms_of(each.timestamp) > started_ms
+        ]
+        assert [message for message, at_ms in planned if at_ms < started_ms - 1500] == ["once"]
         assert patient.schedule("t", "hourly").next_run_at == hourly.next_run_at
 
 

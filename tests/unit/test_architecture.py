@@ -77,7 +77,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pydantic": ("config", "cli/serve", "client/workers/decoding"),
     "pydantic_settings": ("config",),
     "uvloop": ("app", "bench/load"),
-    "cronsim": ("broker/schedules/timing",),
+    "cronsim": ("broker/schedules/cron",),
     "yaml": ("cli/topic_file",),
     "cryptography": ("cli/certificate_authority",),
     "opentelemetry": ("gateway/telemetry/tracing", "client/tracing"),

@@ -2,14 +2,40 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from falconq_cluster.broker.api.publish import Priority
-from falconq_cluster.machine.commands.schedules import ScheduleOptions, Timing
+from falconq_cluster.machine.commands.schedules import ScheduleOptions, ScheduleOwner, Timing
 from falconq_cluster.machine.format.rows import ScheduleRow
+from falconq_cluster.machine.stored_settings import Quotas
 
 SCHEDULED_AT = "falconq-scheduled-at"
 """The header of each run's message, with the time for which the run was planned."""
+
+
+class OwnerQuotas(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The quotas that a token had of its own when it set a schedule. They are stored with the message."""
+
+    quotas: Quotas
+    topics: tuple[str, ...]
+    """The patterns of the topics to which it may publish, over which its stored bytes are summed."""
+
+    @classmethod
+    def of(cls, quotas: Quotas, roles: Sequence[str]) -> OwnerQuotas:
+        granted = (role.partition(":") for role in roles)
+        return cls(quotas, tuple(pattern or "*" for role, _, pattern in granted if role in ("publish", "admin")))
+
+
+class ScheduleAccount(msgspec.Struct, frozen=True, gc=False):
+    """The token that sets a schedule."""
+
+    owner: ScheduleOwner
+    quotas: OwnerQuotas | None
+    """This is None for the admin token, to which not even the default quotas apply."""
+    is_limited: bool
+    """Whether it has any quota, of its own or by default."""
 
 
 class ScheduledMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -23,6 +49,7 @@ class ScheduledMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     headers: tuple[tuple[str, str], ...] = ()
     """These are sorted, so that equal messages have equal bytes."""
     ttl_ms: int = 0
+    quotas: OwnerQuotas | None = None
 
 
 class ScheduleSettings(msgspec.Struct, frozen=True, gc=False):

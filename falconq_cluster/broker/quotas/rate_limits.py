@@ -58,6 +58,10 @@ class Rates:
         self._messages = Bucket(quotas.publishes_per_second, now_ms) if quotas.publishes_per_second else None
         self._bytes = Bucket(quotas.bytes_per_second, now_ms) if quotas.bytes_per_second else None
 
+    def wait_ms(self, now_ms: int) -> int:
+        """Returns how long a bucket will be empty; 0 if none is."""
+        return max((each.wait_ms(now_ms) for each in (self._messages, self._bytes) if each is not None), default=0)
+
     def check(self, now_ms: int) -> None:
         """Raises: quota_exceeded while a bucket is empty."""
         for name, bucket in ((PUBLISHES, self._messages), (BYTES, self._bytes)):

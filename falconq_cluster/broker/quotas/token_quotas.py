@@ -31,6 +31,11 @@ TOKENS_MAX = 4096
 """Tokens whose usage is remembered; issuers of web tokens may name any number."""
 
 
+def whose_of(name: str, *, is_web_token: bool) -> str:
+    """Returns the words by which a token's usage is kept, and by which refusals name it."""
+    return f"web token '{name}'" if is_web_token else f"token '{name}'"
+
+
 class Usage:
     """What one token uses."""
 
@@ -75,6 +80,10 @@ class Usage:
         if quotas != self.quotas:
             self._rates = Rates(self.whose, quotas, self._now_ms())
         self._topics, self._stored_ms = topics, None
+
+    def wait_ms(self) -> int:
+        """Returns how long its rates allow no publish."""
+        return self._rates.wait_ms(self._now_ms())
 
     def check(self, size: int) -> None:
         """Raises: quota_exceeded if no messages of `size` bytes may be published now."""
@@ -152,7 +161,7 @@ class Usages:
                     name: known for name, known in self._usages.items() if known.requests or known.connections
                 }
             usage = self._usages[whose] = Usage(whose, self._now_ms, self._stored_bytes)
-        usage.limit(NO_QUOTAS if quotas is None else _with_defaults(quotas, self._defaults), topics)
+        usage.limit(NO_QUOTAS if quotas is None else with_defaults(quotas, self._defaults), topics)
         usage.connections_max = 0 if quotas is None else self._connections_max
         limits = TokenLimits(
             whose=whose,
@@ -169,6 +178,12 @@ class Usages:
                 limits
             )
         return usage
+
+    def charge(self, whose: str, count: int, size: int) -> None:
+        """Counts messages that were published for the token without a request, if this node has seen it."""
+        if (usage := self._usages.get(whose)) is not None:
+            usage.wait_ms()  # This fills the buckets up to now, or the time before would pay for these messages.
+            usage.take(count, size)
 
     def begin(self, connection: Counted, usage: Usage | None) -> None:
         """Counts a request, once. Raises: quota_exceeded, overloaded."""
@@ -217,7 +232,7 @@ def _adopt(connection: Counted, usage: Usage) -> None:
     usage.connections += 1
 
 
-def _with_defaults(own: Quotas, defaults: Quotas) -> Quotas:
+def with_defaults(own: Quotas, defaults: Quotas) -> Quotas:
     """The quotas, with the default in place of each that is not set."""
     pairs = zip(msgspec.structs.astuple(own), msgspec.structs.astuple(defaults), strict=True)
     return own if defaults == NO_QUOTAS else Quotas(*(most or default for most, default in pairs))

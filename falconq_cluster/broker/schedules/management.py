@@ -3,29 +3,39 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from itertools import islice
 
 import msgspec
+from msgspec.structs import astuple, replace
 
-from falconq_cluster.broker.api.schedules import ScheduleInfo, ScheduleSettings
+from falconq_cluster.broker.api.schedules import ScheduleAccount, ScheduleInfo, ScheduleSettings
 from falconq_cluster.broker.delivery.results import known_config
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome, accepted
-from falconq_cluster.broker.quotas.token_quotas import Account
-from falconq_cluster.broker.schedules.runs import next_run_ms, part_of, stored_message
+from falconq_cluster.broker.quotas.token_quotas import SHARE, Account, Usages
+from falconq_cluster.broker.schedules.cron import has_later_syntax
+from falconq_cluster.broker.schedules.runs import next_run_ms, part_of, spans_of, stored_message
 from falconq_cluster.broker.schedules.timing import first_run_ms
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Appended, Duplicate
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.schedules import (
+    ANY_SCHEDULE,
+    NO_SCHEDULE,
     DeleteSchedule,
+    DeleteScheduleVersion,
     PauseSchedule,
     RunSchedule,
     ScheduleOperation,
+    ScheduleOwner,
     ScheduleSet,
+    SetOwnedSchedule,
     SetSchedule,
 )
-from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
+from falconq_cluster.machine.format.rows import ScheduleRow
+from falconq_cluster.machine.operations.homes import is_foreign, misplaced
 from falconq_cluster.machine.state.state import TopicState
 
 PAGE_BYTES_MAX = 1 << 20
@@ -33,7 +43,10 @@ PAGE_BYTES_MAX = 1 << 20
 
 
 class Schedules:
-    """Serves the requests about schedules on one node. Each method raises FalconQError."""
+    """Serves the requests about schedules on one node. Each method raises FalconQError.
+
+    `if_version` is the version that the schedule must have, or one of `*_VERSION`, as for a topic.
+    """
 
     def __init__(
         self, proposals: Proposals, waits: AwaitedProposals, confirm_read: Callable[[int], Awaitable[None]]
@@ -41,6 +54,15 @@ class Schedules:
         self._confirm_read = confirm_read
         self._proposals = proposals
         self._waits = waits
+
+    def charge_runs_to(self, usages: Usages) -> None:
+        """Has the runs that this node proposes as the leader count toward the rates of their tokens' requests."""
+        self._proposals.upkeep.schedule_shares.charge = usages.charge
+
+    @property
+    def count(self) -> int:
+        """The number of schedules in this shard."""
+        return self._proposals.views().state.schedules.count
 
     async def get(self, topic: str, name: str) -> ScheduleInfo:
         """Returns the schedule as this node has it, after a refresh if it is missing there."""
@@ -60,48 +82,119 @@ class Schedules:
             size += len(msgspec.msgpack.encode(page[-1].message))
         return page, len(page) < len(names)
 
-    async def put(self, topic: str, name: str, settings: ScheduleSettings, *, deadline_ms: int) -> ScheduleInfo:
-        """Creates or replaces the schedule. Only another timing changes its next run."""
-        limits, message = self._proposals.limits, msgspec.msgpack.encode(settings.message)
-        if len(message) > limits.schedule_bytes_max:
-            text = f"the message has {len(message)} bytes, and schedule_bytes_max is {limits.schedule_bytes_max}"
+    def of_token(self, token: str, after: tuple[str, str], limit: int) -> list[tuple[str, str]]:
+        """Returns the topics and names of the token's first schedules in this shard that follow `after`."""
+        state, owner = self._proposals.views().state, ScheduleOwner(token)
+        found: list[tuple[str, str]] = []
+        for topic in sorted(topic for topic, owners in state.schedules.of_topics.items() if owner in owners):
+            if topic >= after[0] and not is_foreign(state, topic):
+                rows = state.topics[topic].schedules
+                names = rows.after(after[1] if topic == after[0] else "", len(rows))
+                found += islice(((topic, name) for name in names if rows[name].owner == owner), limit - len(found))
+            if len(found) == limit:
+                break
+        return found
+
+    async def put(
+        self,
+        topic: str,
+        name: str,
+        settings: ScheduleSettings,
+        *,
+        account: ScheduleAccount | None = None,
+        if_version: int = ANY_VERSION,
+        deadline_ms: int,
+    ) -> ScheduleInfo:
+        """Creates or replaces the schedule, which `account` then owns. Only another timing changes its next run."""
+        limits, size = self._proposals.limits, len(msgspec.msgpack.encode(astuple(settings.message)[:-1]))
+        if size > limits.schedule_bytes_max:
+            text = f"the message has {size} bytes, and schedule_bytes_max is {limits.schedule_bytes_max}"
             raise FalconQError("body_too_large", f"{text}; schedule a reference to the data instead")
         while True:
+            now_ms = await self._confirmed_now_ms(deadline_ms)
+            operation = self._setting(topic, name, settings, account, if_version, now_ms=now_ms)
             try:
-                return await self._changed(await self._setting(topic, name, settings, deadline_ms), deadline_ms)
+                return await self._changed(operation, deadline_ms)
             except FalconQError as error:
-                if error.code.code != "precondition_failed":  # Otherwise a run came first, so the next one is later.
+                if error.code.code != "precondition_failed":  # Otherwise a run or another change came first.
                     raise
 
-    async def _setting(self, topic: str, name: str, settings: ScheduleSettings, deadline_ms: int) -> SetSchedule:
-        now_ms = await self._confirmed_now_ms(deadline_ms)
-        next_ms, found = first_run_ms(settings.timing, now_ms), self._topic(topic)
+    def _setting(
+        self,
+        topic: str,
+        name: str,
+        settings: ScheduleSettings,
+        account: ScheduleAccount | None,
+        if_version: int,
+        *,
+        now_ms: int,
+    ) -> SetSchedule:
+        timing, limits = settings.timing, self._proposals.limits
+        next_ms, found = first_run_ms(timing, now_ms), self._topic(topic)
         if found.is_dead_letters:
             raise FalconQError("bad_request", f"topic {topic!r} holds dead letters, so it can't have a schedule")
         part_of(found, name, settings.message, next_ms)  # The runs of a message that doesn't fit would all be refused.
-        message, count_max = msgspec.msgpack.encode(settings.message), self._proposals.limits.schedules_max
-        return SetSchedule(NO_DEADLINE, topic, name, settings.timing, settings.options, message, next_ms, count_max)
+        row = found.schedules.get(name)
+        expected = _expected_version(row, if_version)
+        if row is not None and timing.cron and (spans := spans_of(row)) and max(last for _, last in spans) >= next_ms:
+            kept = [span for span in spans if span[1] - span[0] <= limits.schedule_hold_ms_max]
+            next_ms = next_run_ms(timing, now_ms, spans=kept)
+        head = NO_DEADLINE, topic, name, timing, settings.options
+        is_early = self._proposals.views().version < SetOwnedSchedule.since
+        if is_early and not (timing.cron and has_later_syntax(timing.cron)):
+            return SetSchedule(*head, msgspec.msgpack.encode(settings.message), next_ms, limits.schedules_max)
+        message = msgspec.msgpack.encode(replace(settings.message, quotas=account and account.quotas))
+        owner = None if account is None else account.owner
+        return SetOwnedSchedule(*head, message, next_ms, limits.schedules_max, owner, self._share(account), expected)
 
-    async def delete(self, topic: str, name: str, *, deadline_ms: int) -> int:
+    def _share(self, account: ScheduleAccount | None) -> int:
+        """Returns how many schedules the token may have. One with quotas leaves a ninth of the free ones to others."""
+        limits, index = self._proposals.limits, self._proposals.views().state.schedules
+        most = index.count + limits.schedules_max + 1
+        if account is None or account.quotas is None:
+            return most
+        if account.is_limited:
+            free_count = max(limits.schedules_max - index.count, 0) + index.count_of(account.owner)
+            most = -(-free_count * SHARE // (SHARE + 1))
+        return min(most, limits.token_schedules_max or most)
+
+    async def delete(self, topic: str, name: str, *, if_version: int = ANY_VERSION, deadline_ms: int) -> int:
         """Deletes the schedule, and returns the log index of the deletion."""
-        outcome = await self._waits.outcome(DeleteSchedule(NO_DEADLINE, topic, name), deadline_ms)
+        operation = DeleteSchedule(NO_DEADLINE, topic, name)
+        if if_version not in (ANY_VERSION, EXISTING_VERSION):
+            await self._confirm_read(deadline_ms)
+            expected = _expected_version(self._info(topic, name).row, if_version)
+            if self._proposals.views().version >= DeleteScheduleVersion.since:
+                operation = DeleteScheduleVersion(NO_DEADLINE, topic, name, expected)
+        outcome = await self._waits.outcome(operation, deadline_ms)
         accepted(outcome, Done)
         return outcome.index
 
-    async def pause(self, topic: str, name: str, *, is_paused: bool, deadline_ms: int) -> ScheduleInfo:
+    async def pause(
+        self, topic: str, name: str, *, is_paused: bool, if_version: int = ANY_VERSION, deadline_ms: int
+    ) -> ScheduleInfo:
         """Pauses or resumes the schedule."""
         now_ms = await self._confirmed_now_ms(deadline_ms)
         row = self._info(topic, name).row
-        next_ms = 0 if is_paused else next_run_ms(row, now_ms)
+        _expected_version(row, if_version)
+        next_ms = 0 if is_paused else next_run_ms(row.timing, now_ms, anchor_ms=row.next_ms, spans=row.spans)
         operation = PauseSchedule(NO_DEADLINE, topic, name, is_paused, row.version, next_ms)
         return await self._changed(operation, deadline_ms)
 
     async def run(
-        self, topic: str, name: str, *, key: str | None, account: Account | None = None, deadline_ms: int
+        self,
+        topic: str,
+        name: str,
+        *,
+        key: str | None,
+        account: Account | None = None,
+        if_version: int = ANY_VERSION,
+        deadline_ms: int,
     ) -> ScheduleInfo:
         """Publishes the schedule's message now. A retry with the same idempotency key publishes nothing."""
         now_ms = await self._confirmed_now_ms(deadline_ms)
         info = self._info(topic, name)
+        _expected_version(info.row, if_version)
         part, routed_by = part_of(self._topic(topic), name, info.message, now_ms)
         if account is not None and account.usage is not None:
             account.usage.check(len(part.records))
@@ -150,3 +243,15 @@ class Schedules:
             raise FalconQError("schedule_not_found", f"topic {topic!r} has no schedule {name!r}")
         message, index = stored_message(self._proposals.views(), topic, name), self._proposals.raft.applied_index
         return ScheduleInfo(topic=topic, name=name, row=row, message=message, index=index, is_new=is_new)
+
+
+def _expected_version(row: ScheduleRow | None, if_version: int) -> int:
+    """Returns the version at which the condition holds, for an operation. Raises: precondition_failed."""
+    if if_version == ANY_VERSION:
+        return ANY_SCHEDULE
+    if row is None and if_version == MISSING_VERSION:
+        return NO_SCHEDULE
+    if row is not None and if_version in (EXISTING_VERSION, row.version):
+        return row.version
+    why = "does not exist" if row is None else "exists" if if_version == MISSING_VERSION else "has another ETag"
+    raise FalconQError("precondition_failed", f"the schedule {why}, so the request's condition is false")

@@ -1,10 +1,13 @@
 """Builds the runs of schedules, for the leader and for "run now".
 
 A run that is a little late, as after an election, is published like any other, and so are those that follow it. A run
-that is later than `schedule_late_ms_max` is *missed*, together with all others up to now.
+that is later than `schedule_late_ms_max` is *missed*, together with all others that are that late.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice, takewhile
 
 import msgspec
 
@@ -13,7 +16,7 @@ from falconq_cluster.broker.proposals.partitioner import level_of, partition_of_
 from falconq_cluster.broker.schedules.timing import runs_after
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Part
-from falconq_cluster.machine.commands.schedules import DueRun
+from falconq_cluster.machine.commands.schedules import DueRun, Span, Timing
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import ScheduleRow
 from falconq_cluster.machine.state.state import TopicState
@@ -48,32 +51,55 @@ def part_of(topic: TopicState, name: str, message: ScheduledMessage, at_ms: int)
     return part, count if message.partition is None else 0
 
 
-def due_run(views: Views, topic: TopicState, name: str, *, now_ms: int, late_ms_max: int, refusal: str) -> DueRun:
-    """Returns the next run of a schedule that is due. With a `refusal`, it has that error code and no message."""
+def due_runs(topic: TopicState, name: str, message: ScheduledMessage, *, now_ms: int, late_ms_max: int) -> list[DueRun]:
+    """Returns the next run of a schedule that is due.
+
+    If that is missed and skipped, the first one that is made up follows it. In a later entry it might be too late as
+    well, and a schedule that always waits for its turn would never publish.
+    """
     row = topic.schedules[name]
-    is_missed = now_ms - row.next_ms > late_ms_max
-    next_ms, missed_count, part, routed_by = now_ms + late_ms_max, 0, None, 0
+    runs = [_run_at(topic, name, message, row.next_ms, now_ms=now_ms, late_ms_max=late_ms_max)]
+    if runs[0].part is None and not runs[0].refusal and 0 < runs[0].next_ms <= now_ms:
+        runs.append(_run_at(topic, name, message, runs[0].next_ms, now_ms=now_ms, late_ms_max=late_ms_max))
+    return runs
+
+
+def _run_at(
+    topic: TopicState, name: str, message: ScheduledMessage, due_ms: int, *, now_ms: int, late_ms_max: int
+) -> DueRun:
+    row, missed_to_ms = topic.schedules[name], now_ms - late_ms_max - 1
+    next_ms, missed_count, part, routed_by, refusal = now_ms + late_ms_max, 0, None, 0, ""
     try:
-        next_ms, missed_count = _following(row, now_ms if is_missed else row.next_ms)
-        if is_missed and row.options.skips_missed:
-            refusal = ""
-        elif not refusal:
-            part, routed_by = part_of(topic, name, stored_message(views, topic.name, name), row.next_ms)
+        next_ms, missed_count = _following(row, due_ms, max(due_ms, missed_to_ms))
+        if due_ms > missed_to_ms or not row.options.skips_missed:
+            part, routed_by = part_of(topic, name, message, due_ms)
     except FalconQError as error:
-        # A leader that doesn't know the time zone leaves the schedule due soon, so that another one can go on.
+        # A leader that can't compute the time leaves the schedule due soon, so that another one can go on.
         refusal = error.code.code
-    return DueRun(topic.name, name, row.version, row.next_ms, next_ms, missed_count, part, routed_by, refusal)
+    return DueRun(topic.name, name, row.version, due_ms, next_ms, missed_count, part, routed_by, refusal)
 
 
-def next_run_ms(row: ScheduleRow, after_ms: int) -> int:
-    """Returns the time of the schedule's first run after this one, or 0 if there is none. Raises: bad_request."""
-    return next(runs_after(row.timing, after_ms, anchor_ms=row.next_ms), 0)
+def spans_of(row: ScheduleRow) -> tuple[Span, ...]:
+    """Returns the planned times that the schedule is known to have run for, in order."""
+    return row.spans if row.streak is None else tuple(sorted((*row.spans, row.streak)))
 
 
-def _following(row: ScheduleRow, after_ms: int) -> tuple[int, int]:
+def next_run_ms(timing: Timing, after_ms: int, *, anchor_ms: int = 0, spans: Sequence[Span] = ()) -> int:
+    """Returns the time of the first run after this one, or 0 if there is none. Raises: bad_request.
+
+    An interval is counted from `anchor_ms`, and a cron expression leaves out the times in `spans`.
+    """
+    next_ms = next(runs_after(timing, after_ms, anchor_ms=anchor_ms), 0)
+    for first_ms, last_ms in spans if timing.cron else ():
+        if first_ms <= next_ms <= last_ms:
+            next_ms = next(runs_after(timing, last_ms, anchor_ms=anchor_ms), 0)
+    return next_ms
+
+
+def _following(row: ScheduleRow, due_ms: int, after_ms: int) -> tuple[int, int]:
     """Returns the first run after this time, and the number of runs between the due one and that."""
-    next_ms = next_run_ms(row, after_ms)
-    if row.timing.every_ms or after_ms == row.next_ms:
-        return next_ms, (after_ms - row.next_ms) // (row.timing.every_ms or 1)
-    numbered = enumerate(runs_after(row.timing, row.next_ms, anchor_ms=row.next_ms))
-    return next_ms, next((count for count, at_ms in numbered if at_ms > after_ms or count == COUNTED_MAX), 0)
+    next_ms = next_run_ms(row.timing, after_ms, anchor_ms=due_ms, spans=row.spans)
+    if row.timing.every_ms or after_ms == due_ms:
+        return next_ms, (after_ms - due_ms) // (row.timing.every_ms or 1)
+    missed = takewhile(lambda at_ms: at_ms <= after_ms, runs_after(row.timing, due_ms, anchor_ms=due_ms))
+    return next_ms, len(list(islice(missed, COUNTED_MAX)))

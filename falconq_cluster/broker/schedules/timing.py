@@ -1,34 +1,31 @@
 """Computes when schedules run. All times are in milliseconds since 1970.
 
-Cron expressions follow Debian's cron, also on the days when the clocks change: a fixed time in the skipped hour runs
-right after that hour, and one in the repeated hour runs once. An expression whose minute or hour begins with `*` runs
+Cron expressions follow Debian's cron, also on the days when the clocks change: a fixed time that the clocks skip runs
+right after the gap, and one that they repeat runs once. An expression whose minute or hour begins with `*` runs
 whenever the clock matches.
+
+Each time is found in a bounded number of steps, and whatever goes wrong is a `FalconQError`.
 """
 
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import lru_cache
 from itertools import count
 from zoneinfo import ZoneInfo
 
-from cronsim import CronSim, CronSimError
-
-from falconq_cluster.errors import bad_field, quoted
+from falconq_cluster.broker.schedules.cron import bad_cron, is_fixed_time, local_times
+from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.machine.commands.schedules import Timing
 
-_SHORTHANDS = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-}
-_FIELDS = ("minute", "hour", "day of the month", "month", "day of the week")
-_ZONE_NAME = re.compile(r"[A-Z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+){0,2}")
-"""This leaves out files such as `localtime`, which mean another zone on each machine."""
+STEPS_MAX = 3000
+"""The most local times that are tried for one run. No clock changes by more than a day, which has 1,440."""
+_ZONE_NAME = re.compile(r"[A-Z][A-Za-z0-9_+-]*(/[A-Za-z0-9][A-Za-z0-9_+-]*){0,2}")
+"""This leaves out files such as `localtime`, which mean another zone on each machine, and Python's own."""
 
 
 def runs_after(timing: Timing, after_ms: int, *, anchor_ms: int) -> Iterator[int]:
@@ -36,41 +33,62 @@ def runs_after(timing: Timing, after_ms: int, *, anchor_ms: int) -> Iterator[int
     if timing.every_ms:
         yield from count(after_ms + timing.every_ms - (after_ms - anchor_ms) % timing.every_ms, timing.every_ms)
         return
-    for local in _parsed(timing.cron, datetime.fromtimestamp(after_ms // 1000, _zone(timing.time_zone))):
-        # In the repeated hour, a fixed time may have passed already. In the skipped one, several fall together.
-        if (at_ms := round(local.timestamp()) * 1000) > after_ms:
-            yield (after_ms := at_ms)
+    zone, steps = _zone(timing.time_zone), 0
+    try:
+        for at_s in _instants(timing.cron, zone, after_ms // 1000):
+            if at_s is not None and at_s * 1000 > after_ms:
+                steps, after_ms = 0, at_s * 1000
+                yield after_ms
+            elif (steps := steps + 1) > STEPS_MAX:
+                raise bad_cron(timing.cron, f"has no next time within {STEPS_MAX} steps")
+    except FalconQError:
+        raise
+    except Exception as error:  # The leader computes this, and would stop again after each election.
+        raise bad_cron(timing.cron, f"has no next time that can be computed: {type(error).__name__}") from error
 
 
 def first_run_ms(timing: Timing, now_ms: int) -> int:
     """Returns when a new schedule first runs. Raises: bad_request, also if that is never."""
     at_ms = next(runs_after(timing, now_ms, anchor_ms=now_ms), None)
     if at_ms is None:
-        raise bad_field("cron", f"the cron expression {quoted(timing.cron)} names a date that never comes")
+        raise bad_cron(timing.cron, "names a date that never comes")
     return at_ms
 
 
-def _parsed(expression: str, start: datetime) -> CronSim:
-    fields = _SHORTHANDS.get(expression.lower(), expression).split()
-    text = f"the cron expression {quoted(expression)}"
-    if len(fields) != len(_FIELDS):
-        advice = f"write the {', '.join(_FIELDS)}, such as '30 2 * * MON-FRI', or one of {', '.join(_SHORTHANDS)}"
-        raise bad_field("cron", f"{text} does not have five fields; {advice}")
-    try:
-        return CronSim(" ".join(fields), start)
-    except CronSimError as error:
-        for position, (name, field) in enumerate(zip(_FIELDS, fields, strict=True)):
-            if not _is_valid_field(position, field, start):
-                raise bad_field("cron", f"{text} has {quoted(field)} as its {name}, which is not valid") from error
-        raise bad_field("cron", f"{text} names a date that never comes") from error
+def _instants(expression: str, zone: ZoneInfo, after_s: int) -> Iterator[int | None]:
+    """Yields the seconds of the runs from about this one on, in order, and None for a match that has no run."""
+    start, is_fixed = datetime.fromtimestamp(after_s, zone).replace(tzinfo=None, fold=0), is_fixed_time(expression)
+    if not is_fixed:
+        # In the first pass of a repeated hour, the earlier matches of that hour are yet to come again.
+        start -= timedelta(seconds=_readings(start, zone)[1] - after_s)
+    second_pass: deque[int] = deque()
+    for local in local_times(expression, start):
+        first_s, second_s = _readings(local, zone)
+        if first_s > second_s:
+            yield _end_of_gap(zone, second_s, first_s) if is_fixed else None
+            continue
+        while second_pass and second_pass[0] < first_s:
+            yield second_pass.popleft()
+        yield first_s
+        if first_s < second_s and not is_fixed:
+            second_pass.append(second_s)
 
 
-def _is_valid_field(position: int, field: str, start: datetime) -> bool:
-    try:
-        CronSim(" ".join(field if each == position else "*" for each in range(len(_FIELDS))), start)
-    except CronSimError:
-        return False
-    return True
+def _readings(local: datetime, zone: ZoneInfo) -> tuple[int, int]:
+    """Returns the seconds of a local time by the zone's offsets before and after a change of the clocks (PEP 495).
+
+    They are equal for most times. The first is lower for a time that is repeated, and higher for one that is skipped.
+    """
+    return round(local.replace(tzinfo=zone, fold=0).timestamp()), round(local.replace(tzinfo=zone, fold=1).timestamp())
+
+
+def _end_of_gap(zone: ZoneInfo, before_s: int, after_s: int) -> int:
+    """Returns the second at which the clocks change between these two."""
+    offset = datetime.fromtimestamp(after_s, zone).utcoffset()
+    seconds = range(before_s, after_s + 1)
+    return seconds[
+        bisect_left(seconds, True, key=lambda each: datetime.fromtimestamp(each, zone).utcoffset() == offset)
+    ]
 
 
 @lru_cache(maxsize=1024)
@@ -80,5 +98,5 @@ def _zone(name: str) -> ZoneInfo:
         raise error
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError) as cause:
+    except Exception as cause:  # It opens files and imports packages by this name, which can fail in many ways.
         raise error from cause

@@ -1,59 +1,93 @@
 """The leader proposes the runs of schedules when they are due, in one entry at a time.
 
-Nothing that is kept here decides anything. The next runs are in the machine's state, so a new leader goes on from
-there, and a run that is proposed twice takes effect once.
+The tokens that have due runs take turns, so that one with many schedules does not make the others late. Beside that,
+the leader goes round all schedules, and rewinds those whose next run is too far ahead because log time has gone back.
+
+Nothing that is kept here decides whether a run happens. The next runs are in the machine's state, so a new leader goes
+on from there, and a run that is proposed twice takes effect once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from heapq import merge
-from itertools import repeat
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from msgspec.structs import replace
 
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.schedules.runs import due_run
+from falconq_cluster.broker.schedules.rewinds import rewind_of
+from falconq_cluster.broker.schedules.runs import due_runs, stored_message
+from falconq_cluster.broker.schedules.shares import Shares
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.codec import Command, encode_command
-from falconq_cluster.machine.commands.schedules import DueRun, RunDueSchedules
+from falconq_cluster.machine.commands.schedules import DueRun, Rewind, RewindSchedules, RunDueSchedules, ScheduleOwner
 from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.operations.last_run import CHECKS_MAX, check_count
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.raft.ports import RaftView
+
+ScheduleName = tuple[str, str]
+"""The topic and the name of a schedule."""
 
 WAIT_MS_MAX = 1_000
 """The next run is looked up again after this time, because clocks drift and a paused family may be served again."""
 WORK_MAX = 100
-"""An entry ends after this many computed times, which take about 10 ms."""
+"""An entry ends after this many computed times, which usually take 5 ms."""
+STEP_MS_MAX = 10
+"""It also ends after this long, because some times cost much more than others."""
+CHECK_COUNT, CHECK_EVERY_MS = 20, 1_000
+"""This many schedules are checked at this interval for a next run that is too far ahead."""
+HURRIED_CHECK_COUNT, HURRIED_CHECK_EVERY_MS = 100, 20
+"""The same for the first round after an election, or after log time has gone back."""
 
 
 class ScheduleRunner:
-    """Proposes `RunDueSchedules` on the leader, and is idle elsewhere."""
+    """Proposes `RunDueSchedules` and `RewindSchedules` on the leader, and is idle elsewhere."""
 
     def __init__(self, *, raft: RaftView, views: Callable[[], Views], clock: Clock, limits: BrokerLimits) -> None:
         self._raft, self._views, self._clock, self._limits = raft, views, clock, limits
+        self.shares = Shares(views, clock, limits)
         self._proposed_term = 0
         """The term in which the entry that is not applied yet was proposed, or 0 without one."""
         self._must_check = False
         self._timer: Timer | None = None
+        self._wait_ms = 0
+        """How long the present step may wait for the next one, if it finds nothing to do."""
+        self._round: Iterator[ScheduleName] = iter(())
+        self._round_ms = 0
+        """When the round goes on, by the monotonic clock."""
+        self._is_hurried = False
 
     def take(self) -> list[bytes]:
         """Returns the command that the leader should append now, if there is one."""
         if not self._must_check or self._proposed_term == self._raft.term:
             return []
-        self._must_check = False
-        if not (runs := self._due_runs()):
+        self._must_check, self._wait_ms = False, WAIT_MS_MAX
+        operation: RewindSchedules | RunDueSchedules
+        if rewinds := self._rewinds():
+            operation = RewindSchedules(rewinds)
+        elif runs := self._due_runs():
+            operation = RunDueSchedules(runs)
+        else:
+            self._timer = self._clock.call_later(self._wait_ms, self.consider)
             return []
         self._proposed_term = self._raft.term
-        return [encode_command(Command("", 0, 0, [RunDueSchedules(runs)]))]
+        return [encode_command(Command("", 0, 0, [operation]))]
 
     def applied(self) -> None:
         """Allows the next entry."""
         self._proposed_term = 0
         self.consider()
 
+    def resume(self) -> None:
+        """Begins a hurried round, because this node may have become the leader, or log time may have gone back."""
+        self._round, self._round_ms, self._is_hurried = self._all_schedules(), 0, True
+        self.consider()
+
     def consider(self) -> None:
         """Has the leader look for due runs, because the next one may have changed."""
         self.stop()
-        if self._raft.is_leader and self._views().state.schedules.next_owners:
+        if self._raft.is_leader and self._views().state.schedules.count:
             self._must_check = True
             self._raft.request_step()
 
@@ -62,23 +96,92 @@ class ScheduleRunner:
             self._timer.cancel()
             self._timer = None
 
+    def _wake_in(self, wait_ms: int) -> None:
+        self._wait_ms = min(self._wait_ms, wait_ms)
+
     def _due_runs(self) -> list[DueRun]:
-        """Returns the earliest runs that are due. If there are none, it sets the timer."""
-        views, now_ms, limits = self._views(), self._raft.log_time_ms(), self._limits
+        """Returns runs that are due, one of each owner in turn."""
+        views, now_ms, limits, shares = self._views(), self._raft.log_time_ms(), self._limits, self.shares
         refusal = "disk_low" if self._raft.disks_low() else ""
+        turns, until_ms = self._turns(now_ms), self._clock.monotonic_ms() + STEP_MS_MAX
         runs: list[DueRun] = []
-        work, size, wait_ms = 0, 0, WAIT_MS_MAX
-        groups = ((t, group) for t, owners in views.state.schedules.of_topics.items() for group in owners.values())
-        lines = (zip(group.next_runs.in_order(), repeat(t)) for t, group in groups)
-        for ((due_ms, _), name), topic in merge(*lines):
-            if due_ms > now_ms or work >= WORK_MAX or size >= limits.command_bytes_max:
-                wait_ms = min(due_ms - now_ms, wait_ms)
+        work = checks = size = 0
+        while turns and work < WORK_MAX and checks < CHECKS_MAX and size < limits.command_bytes_max:
+            owner, names = turns.popleft()
+            if (found := next(names, None)) is None:
+                continue
+            topic, name = views.state.topics[found[0]], found[1]
+            message, row = stored_message(views, *found), topic.schedules[name]
+            if not shares.admits(owner, message.quotas):
+                self._wake_in(shares.rest_ms(owner))
+                continue
+            *missed, run = due_runs(topic, name, message, now_ms=now_ms, late_ms_max=limits.schedule_late_ms_max)
+            if run.part is not None and refusal:
+                run = replace(run, part=None, refusal=refusal)
+            if code := shares.spend(owner, message.quotas, 0 if run.part is None else len(run.part.records)):
+                run = replace(run, part=None, refusal=code)
+            for each in (*missed, run):
+                runs.append(each)
+                work += 1 + (each.missed_count if row.timing.cron else 0)
+                checks += check_count(topic, row)
+                size += 0 if each.part is None else len(each.part.records)
+            if self._clock.monotonic_ms() >= until_ms:
                 break
-            if misplaced(views.state, topic) is None:
-                found, late_ms_max = views.state.topics[topic], limits.schedule_late_ms_max
-                runs.append(run := due_run(views, found, name, now_ms=now_ms, late_ms_max=late_ms_max, refusal=refusal))
-                work += 1 + (run.missed_count if found.schedules[name].timing.cron else 0)
-                size += 0 if run.part is None else len(run.part.records)
-        if not runs:
-            self._timer = self._clock.call_later(wait_ms, self.consider)
+            turns.append((owner, names))
         return runs
+
+    def _turns(self, now_ms: int) -> deque[tuple[ScheduleOwner | None, Iterator[ScheduleName]]]:
+        """Returns the owners whose runs have waited longest, each with its due schedules."""
+        turns: deque[tuple[ScheduleOwner | None, Iterator[ScheduleName]]] = deque()
+        for (due_ms, _), owner in self._views().state.schedules.next_owners.in_order():
+            if due_ms > now_ms or len(turns) == WORK_MAX:
+                self._wake_in(max(due_ms - now_ms, 1))
+                break
+            if rest_ms := self.shares.rest_ms(owner):
+                self._wake_in(rest_ms)
+            elif next(self._due_of(owner, now_ms), None) is not None:
+                turns.append((owner, self._due_of(owner, now_ms)))
+        return turns
+
+    def _due_of(self, owner: ScheduleOwner | None, now_ms: int) -> Iterator[ScheduleName]:
+        """Yields the owner's due schedules in the topics that this shard serves."""
+        state = self._views().state
+        for (first_ms, _), topic in state.schedules.of_owners[owner].next_runs.in_order():
+            if first_ms > now_ms:
+                self._wake_in(first_ms - now_ms)
+                return
+            if misplaced(state, topic) is None:
+                for (due_ms, _), name in state.schedules.of_topics[topic][owner].next_runs.in_order():
+                    if due_ms > now_ms:
+                        break
+                    yield topic, name
+
+    def _rewinds(self) -> list[Rewind]:
+        """Checks the next schedules of the round, if it is time."""
+        state, started_ms, now_ms = self._views().state, self._clock.monotonic_ms(), self._raft.log_time_ms()
+        if state.cluster.version < RewindSchedules.since or now_ms <= 0:
+            return []
+        rewinds: list[Rewind] = []
+        if started_ms >= self._round_ms:
+            for _ in range(HURRIED_CHECK_COUNT if self._is_hurried else CHECK_COUNT):
+                if (found := next(self._round, None)) is None:
+                    self._round, self._is_hurried = self._all_schedules(), False
+                    break
+                row = state.topics[found[0]].schedules[found[1]]
+                if misplaced(state, found[0]) is None:
+                    rewind = rewind_of(*found, row, now_ms=now_ms, limits=self._limits)
+                    rewinds += [] if rewind is None else [rewind]
+                if self._clock.monotonic_ms() >= started_ms + STEP_MS_MAX:
+                    break
+            self._round_ms = self._clock.monotonic_ms() + (
+                HURRIED_CHECK_EVERY_MS if self._is_hurried else CHECK_EVERY_MS
+            )
+        self._wake_in(self._round_ms - started_ms)
+        return rewinds
+
+    def _all_schedules(self) -> Iterator[ScheduleName]:
+        """Yields each schedule that exists at that moment. The state may change between two of them."""
+        for topic in sorted(self._views().state.schedules.of_topics):
+            name = ""
+            while (found := self._views().state.topics.get(topic)) and (names := found.schedules.after(name, 1)):
+                yield topic, (name := names[0])

@@ -66,6 +66,7 @@ class Upkeep:
         self._expiry = ExpirySweep(raft=raft, state=lambda: machine().state, clock=clock, limits=limits)
         self._scheduled = ScheduledRelease(raft=raft, state=lambda: machine().state, clock=clock)
         self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits)
+        self.schedule_shares = self._schedules.shares
 
     def take(self) -> list[bytes]:
         """On the leader: the upkeep commands to append now."""
@@ -140,7 +141,7 @@ class Upkeep:
         """Resumes upkeep, if this node is the leader now."""
         self._retention.consider()
         self._expiry.consider()
-        self._schedules.consider()
+        self._schedules.resume()
         self._scheduled.consider()
 
     def stop(self) -> None:

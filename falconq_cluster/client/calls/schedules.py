@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Literal
 
 from falconq_cluster.client.answers import Answer, Schedule
-from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads_messages
+from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads, reads_messages
 from falconq_cluster.client.calls.messages import encode_message, new_message
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import Duration, Key, milliseconds
@@ -15,6 +16,16 @@ class _Schedules(Answer, frozen=True):
     schedules: list[Schedule]
 
 
+class _Named(Answer, frozen=True):
+    topic: str
+    schedule: str
+
+
+class _NamePage(Answer, frozen=True):
+    schedules: list[_Named]
+
+
+log = logging.getLogger("falconq.client")
 _read = reads_messages(Schedule, None)
 _read_page = reads_messages(_Schedules, "schedules")
 
@@ -62,7 +73,7 @@ def put_schedule(
 
 def declare(topic: str, name: str, settings: bytes) -> Call[Schedule]:
     """Like `put_schedule`, with the JSON body of the HTTP API."""
-    return Call("PUT", path("v1", "topics", topic, "schedules", name), _read, settings, JSON)
+    return Call("PUT", path("v1", "topics", topic, "schedules", name), _read_and_warn, settings, JSON)
 
 
 def delete_schedule(topic: str, name: str) -> Call[None]:
@@ -85,6 +96,23 @@ def run_schedule(topic: str, name: str, *, idempotency_key: Key | None = None) -
     """Publishes the schedule's message now, exactly once. The next run stays as it is."""
     target = path("v1", "topics", topic, "schedules", name, "run")
     return Call("POST", target, _read, headers=key_header(idempotency_key))
+
+
+def token_schedules(token: str, *, after: str | None = None, shard: str | None = None) -> Call[list[str]]:
+    """Lists the schedules that a token has set in one shard, each as `topic/name`. The last page is empty."""
+    target = path("v1", "tokens", token, "schedules", after=after, max=1000, consistency="linearizable", shard=shard)
+    return Call("GET", target, _names)
+
+
+def _names(reply: Reply) -> list[str]:
+    return [f"{each.topic}/{each.schedule}" for each in reads(_NamePage)(reply).schedules]
+
+
+def _read_and_warn(reply: Reply) -> Schedule:
+    found = _read(reply)
+    for warning in found.warnings:
+        log.warning("schedule %s/%s: %s", found.topic, found.schedule, warning)
+    return found
 
 
 def _listed(reply: Reply) -> list[Schedule]:

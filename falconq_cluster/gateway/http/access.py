@@ -23,7 +23,7 @@ from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.access import Token
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
-from falconq_cluster.broker.quotas.token_quotas import Usages
+from falconq_cluster.broker.quotas.token_quotas import Usages, whose_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.audit import RefusalLog, handle_audited
 from falconq_cluster.gateway.http.routing import Handler, Request, Response
@@ -119,10 +119,11 @@ class Access:
             return None
         if caller.usage is None:
             caller.is_revoked = partial(self._is_unknown, digest)
-            self._count_usage(caller, f"token '{caller.name}'")
+            self._count_usage(caller)
         return caller
 
-    def _count_usage(self, caller: Caller, whose: str) -> None:
+    def _count_usage(self, caller: Caller) -> None:
+        whose = whose_of(caller.name, is_web_token=caller.is_web_token)
         published, consumed = caller.topics(Role.PUBLISH), caller.topics(Role.CONSUME)
         caller.usage = self.usages.of(whose, caller.quotas, published, consumed=consumed)
         caller.token_quota = caller.usage.token_quota
@@ -140,7 +141,8 @@ class Access:
         secret = _secret_in(value)
         if self._web_tokens is not None and self._web_tokens.reads(secret):
             caller = await self._web_tokens.caller(secret, self._now_ms())
-            self._count_usage(caller, f"web token '{caller.name}'")
+            caller.is_web_token = True
+            self._count_usage(caller)
             self._remember(value, caller)
             return caller
         is_sure = await self._tokens.fresh()  # The token may have just been created through another node.

@@ -20,6 +20,7 @@ import msgspec
 from multidict import MultiMapping
 
 from falconq_cluster.auth.caller import ANYONE
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import (
     Deliveries,
     Settled,
@@ -29,12 +30,14 @@ from falconq_cluster.broker.api.publish import ForwardRequest, Published
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import JSON, VARIABLES, HttpOperation, Name
 from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.gateway.parsing.conditions import IF_MATCH, check_untagged
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
 
 Settlement = tuple[SettleRequest, Settled]
 NO_VARIABLES: Mapping[str, str] = {}
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+_CHANGES = ("PUT", "PATCH", "DELETE")
 _NAMES = frozenset(name for name, variable in VARIABLES.items() if isinstance(variable, Name))
 
 
@@ -137,12 +140,15 @@ class Request(ABC):
         """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
 
     def handle(self, handler: Handler | None = None) -> Awaitable[Response]:
-        """Validates the names in the path, and the query. Then starts the route's handler, or the given one."""
+        """Validates the path, the query and the conditions. Then starts the route's handler, or the given one."""
         if not self.is_signed:
             for name, value in self.variables.items():
                 if name in _NAMES:
                     read_name(value, name)
             self.parameters = Query(self.query, self.operation.parameters)
+            is_change = self.method in _CHANGES or (self.method == "POST" and self.role in (Role.MANAGE, Role.ADMIN))
+            if is_change and IF_MATCH.name not in self.operation.readable_headers:
+                check_untagged(self.method, self.all_headers)
         return (handler or self.route.handler)(self)
 
     def variable(self, name: str) -> str:

@@ -7,9 +7,10 @@ refused. Parameters are validated before anything waits, and the read itself hap
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import TypeVar
 from urllib.parse import urlencode
 
@@ -23,9 +24,11 @@ from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.query import read_number
 from falconq_cluster.gateway.ports import NodeStatus, QueueManager
+from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
 
 READ = ("GET", "HEAD")
 Shape = TypeVar("Shape", bound=msgspec.Struct)
@@ -84,6 +87,25 @@ class Routes(ABC):
         if value is not None:
             await self._service.wait_index(read_number(value, MIN_INDEX), request.deadline_ms)
             _check_token(request)
+
+    async def _check_existence(self, request: Request, read: Callable[[], Awaitable[object]]) -> None:
+        """Judges the conditions of a PUT whose resource has no `ETag`, and is missing if `read` raises a 404.
+
+        Another request may come between this check and the change. Raises: bad_request, precondition_failed.
+        """
+        wanted = read_condition(request.header(IF_MATCH.name), request.header(IF_NONE_MATCH.name), may_create=True)
+        if wanted == ANY_VERSION:
+            return
+        await self._service.confirm_read(request.deadline_ms)
+        try:
+            await read()
+            found, why = EXISTING_VERSION, "exists" if wanted == MISSING_VERSION else "has no ETag"
+        except FalconQError as error:
+            if error.code.status != HTTPStatus.NOT_FOUND:
+                raise
+            found, why = MISSING_VERSION, "does not exist"
+        if found != wanted:
+            raise FalconQError("precondition_failed", f"the resource {why}, so the request's condition is false")
 
     async def _confirm_token(self, request: Request) -> None:
         """Confirms with the leader that the token is not revoked, before an action whose effect outlasts the token.

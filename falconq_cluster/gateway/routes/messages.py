@@ -187,7 +187,7 @@ MAX = page_size("consumers", most=COUNT_MAX, default=CONSUMERS_SHOWN)
 AFTER = Name(name="after", text="Last consumer on the previous page; not allowed with `consumer`.")
 _HINT = '{"priority": "high"}'
 _PROBLEMS = ("topic_not_found", "message_not_found")
-_PROBLEMS_OF_CHANGES = (*_PROBLEMS, "already_delivered", *PROBLEMS_OF_WRITES)
+_PROBLEMS_OF_CHANGES = (*_PROBLEMS, "already_delivered", "precondition_failed", *PROBLEMS_OF_WRITES)
 
 MESSAGE: dict[str, HttpOperation] = {
     "GET": HttpOperation(

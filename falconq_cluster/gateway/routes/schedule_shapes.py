@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from falconq_cluster.broker.api.schedules import SCHEDULED_AT, ScheduledMessage, ScheduleInfo, ScheduleSettings
+from falconq_cluster.broker.schedules.cron import warnings_of
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import PARTITION_MAX, describe
 from falconq_cluster.gateway.parsing.bodies import read_body, utf8_body
@@ -95,7 +96,9 @@ class ScheduleAnswer(msgspec.Struct, frozen=True, rename="camel"):
     every_ms: Annotated[int | None, describe("Interval in ms; null with `cron`.")]
     missed: Annotated[Literal["once", "skip"], describe("What happens to the runs that an outage has missed.")]
     skip_if_unsettled: Annotated[bool, describe("Whether a run is skipped while the previous message is unsettled.")]
-    message: Annotated[msgspec.Raw, describe("Message body.")]
+    message: Annotated[
+        msgspec.Raw, describe("Message body. Without the role `consume`, it is null, like the key and the headers.")
+    ]
     priority: Annotated[str | int | None, describe("Priority level as it was given; null for the least urgent.")]
     partition_key: Annotated[str | None, describe("Key of the messages.")]
     partition: Annotated[int | None, describe("Partition number, if it was given.")] = msgspec.field(name="partitionID")
@@ -106,6 +109,10 @@ class ScheduleAnswer(msgspec.Struct, frozen=True, rename="camel"):
     next_run_at: Annotated[str | None, describe("Time of the next run; null during a pause.", format="date-time")]
     last_run: Annotated[LastRunAnswer | None, describe("The latest run; null before the first.")]
     runs: Annotated[RunCountsAnswer, describe("The number of runs with each outcome.")]
+    owner: Annotated[
+        str | None, describe("Name of the token that set it, whose quotas its runs count toward; null without one.")
+    ]
+    warnings: Annotated[list[str], describe("What in `cron` is valid, but hardly means what was wanted.")]
 
 
 class SchedulePageAnswer(msgspec.Struct, frozen=True):
@@ -169,6 +176,8 @@ def shown_schedule(info: ScheduleInfo) -> ScheduleAnswer:
         next_run_at=rfc3339(row.next_ms) if row.next_ms and not row.is_paused else None,
         last_run=None if row.last is None else _shown_run(row.last),
         runs=RunCountsAnswer(*row.counts),
+        owner=None if row.owner is None else row.owner.name,
+        warnings=warnings_of(row.timing.cron),
     )
 
 

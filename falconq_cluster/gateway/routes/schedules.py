@@ -1,14 +1,19 @@
 """The routes that manage schedules: /v1/topics/{topic}/schedules and below.
 
-A request that makes a schedule publish needs the role `publish` as well as `manage`.
+A request that makes a schedule publish needs the role `publish` as well as `manage`. Its message is shown only
+to a token with the role `consume`, or to the one that has just sent it.
 """
 
 from __future__ import annotations
 
 from functools import partial
 
+import msgspec
+from msgspec.structs import replace
+
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.schedules import ScheduleInfo
+from falconq_cluster.broker.api.schedules import OwnerQuotas, ScheduleAccount, ScheduleInfo
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     IDEMPOTENCY_KEY,
@@ -24,6 +29,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.publish import read_idempotency_key
 from falconq_cluster.gateway.rendering.answers import encode
@@ -39,18 +45,21 @@ from falconq_cluster.gateway.routes.schedule_shapes import (
     read_schedule,
     shown_schedule,
 )
+from falconq_cluster.machine.commands.schedules import ScheduleOwner
+from falconq_cluster.machine.stored_settings import NO_QUOTAS
 
 MAX = page_size("schedules", most=1000, default=100)
 AFTER = Name(name="after", text="Last name on the previous page.")
 
-_SHOWN = HttpReply(text="The schedule.", body=ScheduleAnswer)
+_SHOWN = HttpReply(text="The schedule.", body=ScheduleAnswer, headers=("ETag",))
 _NOT_FOUND = ("topic_not_found", "schedule_not_found")
 _read = partial(HttpOperation, tag="Schedules", role=Role.CONSUME, headers=(MIN_INDEX,))
 _change = partial(
     HttpOperation,
     tag="Schedules",
     role=Role.MANAGE,
-    headers=(MIN_INDEX,),
+    headers=(IF_MATCH, MIN_INDEX),
+    refused_headers=(IF_NONE_MATCH.name,),
     replies=(_SHOWN,),
     problems=("request_timeout", "body_too_large", "precondition_failed", *_NOT_FOUND, *PROBLEMS_OF_WRITES),
 )
@@ -76,13 +85,15 @@ SCHEDULE = {
         id="putSchedule",
         summary="Create or replace a schedule",
         text="It needs the role `publish` too. Only another `cron`, `timeZone` or `everyMs` changes the next run, and "
-        "a paused schedule stays paused.",
+        "a paused schedule stays paused. Its runs count toward the quotas of the token that set it last.",
+        headers=(IF_MATCH, IF_NONE_MATCH, MIN_INDEX),
+        refused_headers=(),
         body=Body(content={JSON: ScheduleBody}, examples={JSON: EXAMPLE}),
         replies=(
             _SHOWN,
-            HttpReply(text="The schedule was created.", status=201, body=ScheduleAnswer, headers=("Location",)),
+            HttpReply(text="The schedule was created.", status=201, body=ScheduleAnswer, headers=("ETag", "Location")),
         ),
-        problems=("unknown_priority", "unknown_partition", *_NOT_FOUND, *PROBLEMS_OF_WRITES),
+        problems=("unknown_priority", "unknown_partition", "precondition_failed", *_NOT_FOUND, *PROBLEMS_OF_WRITES),
     ),
     "DELETE": _change(
         id="deleteSchedule",
@@ -101,7 +112,7 @@ RUN = _change(
     id="runSchedule",
     summary="Publish a schedule's message now",
     text="It needs the role `publish` too. The next run stays as it is, and `lastRun` has the id of the message.",
-    headers=(IDEMPOTENCY_KEY, MIN_INDEX),
+    headers=(IDEMPOTENCY_KEY, IF_MATCH, MIN_INDEX),
     problems=("request_timeout", "precondition_failed", "schedule_not_found", *PROBLEMS_OF_PUBLISHES),
 )
 
@@ -137,15 +148,21 @@ class ScheduleRoutes(Routes):
                 settings = read_schedule(await request.body() or b"{}", depth_max=self._limits.json_depth_max)
                 await self._wait_min_index(request)
                 await self._confirm_token(request)
-                return _response(await schedules.put(topic, name, settings, deadline_ms=request.deadline_ms))
+                account, if_version = _account_of(request.caller), _condition(request)
+                info = await schedules.put(
+                    topic, name, settings, account=account, if_version=if_version, deadline_ms=request.deadline_ms
+                )
+                return _response(request, info)
             case "DELETE":
                 await refuse_body(request)
                 await self._wait_min_index(request)
-                index = await schedules.delete(topic, name, deadline_ms=request.deadline_ms)
+                index = await schedules.delete(
+                    topic, name, if_version=_condition(request), deadline_ms=request.deadline_ms
+                )
                 return Response(encode(ScheduleDeletedAnswer(DELETED, topic, name)), index=index)
             case _:
                 await self._wait_to_read(request)
-                return _response(await schedules.get(topic, name))
+                return _response(request, await schedules.get(topic, name))
 
     async def _pause(self, request: Request, *, is_paused: bool) -> Response:
         schedules, topic, name = self._service.schedules, request.topic, request.variable("schedule")
@@ -154,7 +171,10 @@ class ScheduleRoutes(Routes):
         if not is_paused:
             _require_publish(request)
             await self._confirm_token(request)
-        return _response(await schedules.pause(topic, name, is_paused=is_paused, deadline_ms=request.deadline_ms))
+        info = await schedules.pause(
+            topic, name, is_paused=is_paused, if_version=_condition(request), deadline_ms=request.deadline_ms
+        )
+        return _response(request, info)
 
     async def run(self, request: Request) -> Response:
         _require_publish(request)
@@ -162,9 +182,15 @@ class ScheduleRoutes(Routes):
         key = read_idempotency_key(request.headers(IDEMPOTENCY_KEY.name))
         await refuse_body(request)
         await self._wait_min_index(request)
-        return _response(
-            await schedules.run(topic, name, key=key, account=request.caller, deadline_ms=request.deadline_ms)
+        info = await schedules.run(
+            topic,
+            name,
+            key=key,
+            account=request.caller,
+            if_version=_condition(request),
+            deadline_ms=request.deadline_ms,
         )
+        return _response(request, info)
 
 
 def _require_publish(request: Request) -> None:
@@ -172,6 +198,23 @@ def _require_publish(request: Request) -> None:
         raise forbidden(request.caller, Role.PUBLISH, request.topic)
 
 
-def _response(info: ScheduleInfo) -> Response:
-    headers = {"Location": f"/v1/topics/{info.topic}/schedules/{info.name}"} if info.is_new else {}
-    return Response(encode(shown_schedule(info)), status=201 if info.is_new else 200, index=info.index, headers=headers)
+def _condition(request: Request) -> int:
+    if_match, if_none_match = request.header(IF_MATCH.name), request.header(IF_NONE_MATCH.name)
+    return read_condition(if_match, if_none_match, may_create=request.method == "PUT")
+
+
+def _account_of(caller: Caller) -> ScheduleAccount | None:
+    """Returns None while access control is off."""
+    if caller.usage is None:
+        return None
+    quotas = None if caller.quotas is None else OwnerQuotas(caller.quotas, caller.topics(Role.PUBLISH))
+    return ScheduleAccount(ScheduleOwner(caller.name, caller.is_web_token), quotas, caller.usage.quotas != NO_QUOTAS)
+
+
+def _response(request: Request, info: ScheduleInfo) -> Response:
+    shown, headers = shown_schedule(info), {"ETag": f'"{info.row.version:x}"'}
+    if request.method != "PUT" and not request.caller.may(Role.CONSUME, request.topic):
+        shown = replace(shown, message=msgspec.Raw(b"null"), partition_key=None, headers=None)
+    if info.is_new:
+        headers["Location"] = f"/v1/topics/{info.topic}/schedules/{info.name}"
+    return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)

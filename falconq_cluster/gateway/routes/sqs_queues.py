@@ -20,6 +20,7 @@ from falconq_cluster.gateway.declarations import (
     describe,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import QueueSummaryAnswer
 from falconq_cluster.gateway.routes.base import Routes
@@ -64,13 +65,13 @@ QUEUE: dict[str, HttpOperation] = {
         tag="Topics",
         role=Role.MANAGE,
         text="An existing topic becomes a queue. A name that ends in `.fifo` makes a FIFO queue.",
-        headers=(MIN_INDEX,),
+        headers=(IF_MATCH, IF_NONE_MATCH, MIN_INDEX),
         body=Body(content={JSON: QueueBody}, is_required=False, examples={JSON: _EXAMPLE}),
         replies=(
             HttpReply(text="The queue with its new attributes.", body=QueueAnswer),
             HttpReply(text="The queue was created.", status=201, body=QueueAnswer),
         ),
-        problems=("topic_not_found", "other_shard", "operation_unknown", *PROBLEMS_OF_WRITES),
+        problems=("topic_not_found", "other_shard", "precondition_failed", "operation_unknown", *PROBLEMS_OF_WRITES),
     ),
 }
 
@@ -89,6 +90,7 @@ class QueueRoutes(Routes):
             return _shown(await self._queues.queue(request.caller, topic))
         body = await self._read_body(request, QueueBody)
         await self._wait_min_index(request)
+        await self._check_existence(request, lambda: self._queues.queue(request.caller, topic))
         return _shown(
             await self._queues.declare(
                 request.caller, topic, body.attributes, body.tags, deadline_ms=request.deadline_ms

@@ -7,14 +7,13 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import TopicInfo, TopicRequest
-from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     JSON,
@@ -27,12 +26,12 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Name,
     Scope,
-    Text,
     page_size,
 )
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA, read_settings
 from falconq_cluster.gateway.rendering.answers import encode, shown_topic, topic_version
@@ -45,21 +44,11 @@ from falconq_cluster.gateway.rendering.shapes import (
     TopicPurgedAnswer,
 )
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
-from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
+from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
 
 MAX = page_size("topics", most=1000, default=100)
 AFTER = Name(name="after", text="Last name on the previous page.")
-IF_MATCH = Text(
-    name="If-Match",
-    text="Proceed only if the topic has this `ETag`, including its quotes; `*`: only if it exists.",
-    pattern=r'^(\*|"[^",]*")$',
-)
-IF_NONE_MATCH = Text(
-    name="If-None-Match",
-    text="`*`: proceed only if the topic does not exist; not allowed with `If-Match`.",
-    pattern=r"^\*$",
-)
 SETTINGS_EXAMPLE = {"partitions": 4, "levels": ["low", "normal", "high"]}
 PROBLEMS_OF_CHANGES = ("precondition_failed", "other_shard", *PROBLEMS_OF_WRITES)
 
@@ -135,12 +124,10 @@ PURGE = HttpOperation(
     role=Role.MANAGE,
     text="Messages in flight are removed too. The topic, its settings and its consumers stay.",
     parameters=(DELAYED,),
-    headers=(MIN_INDEX,),
+    headers=(IF_MATCH, MIN_INDEX),
     replies=(HttpReply(text="The topic is empty.", body=TopicPurgedAnswer),),
-    problems=("topic_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
+    problems=("topic_not_found", "precondition_failed", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
 )
-
-_ETAG = re.compile(r'"([1-9a-f][0-9a-f]{0,15})"')
 
 
 class TopicRoutes(Routes):
@@ -186,6 +173,11 @@ class TopicRoutes(Routes):
         delayed = request.parameters.choice(DELAYED) == "true"
         await refuse_body(request)
         await self._wait_min_index(request)
+        if_version = read_condition(request.header(IF_MATCH.name), None, may_create=False)
+        if if_version not in (ANY_VERSION, EXISTING_VERSION):
+            await self._service.confirm_read(request.deadline_ms)
+            if (await self._service.topic(topic)).version != if_version:
+                raise FalconQError("precondition_failed", f"topic {topic!r} has another ETag; nothing was purged")
         purged = await self._service.purge_topic(topic, delayed=delayed, deadline_ms=request.deadline_ms)
         return Response(encode(TopicPurgedAnswer(PURGED, topic, purged.count)), index=purged.index)
 
@@ -261,23 +253,3 @@ def _shown(topic: TopicInfo) -> Response:
     if topic.is_new:
         headers["Location"] = f"/v1/topics/{topic.topic}"
     return Response(encode(shown_topic(topic)), status=201 if topic.is_new else 200, index=topic.index, headers=headers)
-
-
-def read_condition(if_match: str | None, if_none_match: str | None, *, may_create: bool) -> int:
-    """Returns the required version, or one of `*_VERSION`. Raises: bad_request, precondition_failed."""
-    if if_none_match is not None:
-        if not may_create or if_none_match.strip() != "*" or if_match is not None:
-            text = "header 'If-None-Match' must be '*', and is allowed only in a PUT without If-Match"
-            raise bad_field("If-None-Match", text)
-        return MISSING_VERSION
-    if if_match is None:
-        return ANY_VERSION
-    tag = if_match.strip()
-    if tag == "*":
-        return EXISTING_VERSION
-    if "," in tag or not tag.endswith('"'):
-        raise bad_field("If-Match", "header 'If-Match' must be '*' or one ETag, including its quotes")
-    match = _ETAG.fullmatch(tag)
-    if match is None:
-        raise FalconQError("precondition_failed", "header 'If-Match' has an ETag that no topic ever had; read it again")
-    return int(match[1], 16)

@@ -12,7 +12,19 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from unittest.mock import patch
 
-from tests.sim.ablations import disk, elections, keys, log, machine, members, ordering, releases, retention, snapshots
+from tests.sim.ablations import (
+    disk,
+    elections,
+    keys,
+    log,
+    machine,
+    members,
+    ordering,
+    releases,
+    retention,
+    schedules,
+    snapshots,
+)
 from tests.sim.ablations.patches import Patches
 
 
@@ -256,6 +268,16 @@ ABLATIONS: dict[str, Ablation] = {
         "a turn delivers a cancelled message", keys.trusts_a_run_after_an_edit, 5, kinds=("fairness",)
     ),
     "key-lost": Ablation("taken messages count as lost", keys.counts_taken_messages_as_lost, 20, kinds=("fairness",)),
+    "schedule-leader": Ablation(
+        "a new leader runs no schedule", schedules.leaves_a_new_leader_asleep, 15, kinds=("schedules",)
+    ),
+    "schedule-resume": Ablation(
+        "a late resume publishes a time again", schedules.trusts_a_late_resume, 15, kinds=("schedules",)
+    ),
+    "schedule-rate": Ablation(
+        "runs ignore the rate of their token", schedules.ignores_the_rate_of_the_owner, 5, kinds=("schedules",)
+    ),
+    "schedule-rewind": Ablation("a schedule stays a year ahead", schedules.never_rewinds, 15, kinds=("schedules",)),
     "pause": Ablation("a paused consumer gets messages", ordering.delivers_while_paused, 15, kinds=("ordering",)),
     "seek": Ablation("a seek keeps the leases", ordering.keeps_leases_after_a_seek, 15, kinds=("ordering",)),
     "expiry": Ablation("a consumer expires after half of its time", ordering.expires_early, 15, kinds=("ordering",)),

@@ -1,8 +1,11 @@
 """Simulated schedules on a fair topic, whose consumer has delivery rates.
 
-The leaders run the schedules. One is never touched, and an operator replaces, pauses, runs and deletes the others.
+The leaders run the schedules. One is never touched, and a few belong to a tenant whose rate is too low for them. In
+most runs an operator replaces, pauses, runs and deletes others. In the rest, no edit wakes a new leader.
 
 - Every time of the untouched schedule is published once, or counted as missed or refused.
+- It still runs after the faults, and no schedule stays far ahead.
+- No leader gives the tenant more runs than its rate allows.
 - No schedule publishes twice for one time.
 - No second has more deliveries than a rate and its burst allow, in total or for one key.
 """
@@ -14,25 +17,31 @@ from datetime import datetime
 from functools import partial
 
 import msgspec
+from msgspec.structs import astuple, replace
 
-from falconq_cluster.broker.api.schedules import SCHEDULED_AT, ScheduledMessage
+from falconq_cluster.broker.api.schedules import SCHEDULED_AT, OwnerQuotas, ScheduledMessage
 from falconq_cluster.broker.delivery.polls import ranges_of
 from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.consumers import ConsumerSet, ConsumerSettings, Rate, SetRatedConsumer
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull
 from falconq_cluster.machine.commands.schedules import (
+    ANY_SCHEDULE,
     DeleteSchedule,
+    DeleteScheduleVersion,
     PauseSchedule,
     RunSchedule,
     ScheduleOptions,
+    ScheduleOwner,
     ScheduleSet,
+    SetOwnedSchedule,
     SetSchedule,
     Timing,
 )
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, TopicSet
+from falconq_cluster.machine.events import SchedulesRan
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, Retention, Retry, TopicSettings
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.workers import settlements
@@ -41,7 +50,9 @@ from tests.sim.world.time import US_PER_MS, Violation
 
 TOPIC, CONSUMER = "timers", "limited"
 STEADY, CHANGED = "steady", ("ash", "elm")
-EVERY_MS = 1000
+TENANT, OF_TENANT = ScheduleOwner("tenant"), ("tenant-1", "tenant-2", "tenant-3")
+TENANT_QUOTAS = OwnerQuotas(Quotas(publishes_per_second=1), (TOPIC,))
+EVERY_MS, YEAR_MS = 1000, 365 * 86_400_000
 RATE, KEY_RATE = Rate(12, 1000, 4), Rate(5, 1000, 2)
 KEYS = ("flood", "flood", "fir", "oak")
 
@@ -53,7 +64,11 @@ class Schedules(Workload):
     pace_ms_min = 200
 
     def start(self):
-        self._first_ms = 0
+        self._first_ms = self._stopped_ms = 0
+        self._is_working = False
+        self._has_operator = self._random.random() < 0.6
+        self._tenant_runs = defaultdict(list)
+        """The elapsed times of the tenant's runs, by term."""
         self._deliveries = defaultdict(deque)
         """The elapsed times of the last second's deliveries, by key, and under None for all keys."""
         given = TopicSettings(deliveries_max=0, retry=Retry(0, 0), retention=Retention())
@@ -61,13 +76,16 @@ class Schedules(Workload):
             lambda: SetFairTopic(0, TOPIC, ANY_VERSION, is_change=False, given=given, fairness="key"),
             lambda: SetRatedConsumer(0, TOPIC, CONSUMER, ConsumerSettings(), rate=RATE, key_rate=KEY_RATE),
             lambda: self._set(STEADY, Timing(every_ms=EVERY_MS), ScheduleOptions()),
+            *(partial(self._set_for_tenant, name) for name in OF_TENANT),
         )
 
     def _set_up(self, *steps):
         if not steps:
-            for begin in (self._publish, self._operate, self._work, self._work):
-                self._soon(begin, 10)
             return
+        if len(steps) == len(OF_TENANT) and not self._is_working:
+            self._is_working = True
+            for begin in (self._publish, self._work, self._work, *[self._operate] * self._has_operator):
+                self._soon(begin, 10)
 
         def then(request):
             is_done = isinstance(request.result, TopicSet | ConsumerSet | ScheduleSet)
@@ -88,11 +106,15 @@ class Schedules(Workload):
         times = [host.node.node.raft.log_time_ms() for host in self._cluster.live_hosts()]
         return max(times, default=0) + EVERY_MS
 
-    def _set(self, name, timing, options):
+    def _set(self, name, timing, options, quotas=None):
         # Each version has another message, because a new timing may bring a time back.
         body = STEADY.encode() if name == STEADY else self._clients.next_marker("s")
-        message = msgspec.msgpack.encode(ScheduledMessage(b'"%b"' % body, partition_key=name))
+        message = msgspec.msgpack.encode(ScheduledMessage(b'"%b"' % body, partition_key=name, quotas=quotas))
         return SetSchedule(0, TOPIC, name, timing, options, message, self._soon_ms(), 10)
+
+    def _set_for_tenant(self, name):
+        plain = self._set(name, Timing(every_ms=EVERY_MS), ScheduleOptions(name == OF_TENANT[0]), TENANT_QUOTAS)
+        return SetOwnedSchedule(*astuple(plain), TENANT, len(OF_TENANT))
 
     def _publish(self):
         marker, count = self._clients.next_marker("r"), self._random.randint(1, 4)
@@ -116,26 +138,41 @@ class Schedules(Workload):
         random = self._random
         name = random.choice(CHANGED)
         timing = random.choice((Timing(every_ms=EVERY_MS), Timing(every_ms=1500), Timing("* * * * *", "Asia/Tokyo")))
-        operations = [self._set(name, timing, ScheduleOptions(random.random() < 0.5, random.random() < 0.5))]
-        if (row := self._rows().get(name)) is not None:
+        plain = self._set(name, timing, ScheduleOptions(random.random() < 0.5, random.random() < 0.5))
+        row, operations = self._rows().get(name), [plain]
+        if self._latest() is not None and self._latest().cluster.version >= SetOwnedSchedule.since:
+            # A next run that is a year ahead was computed just before the clock was set back.
+            ahead = replace(plain, next_ms=plain.next_ms + random.choice((0, YEAR_MS)))
+            expected = ANY_SCHEDULE if row is None else row.version
+            operations.append(SetOwnedSchedule(*astuple(ahead), ScheduleOwner("operator"), 10, expected))
+        if row is not None:
             operations += [
                 PauseSchedule(0, TOPIC, name, not row.is_paused, row.version, self._soon_ms()),
                 RunSchedule(0, TOPIC, name, row.version, Part(0, 0, 1, pack_record(b'"now"', name)), 1),
-                DeleteSchedule(0, TOPIC, name),
+                random.choice((DeleteSchedule(0, TOPIC, name), DeleteScheduleVersion(0, TOPIC, name, row.version))),
             ]
+            if random.random() < 0.5 and row.next_ms <= self._soon_ms():
+                late = PauseSchedule(0, TOPIC, name, False, row.version, row.next_ms)
+                self._world.at((EVERY_MS + 100) * US_PER_MS, partial(self._resume_late, late))
         self._submit(random.choice(operations), lambda _request: self._soon(self._operate, 600))
+
+    def _resume_late(self, resume):
+        """The resume was computed before the last run, and arrives after somebody's pause."""
+        self._submit(replace(resume, is_paused=True), lambda _request: self._submit(resume, ignore))
 
     def stop(self):
         super().stop()
+        self._stopped_ms = self._soon_ms() - EVERY_MS
         self._pause_all()
 
     def _pause_all(self):
-        """Lets the log come to rest, so that the nodes can be compared."""
-        for name, row in self._rows().items():
-            if not row.is_paused:
-                self._clients.submit(
-                    self._any_host(), PauseSchedule(0, TOPIC, name, True, row.version, 0), b"", 1000, ignore
-                )
+        """Lets the log come to rest, so that the nodes can be compared. A pause would wake the leader, so it waits."""
+        rows, far_ms = self._rows(), self._soon_ms() + YEAR_MS // 2
+        if STEADY in rows and (rows[STEADY].is_paused or rows[STEADY].next_ms > self._stopped_ms):
+            for name, row in rows.items():
+                if not row.is_paused and row.next_ms < far_ms:
+                    pause = PauseSchedule(0, TOPIC, name, True, row.version, 0)
+                    self._clients.submit(self._any_host(), pause, b"", 1000, ignore)
         self._world.at(300 * US_PER_MS, self._pause_all)
 
     def is_finished(self):
@@ -143,6 +180,9 @@ class Schedules(Workload):
 
     def replayed(self, applied, operations, views):
         topic = views.state.topics.get(TOPIC)
+        ran = {name for event in applied.events if isinstance(event, SchedulesRan) for _, name, _, _ in event.runs}
+        for _ in ran.intersection(OF_TENANT):
+            self._ran_for_tenant(applied)
         for operation, result in zip(operations, applied.results, strict=True):
             if isinstance(result, ScheduleSet) and result.is_new and operation.name == STEADY:
                 self._first_ms = operation.next_ms
@@ -152,6 +192,13 @@ class Schedules(Workload):
                     for record in iter_records(stored.records):
                         self._delivered(None, RATE, at_ms)
                         self._delivered(record.key, KEY_RATE, at_ms)
+
+    def _ran_for_tenant(self, applied):
+        """Its rate of one in a second allows a burst of one, and a run whenever something is left."""
+        times_ms = self._tenant_runs[applied.term]
+        times_ms.append(applied.elapsed_ms)
+        if any(count > 2 + (times_ms[-1] - at_ms + 100) // 1000 for count, at_ms in enumerate(reversed(times_ms), 1)):
+            raise Violation(f"the tenant's runs at {times_ms} exceed its rate")
 
     def _delivered(self, key, rate, at_ms):
         window = self._deliveries[key]

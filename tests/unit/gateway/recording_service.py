@@ -82,11 +82,18 @@ class AnySchedule:
         return ScheduleInfo(topic=topic, name=name, row=row, message=ScheduledMessage(b"1"), index=1)
 
     put = pause = run = get
+    count = 1
+
+    def charge_runs_to(self, usages):
+        self.usages = usages
+
+    def of_token(self, token, after, limit):
+        return [("reports", "nightly")]
 
     async def page(self, topic, after, limit):
         return [await self.get(topic, "nightly")], False
 
-    async def delete(self, topic, name, *, deadline_ms):
+    async def delete(self, topic, name, *, if_version, deadline_ms):
         return 1
 
 

@@ -164,7 +164,11 @@ class ConsumerAnswer(msgspec.Struct, frozen=True, rename="camel"):
         ),
     ] = msgspec.field(name="failed")
     errors: Annotated[
-        list[LastErrorAnswer], describe(f"The last {ERRORS_MAX} different errors that workers gave, the newest first.")
+        list[LastErrorAnswer],
+        describe(
+            f"The last {ERRORS_MAX} different errors that workers gave, the newest first; "
+            "empty without the role `consume`."
+        ),
     ] = msgspec.field(name="lastErrors")
 
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.gateway.declarations import (
@@ -22,6 +24,7 @@ from falconq_cluster.gateway.declarations import (
     page_size,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
@@ -73,7 +76,7 @@ CONSUMER: dict[str, HttpOperation] = {
         role=Role.MANAGE,
         text="Omitted settings stay unchanged; a new consumer gets their defaults. The `start` of an existing "
         "consumer can't be changed; use seek.",
-        headers=(MIN_INDEX,),
+        headers=(IF_MATCH, IF_NONE_MATCH, MIN_INDEX),
         body=Body(
             content={JSON: ConsumerBody}, is_required=False, examples={JSON: {"start": "latest", "leaseMs": 60000}}
         ),
@@ -81,7 +84,7 @@ CONSUMER: dict[str, HttpOperation] = {
             _SHOWN,
             HttpReply(text="The consumer was created.", status=201, body=ConsumerAnswer, headers=("Location",)),
         ),
-        problems=("topic_not_found", "already_exists", *PROBLEMS_OF_WRITES),
+        problems=("topic_not_found", "already_exists", "precondition_failed", *PROBLEMS_OF_WRITES),
     ),
     "PATCH": HttpOperation(
         id="patchConsumer",
@@ -175,12 +178,14 @@ class ConsumerRoutes(Routes):
                 return Response(encode(ConsumerDeletedAnswer(DELETED, topic, consumer)), index=index)
             case _:
                 await self._wait_to_read(request)
-                return _response(await self._service.consumer(topic, consumer))
+                return _response(request, await self._service.consumer(topic, consumer))
 
     async def _set(self, request: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
         body = await self._read_body(request, ConsumerBody)
         given = read_consumer_settings(body)
         await self._wait_min_index(request)
+        if not is_change:
+            await self._check_existence(request, partial(self._service.consumer, topic, consumer))
         asked = ConsumerRequest(
             topic=topic,
             consumer=consumer,
@@ -191,7 +196,7 @@ class ConsumerRoutes(Routes):
             is_change=is_change,
             deadline_ms=request.deadline_ms,
         )
-        return _response(await self._service.set_consumer(asked))
+        return _response(request, await self._service.set_consumer(asked))
 
     async def seek(self, request: Request) -> Response:
         """Moves the consumer to a position and ends its leases."""
@@ -199,18 +204,21 @@ class ConsumerRoutes(Routes):
         to = read_position((await self._read_body(request, SeekBody)).to, "to")
         await self._wait_min_index(request)
         asked = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=request.deadline_ms)
-        return _response(await self._service.seek_consumer(asked))
+        return _response(request, await self._service.seek_consumer(asked))
 
     async def _pause(self, request: Request, *, is_paused: bool) -> Response:
         topic, consumer = request.topic, request.variable("consumer")
         await refuse_body(request)
         await self._wait_min_index(request)
         return _response(
-            await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=request.deadline_ms)
+            request,
+            await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=request.deadline_ms),
         )
 
 
-def _response(info: ConsumerInfo) -> Response:
+def _response(request: Request, info: ConsumerInfo) -> Response:
     shown = shown_consumer(info)
+    if not request.caller.may(Role.CONSUME, request.topic):  # Workers' errors often quote messages.
+        shown = replace(shown, errors=[])
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}
     return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)

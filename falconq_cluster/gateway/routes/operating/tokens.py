@@ -27,7 +27,9 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Scope,
+    Text,
     describe,
+    page_size,
 )
 from falconq_cluster.gateway.http.access import digest_of
 from falconq_cluster.gateway.http.audit import acts_on
@@ -36,7 +38,7 @@ from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.quotas import TokenQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.base import READ, Backend, Routes, refuse_body
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes, next_page, refuse_body
 from falconq_cluster.times import rfc3339
 
 SECRET_BYTES = 32
@@ -111,6 +113,20 @@ class TokenRevokedAnswer(msgspec.Struct, frozen=True):
     name: Annotated[str, describe("Name of the token.")]
 
 
+class TokenScheduleAnswer(msgspec.Struct, frozen=True):
+    """A schedule that a token has set."""
+
+    topic: Annotated[str, describe("Topic name.")]
+    schedule: Annotated[str, describe("Schedule name.")]
+
+
+class TokenSchedulePageAnswer(msgspec.Struct, frozen=True):
+    """One page of a token's schedules, sorted by topic and name."""
+
+    schedules: Annotated[list[TokenScheduleAnswer], describe("Schedules on this page.")]
+    next: Annotated[str | None, describe("Value of `after` for the next page; null on the last page.")]
+
+
 TOKENS: dict[str, HttpOperation] = {
     "GET": HttpOperation(
         id="listTokens",
@@ -148,6 +164,7 @@ TOKEN: dict[str, HttpOperation] = {
         id="revokeToken",
         scope=Scope.DIRECTORY,
         summary="Revoke an access token",
+        text="The schedules that it has set go on, within the quotas that it had.",
         tag="Access",
         role=Role.ADMIN,
         headers=(MIN_INDEX,),
@@ -167,6 +184,20 @@ TOKEN_KEYS = HttpOperation(
     replies=(HttpReply(text="The key pair.", body=KeyPair, headers=("Cache-Control",)),),
     problems=("token_not_found", "precondition_failed", *PROBLEMS_OF_READS),
 )
+MAX = page_size("schedules", most=1000, default=100)
+AFTER = Text(name="after", text="Topic and name of the last schedule on the previous page, as in `reports/nightly`.")
+TOKEN_SCHEDULES = HttpOperation(
+    id="listTokenSchedules",
+    scope=Scope.SHARD,
+    summary="List the schedules that a token has set",
+    tag="Access",
+    role=Role.ADMIN,
+    text="Schedules go on after their token is revoked, so the token need not exist.",
+    parameters=(MAX, AFTER, CONSISTENCY),
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="One page.", body=TokenSchedulePageAnswer, headers=("Link",)),),
+    problems=PROBLEMS_OF_READS,
+)
 
 
 class TokenRoutes(Routes):
@@ -181,6 +212,7 @@ class TokenRoutes(Routes):
         return [
             Route((*READ, "POST"), "/v1/tokens", self.tokens, TOKENS),
             Route(READ, "/v1/tokens/{token}/keys", self.keys, TOKEN_KEYS),
+            Route(READ, "/v1/tokens/{token}/schedules", self.schedules, TOKEN_SCHEDULES),
             Route(("DELETE",), "/v1/tokens/{token}", self.revoke, TOKEN),
         ]
 
@@ -233,6 +265,16 @@ class TokenRoutes(Routes):
 
     def _key_pair(self, token: Token) -> KeyPair:
         return KeyPair(token.name, secret_access_key(self._key_secret, token.digest))
+
+    async def schedules(self, request: Request) -> Response:
+        """Returns one page of the schedules that a token has set in this shard."""
+        limit = request.parameters.number_or_default(MAX)
+        topic, _, name = (request.parameters.text(AFTER) or "").partition("/")
+        async with self._large_read(request, self._service.schedules.count):
+            found = self._service.schedules.of_token(request.variable("token"), (topic, name), limit + 1)
+            following = "/".join(found[limit - 1]) if len(found) > limit else None
+            body = encode(TokenSchedulePageAnswer([TokenScheduleAnswer(*each) for each in found[:limit]], following))
+        return Response(body, headers=next_page(request, limit, following))
 
     async def revoke(self, request: Request) -> Response:
         """Revokes one token."""

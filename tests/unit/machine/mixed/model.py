@@ -45,7 +45,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
-from falconq_cluster.machine.commands.schedules import RunDueSchedules, RunOutcome, RunSchedule
+from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, RunOutcome, RunSchedule
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed, RemoveSettled
 from falconq_cluster.machine.delivery.key_turns import TURNS_PER_PULL
@@ -307,6 +307,10 @@ class Model:
                 self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result)
             case SetClockBack() if self._tx.events:
                 self._set_back(self._tx.events[-1].step_ms)
+            case PauseSchedule():
+                topic = self.topics[operation.topic]
+                row = topic.state.schedules[operation.name]
+                assert (row.version, row.next_ms) not in topic.runs, f"{operation} has brought a run back"
             case RunDueSchedules():
                 self._run_schedules(operation)
             case Settle() | AckRanges():
@@ -330,6 +334,7 @@ class Model:
         """Delays keep their remaining wait. What had expired is delivered only where no consumer has skipped it."""
         now_ms = self._tx.log_time_ms
         for topic in self.topics.values():
+            topic.runs.clear()  # Whoever rewinds a schedule decides which of its times come again.
             for message in topic.scheduled.values():
                 message.due_ms -= step_ms
             for message in topic.messages.values():

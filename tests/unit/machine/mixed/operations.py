@@ -460,7 +460,10 @@ def use_schedule(w, kind):
     if not row:
         return None
     if kind is schedules.PauseSchedule:
-        return kind(*w.head(), name, w.pick(True, False, False), row.version, w.node.now_ms + row.timing.every_ms)
+        # A resume may have been computed before a run.
+        past = sorted(due_ms for version, due_ms in w.replicas.model.topics[w.topic].runs if version == row.version)
+        next_ms = w.pick(w.node.now_ms + row.timing.every_ms, *past[-2:])
+        return kind(*w.head(), name, w.pick(not row.is_paused, not row.is_paused, False), row.version, next_ms)
     return kind(*w.head(), name, row.version, _scheduled_part(w), w.config.partitions, w.pick("", "once"))
 
 

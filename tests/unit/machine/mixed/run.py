@@ -38,12 +38,14 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import Home
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, SetOwnedSchedule, SetSchedule
 from falconq_cluster.machine.commands.sqs import SetQueue
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     ApplyRetention,
     DeleteTopic,
     EraseDeleted,
+    Purge,
     RemoveSettled,
     SetFairTopic,
     SetTopic,
@@ -392,6 +394,22 @@ class StragglerRun(Run):
             if isinstance(leased, Leased):
                 settle = _acknowledgement(leased)
                 self._apply(replace(settle, items=[item for item in settle.items if w.random.random() < 0.9]))
+
+
+class ScheduleRun(Run):
+    """A run on one topic whose messages all come from schedules, and are edited, leased and removed."""
+
+    def _set_up(self):
+        w = self.workload
+        w.topic_names, w.consumer_names = w.topic_names[:1], w.consumer_names[:2]
+        super()._set_up()
+        self.weights = {kind: weight / 30 for kind, weight in self.weights.items() if kind not in ESSENTIAL}
+        self.weights |= {RunDueSchedules: 8, PauseSchedule: 2, SetSchedule: 1, SetOwnedSchedule: 1, ChangeMessage: 2}
+        self.weights |= {LeasePull: w.pick(0.5, 2), Settle: 2, ReleaseScheduled: 1, ApplyRetention: 0.5, Purge: 0.2}
+
+    def _step(self):
+        self.node.now_ms += 30
+        super()._step()
 
 
 def _acknowledgement(leased):

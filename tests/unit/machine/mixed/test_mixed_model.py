@@ -8,7 +8,7 @@ from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.moved import OF_MOVES, MovedRun
 from tests.unit.machine.mixed.operations import GENERATORS
 from tests.unit.machine.mixed.replicas import DivergenceError
-from tests.unit.machine.mixed.run import OPERATIONS, Run
+from tests.unit.machine.mixed.run import OPERATIONS, Run, ScheduleRun
 
 SEARCHED_SEEDS = range(1, 201)
 
@@ -16,9 +16,9 @@ KEPT_SEEDS = (458379566, 458379624)
 """They reach a move task whose pull only drops messages, and a dropped index whose ring holds an empty key."""
 
 
-def run_until_a_seed_fails():
+def run_until_a_seed_fails(kind=Run):
     for seed in SEARCHED_SEEDS:
-        Run(seed).run()
+        kind(seed).run()
 
 
 def test_every_operation_of_the_codec_has_a_generator():
@@ -37,6 +37,13 @@ def test_a_family_that_moves_between_shards_behaves_like_an_unmoved_twin(seed):
     assert run.replicas.effects["FinishImport"] > 2
 
 
+def test_schedules_whose_messages_are_edited_and_leased_agree_with_the_model():
+    runs = [ScheduleRun(seed) for seed in range(1, 4)]
+    for run in runs:
+        run.run()
+    assert sum(run.replicas.effects["RunDueSchedules"] for run in runs) > 20
+
+
 def test_a_seed_repeats_exactly():
     first, second = Run(1), Run(1)
     first.run()
@@ -47,3 +54,11 @@ def test_a_seed_repeats_exactly():
 def test_the_twin_notices_rows_that_are_written_in_the_order_of_memory():
     with guard_disabled("P18-order"), pytest.raises(DivergenceError):
         run_until_a_seed_fails()
+
+
+def test_the_model_notices_a_late_resume_that_brings_a_run_back():
+    with (
+        guard_disabled("schedule-resume"),
+        pytest.raises(AssertionError, match=r"brought a run back|took effect twice"),
+    ):
+        run_until_a_seed_fails(ScheduleRun)

@@ -1,0 +1,94 @@
+"""Holds the runs of schedules to the quotas of the tokens that set them.
+
+- Every run takes one publish of its token's rate, whatever comes of it. So the rate also bounds the leader's CPU time.
+- The runs of a token that is over its rate wait, which costs nothing. Beyond `storedBytes` they are refused.
+- Runs go before the token's own publishes at the leader, which get what is left of the rate.
+- A schedule keeps the quotas that its token had, for the time after the token has expired or was revoked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from falconq_cluster.broker.api.schedules import OwnerQuotas
+from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.quotas.token_quotas import TOKENS_MAX, Usage, whose_of, with_defaults
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.schedules import ScheduleOwner
+from falconq_cluster.machine.format.rows import TokenRow
+from falconq_cluster.machine.stored_settings import Quotas
+from falconq_cluster.machine.views.topics import Views
+
+REST_MS_MIN = 100
+"""A token that is over its rate rests this long at least, so that its runs share entries."""
+
+
+@dataclass(slots=True)
+class _Share:
+    """What the schedules of one token have used."""
+
+    token: TokenRow | None
+    """The token that had the owner's name when the count began."""
+    usages: dict[OwnerQuotas | None, Usage]
+    """By the quotas that schedules have recorded, or under None by those of `token`."""
+    rests_until_ms: int = 0
+
+
+class Shares:
+    """The leader's count of what each token's schedules use. A new leader begins with a full second of each rate."""
+
+    def __init__(self, views: Callable[[], Views], clock: Clock, limits: BrokerLimits) -> None:
+        self._views, self._clock = views, clock
+        self._defaults = Quotas(
+            limits.token_publishes_per_second, limits.token_bytes_per_second, stored_bytes=limits.token_stored_bytes_max
+        )
+        self._shares: dict[ScheduleOwner | None, _Share] = {}
+        self.charge: Callable[[str, int, int], None] = lambda _whose, _count, _size: None
+        """Counts published messages and their size toward the token's requests at this node."""
+
+    def rest_ms(self, owner: ScheduleOwner | None) -> int:
+        """Returns how long the owner is known to be over its rate."""
+        share = self._shares.get(owner)
+        return 0 if share is None else max(share.rests_until_ms - self._clock.monotonic_ms(), 0)
+
+    def admits(self, owner: ScheduleOwner | None, recorded: OwnerQuotas | None) -> bool:
+        """Whether the owner's rate allows a run now. Otherwise `rest_ms` says for how long it does not."""
+        usage = self._usage(owner, recorded)
+        if usage is None or not (wait_ms := usage.wait_ms()):
+            return True
+        self._shares[owner].rests_until_ms = self._clock.monotonic_ms() + max(wait_ms, REST_MS_MIN)
+        return False
+
+    def spend(self, owner: ScheduleOwner | None, recorded: OwnerQuotas | None, size: int) -> str:
+        """Counts an admitted run with a message of this size, or 0. Returns the error code if that doesn't fit."""
+        usage, refusal = self._usage(owner, recorded), ""
+        if usage is not None:
+            try:
+                if size:
+                    usage.check(size)
+            except FalconQError as error:
+                size, refusal = 0, error.code.code
+            usage.take(1, size)
+            self.charge(usage.whose, 1, size)
+        return refusal
+
+    def _usage(self, owner: ScheduleOwner | None, recorded: OwnerQuotas | None) -> Usage | None:
+        if owner is None or recorded is None:
+            return None
+        state = self._views().state
+        token = None if owner.is_web_token else state.tokens.get(owner.name)
+        share = self._shares.get(owner)
+        if share is None or share.token != token:
+            if len(self._shares) > TOKENS_MAX + len(state.schedules.of_owners):
+                self._shares = {each: kept for each, kept in self._shares.items() if each in state.schedules.of_owners}
+            share = self._shares[owner] = _Share(token, {})
+        key = recorded if token is None else None
+        if key not in share.usages:
+            own = recorded if token is None else OwnerQuotas.of(token.quotas, token.roles)
+            whose = whose_of(owner.name, is_web_token=owner.is_web_token)
+            usage = Usage(whose, self._clock.monotonic_ms, lambda patterns: self._views().stored_bytes(patterns))
+            usage.limit(with_defaults(own.quotas, self._defaults), own.topics)
+            share.usages[key] = usage
+        return share.usages[key]
