@@ -15,6 +15,7 @@ import random
 import signal
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -41,7 +42,14 @@ from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.problems import why_not_listening
 from falconq_cluster.config.settings import Settings
-from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
+from falconq_cluster.errors import (
+    EXIT_CONFIGURATION,
+    EXIT_DISK,
+    ConfigurationError,
+    CorruptionError,
+    FalconQError,
+    StopProcess,
+)
 from falconq_cluster.gateway.http.endpoints import Endpoint
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
@@ -82,6 +90,7 @@ log = structlog.get_logger(__name__)
 SWITCH_INTERVAL_S = 0.0005
 """With Python's default, the sync thread would wait 5 ms for the interpreter's lock."""
 TRANSFER_TIMEOUT_S = 2.0
+LAST_TICK_MS = 500
 CLOSE_TIMEOUT_S = 5.0
 TRACES_TIMEOUT_S = 1.0
 
@@ -269,6 +278,7 @@ class _Process:
         self._history.log("node_stopping")
         self._node.raft.is_draining = True
         self._bulletins.stop()
+        await self._store_elapsed_time()
         await self._transfer_leadership()
         await self._gateway.drain(self._settings.drain_ms)
         self._shards.stop()
@@ -294,6 +304,15 @@ class _Process:
             return
         if error is not None:
             _end_process(stop_for("the store could not be closed", error))
+
+    async def _store_elapsed_time(self) -> None:
+        """Lets a quiet leader write a last entry, so that waits go on from here if all nodes are stopping."""
+        proposals, ended = self._node.proposals, asyncio.Event()
+        if proposals.upkeep.ticks.before_stop():
+            deadline_ms = self._clock.monotonic_ms() + LAST_TICK_MS
+            with suppress(FalconQError):  # Too many requests wait for an index, which must not prevent the stop.
+                proposals.index_waits.wait(self._node.raft.applied_index + 1, deadline_ms, lambda _: ended.set())
+                await ended.wait()
 
     async def _transfer_leadership(self) -> None:
         moved: asyncio.Future[bool] = asyncio.get_running_loop().create_future()

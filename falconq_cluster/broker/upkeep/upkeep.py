@@ -12,6 +12,7 @@ from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
 from falconq_cluster.broker.upkeep.retention import RetentionSweep
 from falconq_cluster.broker.upkeep.scheduled import ScheduledRelease
 from falconq_cluster.broker.upkeep.schedules import ScheduleRunner
+from falconq_cluster.broker.upkeep.ticks import Ticks
 from falconq_cluster.clock import Clock
 from falconq_cluster.machine.commands.schedules import RunOutcome
 from falconq_cluster.machine.events import (
@@ -67,10 +68,17 @@ class Upkeep:
         self._scheduled = ScheduledRelease(raft=raft, state=lambda: machine().state, clock=clock)
         self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits)
         self.schedule_shares = self._schedules.shares
+        self.ticks = Ticks(raft=raft, machine=machine, clock=clock)
 
     def take(self) -> list[bytes]:
         """On the leader: the upkeep commands to append now."""
-        return [*self._retention.take(), *self._expiry.take(), *self._scheduled.take(), *self._schedules.take()]
+        return [
+            *self._retention.take(),
+            *self._expiry.take(),
+            *self._scheduled.take(),
+            *self._schedules.take(),
+            *self.ticks.take(),
+        ]
 
     def applied(self, events: Sequence[Event]) -> None:
         """Passes an entry's events on, and counts removed messages and consumers."""
@@ -143,6 +151,7 @@ class Upkeep:
         self._expiry.consider()
         self._schedules.resume()
         self._scheduled.consider()
+        self.ticks.consider()
 
     def stop(self) -> None:
         """Stops proposing."""
@@ -150,3 +159,4 @@ class Upkeep:
         self._expiry.stop()
         self._schedules.stop()
         self._scheduled.stop()
+        self.ticks.stop()

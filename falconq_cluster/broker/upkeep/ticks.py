@@ -1,0 +1,134 @@
+"""The leader stores elapsed time while something waits for it, so that a restart of all nodes loses little (P11).
+
+Elapsed time resumes from the last entry, and a quiet cluster writes none. So the leader proposes a `Tick` now and then,
+until an entry has been stamped after the end of the last wait. A cluster without waits writes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.machine.commands.cluster import Tick
+from falconq_cluster.machine.commands.codec import Command, encode_command
+from falconq_cluster.machine.delivery.rates import is_at_rate
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.raft.ports import RaftView
+
+CHECK_MS = 1000
+INTERVAL_MS_MIN, INTERVAL_MS_MAX = 2000, 60_000
+PARTS = 10
+"""Within those bounds, a restart loses at most one of this many parts of a wait."""
+EXPIRY_INTERVAL_MS_MAX = JUMP_MS_MIN // 2
+"""Most consumers expire after a week without use, so this is the rate at which most unused clusters write."""
+NEVER_MS = 1 << 62
+LOOKED_AT_MAX = 2000
+"""Topics and consumers that are examined in one loop iteration."""
+
+
+class Ticks:
+    """Proposes `Tick` on the leader, and is idle elsewhere."""
+
+    def __init__(self, *, raft: RaftView, machine: Callable[[], Machine], clock: Clock) -> None:
+        self._raft, self._machine, self._clock = raft, machine, clock
+        self._timer: Timer | None = None
+        self._is_due = False
+        self._index = 0
+        """The applied index at the last check. The following fields describe the state at that index."""
+        self._has_ticked = False
+        self._quiet_since_ms = 0
+        """The elapsed time of the last entry that was no tick. Every wait has lasted at least since then."""
+        self._scan: Iterator[int] | None = None
+        self._interval_ms = NEVER_MS
+        """The shortest interval that the scan has found so far."""
+
+    def take(self) -> list[bytes]:
+        """Returns the command that the leader should append now, if there is one."""
+        is_due, self._is_due = self._is_due, False
+        return [encode_command(Command("", 0, 0, [Tick()]))] if is_due else []
+
+    def before_stop(self) -> bool:
+        """Proposes a last tick if this node leads and the cluster has been quiet. Returns whether it did."""
+        # Even without a wait: the next start would take the quiet time for an outage, which retention leaves out.
+        is_wanted = self._raft.is_leader and self._unstored_ms() >= CHECK_MS
+        if is_wanted:
+            self._tick()
+        return is_wanted
+
+    def consider(self) -> None:
+        """Starts the checks, if this node is the leader now."""
+        if self._timer is None and self._raft.is_leader:
+            self._timer = self._clock.call_later(until_tick_ms(self._clock, CHECK_MS), self._check)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _unstored_ms(self) -> int:
+        return self._raft.elapsed_ms() - self._machine().elapsed_ms
+
+    def _tick(self) -> None:
+        self._is_due = self._has_ticked = True
+        self._raft.request_step()
+
+    def _check(self) -> None:
+        self._timer, machine = None, self._machine()
+        if not self._raft.is_leader:
+            self._is_due = False
+            return
+        if machine.applied_index != self._index:
+            if not self._has_ticked or machine.applied_index != self._index + 1:
+                self._quiet_since_ms = machine.elapsed_ms
+            self._index, self._has_ticked = machine.applied_index, False
+            self._scan, self._interval_ms = self._intervals(), NEVER_MS
+        if self._scan is not None and self._unstored_ms() >= INTERVAL_MS_MIN:
+            found = list(islice(self._scan, LOOKED_AT_MAX))
+            self._interval_ms = min([self._interval_ms, *found])
+            if len(found) == LOOKED_AT_MAX:
+                self._timer = self._clock.call_later(1, self._check)
+                return
+            self._scan = None
+        if not self._has_ticked and self._unstored_ms() >= self._interval_ms:
+            self._tick()
+        self.consider()
+
+    def _intervals(self) -> Iterator[int]:
+        """Yields for each topic and consumer how soon it needs a tick. No entry may be applied in between."""
+        machine = self._machine()
+        state = machine.state
+        usual_ms = min(max((machine.elapsed_ms - self._quiet_since_ms) // PARTS, INTERVAL_MS_MIN), INTERVAL_MS_MAX)
+        if len(state.dedupe):
+            yield INTERVAL_MS_MAX
+        for topic in state.topics.values():
+            yield usual_ms if topic.redrive_left else NEVER_MS
+            for consumer in topic.consumers.values():
+                yield usual_ms if _has_wait(machine, topic, consumer) else _expiry_interval_ms(consumer)
+
+
+def _has_wait(machine: Machine, topic: TopicState, consumer: ConsumerState) -> bool:
+    """Whether a lease, the delay of a redelivery or the usage of a rate lasts beyond the last entry."""
+    in_flight, rates, stored_ms = consumer.in_flight, consumer.rates, machine.elapsed_ms
+    if in_flight.is_leased_at(stored_ms) or in_flight.ready_count_at(NEVER_MS, 0) > in_flight.ready_count_at(
+        stored_ms, 0
+    ):
+        return True
+    if rates is not None and (rates.first_usage is not None or is_at_rate(consumer, stored_ms)):
+        return True
+    for priority, line in enumerate(consumer.retries):
+        # A line knows only its first retry, which may be ready while later ones wait.
+        start, stop = (
+            keys.retry_due_key(topic.number, consumer.number, priority, (ms, 0, 0)) for ms in (stored_ms + 1, NEVER_MS)
+        )
+        if line.count and next(machine.reader.scan_keys(start, stop), None) is not None:
+            return True
+    return False
+
+
+def _expiry_interval_ms(consumer: ConsumerState) -> int:
+    after_ms = consumer.config.expire_after_ms
+    return min(max(after_ms // PARTS, INTERVAL_MS_MIN), EXPIRY_INTERVAL_MS_MAX) if after_ms else NEVER_MS
