@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -10,8 +11,8 @@ from msgspec.structs import replace
 from falconq_cluster.cli import backups
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
-from falconq_cluster.cli.options import AsJson, ShardName
-from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop
+from falconq_cluster.cli.options import AsJson, ShardName, Yes
+from falconq_cluster.cli.output import EXIT_USAGE, confirm, echo, print_json, show, stop
 from falconq_cluster.cli.tables import table
 from falconq_cluster.errors import quoted
 
@@ -41,6 +42,8 @@ def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Conn
             echo(f"it forms when all members are connected; not started or not reachable: {', '.join(missing)}")
     elif found.awaited_upgrades:
         echo(f"cluster version {found.cluster_version}; it rises after upgrading {', '.join(found.awaited_upgrades)}")
+    if found.log_time_ahead_ms:
+        echo(f"log time is {_ahead(found)} ahead of the members' clocks; see 'falconq cluster reset-clock --help'")
     rows = [
         (each.id, each.state, each.version, each.http_address, each.match_index, each.lag_ms) for each in found.nodes
     ]
@@ -129,3 +132,27 @@ def remove(
     with connection.client() as client:
         found = client.remove_member(member, shard=shard)
     show(found, as_json=as_json, text=f"{member} will be removed as soon as the other members can do without it")
+
+
+@app.command()
+@with_connection
+def reset_clock(*, shard: ShardName = None, yes: Yes = False, as_json: AsJson = False, connection: Connection) -> None:
+    """Set log time back to the members' clocks.
+
+    Use this after wrong clocks have taken log time far ahead. Correct the clocks first. No message is removed, leases
+    go on, and delayed messages keep their remaining wait.
+
+    Examples:
+        falconq cluster reset-clock
+    """
+    with connection.client() as client:
+        found, text = client.cluster(shard=shard), "log time is not ahead of the members' clocks; nothing was changed"
+        if found.log_time_ahead_ms != 0:
+            step = f" by {_ahead(found)}" if found.log_time_ahead_ms else ""
+            confirm(f"Set log time back{step}, to the members' clocks?", yes=yes)
+            found, text = client.reset_clock(shard=shard), "log time now follows the members' clocks"
+    show(found, as_json=as_json, text=text)
+
+
+def _ahead(cluster: Cluster) -> timedelta:
+    return timedelta(seconds=round((cluster.log_time_ahead_ms or 0) / 1000))

@@ -314,6 +314,8 @@ class Cluster(Answer, frozen=True):
     """The data format that all members can read. It rises when all have been upgraded."""
     awaited_upgrades: list[str] = []
     """The members that must be upgraded before the cluster version rises."""
+    log_time_ahead_ms: int | None = None
+    """How far log time is ahead of a majority's clocks. It is 0 below five seconds, and None if it is unknown."""
 
 
 class Origin(Answer, frozen=True):

@@ -132,6 +132,9 @@ class NodeStatus(Protocol):
     async def remove_member(self, name: str, *, deadline_ms: int) -> None:
         """Returns once the cluster is to be without this member. Raises: member_not_found, precondition_failed."""
 
+    async def reset_clock(self, *, deadline_ms: int) -> None:
+        """Returns once log time is not far ahead of the members' clocks. Raises: not_ready, precondition_failed."""
+
     def live(self) -> bool:
         """Whether the process works; false requests a restart."""
 

@@ -17,7 +17,7 @@ from typing import Protocol, assert_never
 from falconq_cluster.broker.upkeep.upkeep import Notable
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.gateway.ports import ClusterEvent
-from falconq_cluster.machine.events import ConsumerExpired, DeadLettered, TopicDeleted, TopicPurged
+from falconq_cluster.machine.events import ClockSetBack, ConsumerExpired, DeadLettered, TopicDeleted, TopicPurged
 from falconq_cluster.node.events import EVENTS_MAX, EventSet, new_event
 from falconq_cluster.raft.ports import EventLog
 
@@ -31,6 +31,7 @@ TEXTS: Mapping[str, str] = {
     "node_started": "{node} started with release {version}",
     "node_stopping": "{node} is stopping",
     "leader_stepped_down": "{node} stepped down: {reason}",
+    "log_time_stepped": "log time stepped forward by {step_ms} ms, to the clocks of a majority",
     "snapshot_installed": "{node} installed a snapshot from {source}, up to index {index}",
     "snapshot_given_up": "{node} abandoned a snapshot: {reason}",
     "disk_low": "the disk of {node} is low: {free_bytes} bytes are free",
@@ -114,6 +115,10 @@ class History:
 
     def applied(self, event: Notable) -> None:
         """Keeps what the last entry did. Only the leader reports dead letters."""
+        if isinstance(event, ClockSetBack):
+            self._log("log_time_set_back", step_ms=event.step_ms)
+            self._keep_of_entry("log_time_set_back", f"log time was set back by {event.step_ms} ms")
+            return
         topic = event.topic
         match event:
             case ConsumerExpired():

@@ -56,7 +56,8 @@ class NodeMetrics:
         metrics.rivals.inc(self._grown("rivals", core.admission.rivals_count))
         metrics.members.set(1 + len(core.others))
         metrics.peers_connected.set(sum(raft.is_connected(peer) for peer in core.others))
-        metrics.log_time_skew.set(-core.log_time.gap_ms() / 1000)
+        log_time_ms = raft.log_time_ms()
+        metrics.log_time_skew.set((log_time_ms - core.clock.wall_ms()) / 1000 if log_time_ms else 0)
 
     def _update_broker(self) -> None:
         metrics, counted = self._metrics, self._node.proposals.metrics

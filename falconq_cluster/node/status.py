@@ -18,7 +18,8 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
-from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember
+from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember, SetClockBack
+from falconq_cluster.machine.versions import require_version
 from falconq_cluster.node.activity import Sampler
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
@@ -78,6 +79,7 @@ class NodeReport:
             "version": __version__,
             "clusterVersion": self._node.machine.cluster.version,
             "awaitedUpgrades": raft.awaited_upgrades(),
+            "logTimeAheadMs": raft.log_time_ahead_ms(),
             "startedAt": own.started_at,
             "ready": not own.reasons,
             "reasons": own.reasons,
@@ -154,7 +156,16 @@ class NodeReport:
     async def remove_member(self, name: str, *, deadline_ms: int) -> None:
         await self._ask(RemoveMember(NO_DEADLINE, name), deadline_ms)
 
-    async def _ask(self, operation: AddMember | RemoveMember, deadline_ms: int) -> None:
+    async def reset_clock(self, *, deadline_ms: int) -> None:
+        """Sets log time back to the wall clocks of a majority, if it is far ahead of them."""
+        machine, ahead_ms = self._node.machine, self._raft.log_time_ahead_ms()
+        require_version(SetClockBack.since, machine.cluster.version, self._raft.awaited_upgrades)
+        if ahead_ms is None:
+            raise FalconQError("not_ready", "no leader has read the clocks of a majority yet; retry in a moment")
+        if ahead_ms:
+            await self._ask(SetClockBack(NO_DEADLINE, machine.state.clock.offset_ms + ahead_ms), deadline_ms)
+
+    async def _ask(self, operation: AddMember | RemoveMember | SetClockBack, deadline_ms: int) -> None:
         waiting = AwaitedProposals(self._node.proposals, asyncio.get_running_loop())
         accepted(await waiting.outcome(operation, deadline_ms), Done)
 

@@ -57,7 +57,7 @@ class Applying:
         core.progress.apply_began()
         applied = core.replica.apply(index, term, entry)
         core.library.last_applied = index
-        core.log_time.not_before(applied.stamp_ms, applied.elapsed_ms)
+        core.log_time.not_before(core.replica.machine.stamp_ms, applied.elapsed_ms)
         if core.replica.machine.record_index != record_before:
             core.log("members_recorded", cluster_id=core.replica.machine.cluster_id, index=index)
             core.logged_disks.applied(index)

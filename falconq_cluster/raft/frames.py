@@ -142,11 +142,14 @@ class Keepalive(Frame, frozen=True, tag=8):
     round: int
     log_time_ms: int
     elapsed_ms: int = 0
+    excess_ms: int | None = None
+    """How far the reading of log time is above the wall clocks of a majority; None if the leader can't tell."""
 
 
 class KeepaliveReply(Frame, frozen=True, tag=9):
     term: int
     round: int
+    wall_ms: int = 0
 
 
 class StaleTerm(Frame, frozen=True, tag=10):

@@ -2,7 +2,10 @@
 
 Rules:
 - Neither reading goes back; followers extrapolate both with their monotonic clocks.
-- Log time is compared with people's clocks: it is drawn to the wall clock by at most 5 %.
+- Log time is compared with people's clocks. It is drawn to those of a majority by at most 5 %, and steps forward to
+  them when it is far behind.
+- The reading of log time is what entries are stamped with. The machine subtracts the steps back that operators have
+  asked for (machine/operations/clock.py), so whoever compares the reading with a wall clock adds them to that clock.
 - Elapsed time measures promises such as leases: it follows the leader's monotonic clock alone and never steps.
 - A reading of elapsed time belongs to the term of the leader that made it.
 """
@@ -15,6 +18,8 @@ from falconq_cluster.clock import Clock
 
 DRAW_PERCENT = 5
 """How much faster or slower than the monotonic clock log time may run to meet the wall clock."""
+STEP_MS_MIN = 5000
+"""A smaller difference to the wall clocks is left to the draw, which ends it within two minutes."""
 
 
 class LogTime:
@@ -28,6 +33,10 @@ class LogTime:
         """Term of the leader that made `_elapsed_ms`."""
         self._read_ms = clock.monotonic_ms()
         self._is_known = False
+        self._aim: tuple[int, int] | None = None
+        """The range that a leader's reading is drawn to, minus the monotonic clock."""
+        self.excess_ms: int | None = None
+        """The last `Keepalive.excess_ms` that this node has sent or received."""
 
     @property
     def is_known(self) -> bool:
@@ -90,6 +99,7 @@ class LogTime:
         if not self._is_known:
             ordered = sorted(walls_ms)
             start_ms = ordered[(len(ordered) - 1) // 2] if ordered else 0
+        self._aim = None
         counted_ms = self.elapsed_ms() if self._term == last_term else 0
         self.heard(max(last_stamp_ms, start_ms), max(last_elapsed_ms, counted_ms), term)
 
@@ -97,22 +107,32 @@ class LogTime:
         """Start elapsed time at the current log time, in a cluster that has not stamped an entry yet."""
         self.heard(self.now_ms(), self.now_ms(), self._term)
 
+    def aim_at(self, range_ms: tuple[int, int] | None) -> None:
+        """Draw the leader's reading into this range, which is that of the present moment; with None, nowhere."""
+        now_ms = self._clock.monotonic_ms()
+        self._aim = None if range_ms is None else (range_ms[0] - now_ms, range_ms[1] - now_ms)
+
+    def step_to(self, log_time_ms: int) -> int:
+        """Step forward to this reading if it is far ahead, and return the size of the step."""
+        step_ms = log_time_ms - self.now_ms()
+        if step_ms < STEP_MS_MIN:
+            return 0
+        self.heard(log_time_ms, self.elapsed_ms(), self._term)
+        return step_ms
+
     def lead_ms(self) -> int:
-        """Advance and return the leader's log time: monotonic time, drawn to the wall clock by at most DRAW_PERCENT."""
+        """Advance and return the leader's log time: monotonic time, drawn to its aim by at most DRAW_PERCENT."""
         if not self._is_known:
             return 0  # elected in this step; `begin_leading` has not run yet
         passed_ms = self._passed_ms()
         draw_max = passed_ms * DRAW_PERCENT // 100
-        if passed_ms and not draw_max:
-            return self._time_ms + passed_ms  # too short to draw: keep the base so that the remainder adds up
-        gap = self._clock.wall_ms() - (self._time_ms + passed_ms)
+        if not draw_max:
+            return self._time_ms + passed_ms  # The base stays, so that times too short to draw add up.
+        own_ms = self._time_ms - self._read_ms
+        gap = 0 if self._aim is None else min(max(own_ms, self._aim[0]), self._aim[1]) - own_ms
         drawn_ms = max(-draw_max, min(draw_max, gap))
         self.heard(self._time_ms + passed_ms + drawn_ms, self._elapsed_ms + passed_ms, self._term)
         return self._time_ms
-
-    def gap_ms(self) -> int:
-        """Wall clock minus log time."""
-        return self._clock.wall_ms() - self.now_ms() if self._is_known else 0
 
     def _passed_ms(self) -> int:
         return self._clock.monotonic_ms() - self._read_ms

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from falconq_cluster.raft.driver import RaftDriver
+from falconq_cluster.raft.log_time import STEP_MS_MIN
 from falconq_cluster.raft.membership.explanation import explain
 from falconq_cluster.raft.progress import EntryProgress
 
@@ -100,7 +101,16 @@ class NodeView:
     def log_time_ms(self) -> int:
         core = self._core
         reading = core.log_time.lead_ms() if core.library.leads else core.log_time.now_ms()
-        return max(reading, core.replica.machine.log_time_ms) if reading else 0
+        machine = core.replica.machine
+        return max(reading - machine.state.clock.offset_ms, machine.log_time_ms) if reading else 0
+
+    def log_time_ahead_ms(self) -> int | None:
+        """How far log time is ahead of a majority's wall clocks; 0 if it is not far, None if no leader can tell."""
+        excess_ms = self._core.log_time.excess_ms
+        if excess_ms is None or self.leader is None:
+            return None
+        ahead_ms = excess_ms - self._core.replica.machine.state.clock.offset_ms
+        return ahead_ms if ahead_ms >= STEP_MS_MIN else 0
 
     @property
     def is_store_busy(self) -> bool:

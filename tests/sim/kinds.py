@@ -169,6 +169,24 @@ KINDS: dict[str, Kind] = {
     # Faults of clocks.
     "clock_skew": Kind(0.5, "wall clocks differ by up to two hours", is_setting=True),
     "clock_jump": Kind(0.3, "a wall clock jumps", interval_ms=USUAL),
+    "all_clocks_jump": Kind(0.1, "all wall clocks jump forward, by up to a year", interval_ms=(5000, 15_000)),
+    # The excluded models need a log time that only rises. The mixed model test sets it back under those features.
+    "clock_reset": Kind(
+        0.06,
+        "all wall clocks are ahead for a while, and an operator sets log time back",
+        interval_ms=(5000, 10_000),
+        excludes=(
+            "shared_topics",
+            "retention",
+            "delays",
+            "fairness",
+            "ordering",
+            "streams",
+            "shards",
+            "schedules",
+            "producers",
+        ),
+    ),
     "clock_drift": Kind(0.25, "a clock runs up to 3 % fast or slow", interval_ms=USUAL),
     # Its clients measure leases and windows in true time, which holds only while a majority of clocks is right.
     "wrong_clock": Kind(

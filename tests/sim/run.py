@@ -25,6 +25,7 @@ from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
 from tests.sim.clients.reads import SHOWN, Read
 from tests.sim.faults.absence import bring_back, choose_dispensable, impair, keep_away
+from tests.sim.faults.clocks import AllClocks
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import HEALED_BYTES_PER_S, Nemesis
 from tests.sim.faults.releases import two_releases
@@ -98,7 +99,11 @@ class Run:
         }
         self.clients.families += [family for each in self.workloads.values() for family in each.families]
         self.nemesis = Nemesis(
-            self.cluster, self.leader, _is_ready, MemberChanges(self.cluster, self._submit_member_change)
+            self.cluster,
+            self.leader,
+            _is_ready,
+            MemberChanges(self.cluster, self._submit_as_operator),
+            AllClocks(self.cluster, self._submit_as_operator),
         )
         self.report = Report(seed, profile)
 
@@ -323,7 +328,7 @@ class Run:
         found += [set(node.node.driver.core.membership.voters) for node in nodes]
         return found or [set(self.profile.nodes)]
 
-    def _submit_member_change(self, host: Host, operation: ClientOperation, answered: Callable[[bool], None]) -> None:
+    def _submit_as_operator(self, host: Host, operation: ClientOperation, answered: Callable[[bool], None]) -> None:
         self.clients.submit(host, operation, b"", 3000, lambda request: answered(request.state == DONE))
 
     def _check_durable(self, marker: bytes, index: int, host: Host) -> None:

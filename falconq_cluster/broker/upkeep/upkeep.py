@@ -42,7 +42,7 @@ from falconq_cluster.raft.ports import RaftView
 
 UPKEEP_EVENTS: frozenset[type[Event]] = frozenset(get_args(Event)) - {LevelGrew, InFlightChanged}
 """Most publishes and pulls have none of them."""
-Notable = ConsumerExpired | TopicDeleted | TopicPurged | DeadLettered
+Notable = ClockSetBack | ConsumerExpired | TopicDeleted | TopicPurged | DeadLettered
 """What operators want to know of: dead letters on the leader, the others on every node."""
 
 
@@ -98,6 +98,7 @@ class Upkeep:
                     self._retention.consider()
                 case ClockSetBack():
                     self.consider()
+                    self.noticed(event)
                 case Scheduled():
                     self._scheduled.consider()
                 case ScheduledReleased():

@@ -33,6 +33,11 @@ def remove_member(member: str, *, shard: str | None = None) -> Call[Cluster]:
     return Call("DELETE", path("v1", "cluster", "members", member, shard=shard), reads(Cluster))
 
 
+def reset_clock(*, shard: str | None = None) -> Call[Cluster]:
+    """Sets log time back to the clocks of a majority of the members, if it is ahead of them."""
+    return Call("POST", path("v1", "cluster", "clock:reset", shard=shard), reads(Cluster))
+
+
 def backup(*, shard: str | None = None) -> Call[None]:
     """Streams a backup of the cluster's data."""
     return Call("GET", path("v1", "cluster", "backup", consistency="linearizable", shard=shard), lambda _: None)

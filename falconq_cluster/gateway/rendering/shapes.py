@@ -304,3 +304,7 @@ class ClusterAnswer(msgspec.Struct, frozen=True, rename="camel"):
     ready: Annotated[bool, describe("Whether the responding node accepts requests.")]
     reasons: Annotated[list[str], describe("Reasons why not, one sentence each.")]
     disk: Annotated[DiskAnswer, describe("File system of the node's data.")]
+    log_time_ahead_ms: Annotated[
+        int | None,
+        describe("How far log time is ahead of a majority's clocks, in ms; 0 below 5 s, and null if that is unknown."),
+    ] = None

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 from falconq_cluster.machine.commands.cluster import CountMember, DropMember, Form, RaiseVersion, SetDisk
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
+from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.check import DivergenceCheck, Verdict
 from falconq_cluster.raft.frames import NO_ROUND, Diverged, Frame, HashQuery, Keepalive, KeepaliveReply
 from falconq_cluster.raft.leadership.read_index import ReadIndexRounds, Told
+from falconq_cluster.raft.leadership.wall_clocks import WallClocks
 from falconq_cluster.raft.membership.record import LEGACY_ORIGIN
 from falconq_cluster.raft.membership.succession import next_change
 from falconq_cluster.raft.replication import Replication
@@ -32,6 +34,7 @@ class LeaderDuties:
         self.confirming = ReadIndexRounds(
             voters=lambda: membership.voters, counts=membership.counts, self_counts=membership.self_counts
         )
+        self._walls = WallClocks(core.clock, valid_ms=2 * core.times.leader_fallback_ms)
         self._has_proposed_to_form = False
         self._raised = 0
         """The cluster version that this leader has proposed."""
@@ -71,12 +74,13 @@ class LeaderDuties:
         self._raised = 0
         self._divergence.settled()  # A dispute of an earlier term may be too old to decide; replies raise it anew.
         core.log("leader_elected", term=core.library.term, last_index=core.journal.last_index)
+        offset_ms = core.replica.machine.state.clock.offset_ms
         core.log_time.begin_leading(
             term=core.library.term,
             last_term=self._last_term_before(),
-            last_stamp_ms=core.replica.machine.log_time_ms,
+            last_stamp_ms=core.replica.machine.stamp_ms,
             last_elapsed_ms=core.replica.machine.elapsed_ms,
-            walls_ms=[core.clock.wall_ms(), *core.membership.walls_ms()],
+            walls_ms=[wall_ms + offset_ms for wall_ms in (core.clock.wall_ms(), *core.membership.walls_ms())],
         )
         core.election.won()
         self._replication.leadership_began()
@@ -139,7 +143,7 @@ class LeaderDuties:
 
     def _append(self, command: bytes) -> None:
         core, machine = self._core, self._core.replica.machine
-        stamp_ms = max(core.log_time.lead_ms(), machine.log_time_ms)
+        stamp_ms = max(core.log_time.lead_ms(), machine.stamp_ms)
         elapsed_ms = max(core.log_time.elapsed_ms(), machine.elapsed_ms)
         core.journal.add(encode_entry(command, stamp_ms, elapsed_ms), core.journal.last_index + 1, core.library.term)
 
@@ -215,12 +219,30 @@ class LeaderDuties:
         if not core.library.leads or core.disk_health.is_stalled():
             return
         self._replication.note_lag()
+        self._follow_wall_clocks()
         log_time_ms, elapsed_ms = core.log_time.lead_ms(), core.log_time.elapsed_ms()
         number = self.confirming.begin_round() if wants_replies else NO_ROUND
-        core.send_to_others(Keepalive(core.library.term, number, log_time_ms, elapsed_ms))
+        core.send_to_others(Keepalive(core.library.term, number, log_time_ms, elapsed_ms, core.log_time.excess_ms))
         self.confirming.settle()
         if self._divergence.is_disputed:
             core.send_to_others(HashQuery(self._divergence.disputed_index))
+
+    def _follow_wall_clocks(self) -> None:
+        """Aim log time at the clocks of a majority, and step forward to them if they have jumped (P11)."""
+        core, machine, log_time = self._core, self._core.replica.machine, self._core.log_time
+        # Until its no-op is applied, this node may not know of the last step back.
+        range_ms = self._walls.range_ms(core.membership.voters) if self.may_take_commands else None
+        if range_ms is None:
+            log_time.aim_at(None)
+            log_time.excess_ms = None
+            return
+        earliest_ms, latest_ms = (wall_ms + machine.state.clock.offset_ms for wall_ms in range_ms)
+        log_time.aim_at((earliest_ms, latest_ms))
+        # In earlier versions, retention would remove all that a jump makes look old.
+        if machine.cluster.version >= CLOCK_STEPS_VERSION and (step_ms := log_time.step_to(earliest_ms)):
+            core.log("log_time_stepped", step_ms=step_ms)
+            core.request_step()  # Delayed messages may be due now.
+        log_time.excess_ms = log_time.lead_ms() - range_ms[1]
 
     def keepalive_reply_received(self, peer: str, frame: Frame) -> None:
         """Count a follower's reply for the quorum and for read index rounds."""
@@ -229,6 +251,7 @@ class LeaderDuties:
         self._replication.peer_heard(peer)
         if core.library.leads and frame.term == core.library.term and core.membership.counts(peer):
             core.library.mark_alive(peer)
+            self._walls.heard(peer, frame.wall_ms)
             self.confirming.reply_received(peer, frame.round)
             self.confirming.settle()
             self.begin_wanted_round()

@@ -99,8 +99,8 @@ groups:
           severity: warning
         annotations:
           summary: Log time is {{ $value }} s off the clock of {{ $labels.instance }}.
-          description: Due times, times to live and retention run by log time, which is drawn to the leader's wall clock by at most 5 %. If one node differs, its clock is wrong; if all do, the leader's was.
-          runbook: Check time synchronisation on all nodes (chronyc tracking, timedatectl). Log time comes back by itself, 3 s a minute.
+          description: Timestamps, delays, times to live and schedules run by log time, which follows the clocks of a majority. If one node differs, its clock is wrong, and log time is not affected. If log time is ahead on all nodes, a majority's clocks were wrong.
+          runbook: Check time synchronisation on all nodes (chronyc tracking, timedatectl). Once the clocks are right, log time steps forward by itself, but comes back by only 3 s a minute. If it is far ahead, run falconq cluster reset-clock.
       - alert: FalconQLagGrows
         expr: >-
           (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))

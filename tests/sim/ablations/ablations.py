@@ -347,6 +347,12 @@ ABLATIONS: dict[str, Ablation] = {
         0,
         "one_slow_clock_and_a_power_loss_of_all",
     ),
+    "P11-own-clock": Ablation(
+        "log time follows the leader's wall clock, whatever the other members' clocks say",
+        elections.trusts_the_leaders_clock,
+        0,
+        "a_wrong_clock_leads_beside_a_member_that_is_down",
+    ),
     "P11-peer-clocks": Ablation(
         "a restarted leader ignores the clocks of its peers, and leases are measured in log time",
         elections.ignores_the_clocks_of_peers,

@@ -12,6 +12,7 @@ from falconq_cluster.raft.frames import StaleTerm
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.leadership.read_index import Told
+from falconq_cluster.raft.leadership.wall_clocks import WallClocks
 from falconq_cluster.raft.log_time import LogTime
 from falconq_cluster.raft.membership.membership import Membership
 from falconq_cluster.raft.view import NodeView
@@ -65,6 +66,10 @@ def leaves_log_time_behind() -> Patches:
 
 def measures_leases_in_log_time() -> Patches:
     return [(LogTime, "elapsed_ms", LogTime.now_ms)]
+
+
+def trusts_the_leaders_clock() -> Patches:
+    return [(WallClocks, "range_ms", lambda self, _voters: (self._clock.wall_ms(),) * 2)]
 
 
 def ignores_the_clocks_of_peers() -> Patches:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
+from tests.sim.faults.clocks import AllClocks
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.mistakes import OperatorMistakes
 from tests.sim.faults.releases import Releases
@@ -32,8 +33,10 @@ class Nemesis:
         leader: Callable[[], Host | None],
         counts_again: Callable[[Host], bool],
         member_changes: MemberChanges,
+        all_clocks: AllClocks,
     ) -> None:
         self.member_changes = member_changes
+        self._all_clocks = all_clocks
         self._cluster = cluster
         self._world = cluster.world
         self._leader = leader
@@ -95,7 +98,7 @@ class Nemesis:
 
     def inject(self, fault: str) -> None:
         """Injects one fault of this kind now, if that is possible."""
-        places = (self._mistakes, self._releases, self.member_changes)
+        places = (self._mistakes, self._releases, self.member_changes, self._all_clocks)
         action: Callable[[], object] = getattr(self, f"_{fault}", None) or next(
             getattr(place, fault) for place in places if hasattr(place, fault)
         )

@@ -370,7 +370,8 @@ class _PullCheck:
             )
 
     def _overdue_from_ms(self, line: _Head) -> int:
-        return line.since_ms + self._topic.limit_ms(line.priority)
+        since_ms = line.since_ms if line.since_ms <= self._now.log else self._now.set_back or line.since_ms
+        return since_ms + self._topic.limit_ms(line.priority)
 
 
 def _settle(topic: _Topic, consumer: _Consumer, item: SettleItem, now_ms: int) -> bool:

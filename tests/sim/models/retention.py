@@ -220,7 +220,7 @@ class KeepModel:
 
     def _may_be_trimmed(self, topic: KeptTopic, message: Message, views: Views) -> bool:
         """Returns whether the message is too old, or every consumer is done with it."""
-        is_old = 0 < topic.config.retention.ms <= self._now.log - message.stamp_ms
+        is_old = 0 < topic.config.retention.ms <= self._now.age_of(message.stamp_ms)
         return is_old or self._is_settled(topic, message, views)
 
     def may_be_settled(self, topic: KeptTopic, message: Message) -> bool:

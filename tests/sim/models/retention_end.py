@@ -40,7 +40,7 @@ def check_kept(model: KeepModel, machine: Machine, reader: Reader, request: Sequ
     for name, topic in model.topics.items():
         state = machine.state.topics[name]
         _check_messages(views, topic)
-        _check_limits(model, topic, now.log)
+        _check_limits(model, topic, now)
         if machine.cluster.version >= SETTLED_GAPS_VERSION:
             _check_settled(topic)
         _check_store(reader, topic, state, now.elapsed)
@@ -70,15 +70,15 @@ def _check_messages(views: Views, topic: KeptTopic) -> None:
             raise Violation(f"{message_id} of {topic.name} was cancelled, but is still at {places}")
 
 
-def _check_limits(model: KeepModel, topic: KeptTopic, now_ms: int) -> None:
+def _check_limits(model: KeepModel, topic: KeptTopic, now: Moment) -> None:
     """Checks that no message is retained or delayed for too long."""
-    retention, kept = topic.config.retention, list(topic.kept())
+    retention, kept, now_ms = topic.config.retention, list(topic.kept()), now.log
     late = [delayed for delayed in topic.waiting.values() if delayed.due_ms + LATE_MS < now_ms]
     if late:
         raise Violation(f"{late} of {topic.name} are overdue, but still delayed at {now_ms}")
     if topic.config.overflow != REJECT and sum(not model.may_be_settled(topic, each) for each in kept) > topic.kept_max:
         raise Violation(f"{topic.name} keeps {len(kept)} messages, not {topic.kept_max}")
-    old = [message for message in kept if 0 < retention.ms <= now_ms - message.stamp_ms - LATE_MS]
+    old = [message for message in kept if 0 < retention.ms <= now.age_of(message.stamp_ms) - LATE_MS]
     if old:
         raise Violation(f"{topic.name} keeps {old} at {now_ms}, for longer than {retention.ms} ms")
     for line in topic.lines.values() if retention.acked and topic.consumers else ():

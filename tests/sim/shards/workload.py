@@ -20,6 +20,7 @@ from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import Workload, ignore
+from tests.sim.faults.clocks import AllClocks
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import Nemesis
 from tests.sim.profiles import QUIET, Profile
@@ -87,7 +88,8 @@ class ShardClients(Workload):
             self.ledger.check_leases(consumer, PULL_MAX)
 
     def _inject_faults(self, group: Group) -> None:
-        nemesis = Nemesis(group, group.leader, lambda _host: True, MemberChanges(group, lambda *_: None))
+        operators = MemberChanges(group, lambda *_: None), AllClocks(group, lambda *_: None)
+        nemesis = Nemesis(group, group.leader, lambda _host: True, *operators)
         self._nemeses.append((group, nemesis))
         if not self._is_healed:
             nemesis.start()

@@ -19,6 +19,7 @@ from tests.sim.clients.publishers import OPEN, Request
 from tests.sim.clients.reads import OPEN as READ_OPEN
 from tests.sim.clients.reads import Read
 from tests.sim.faults.backups import Backups
+from tests.sim.faults.clocks import reset_of
 from tests.sim.models.invariants import Committed
 from tests.sim.profiles import QUIET
 from tests.sim.run import Run
@@ -165,6 +166,12 @@ class StoryPlayer(PromiseCommands, ReleaseCommands, MemberCommands, DamageComman
         if host.process is not None:
             host.process.clock.wall_offset_us = host.wall_offset_us
 
+    def _reset_clock(self, via: str) -> None:
+        operation = reset_of(self._host(via))
+        if operation is None:
+            raise Violation("log time is not ahead")
+        self._submit(via, operation)
+
     def _block(self, source: str, target: str) -> None:
         self.cluster.network.block(self._host(source).name, self._host(target).name)
 
@@ -277,6 +284,15 @@ class StoryPlayer(PromiseCommands, ReleaseCommands, MemberCommands, DamageComman
     def _expect_nobody_leads(self, seconds: str) -> None:
         if self._pass(float(seconds), lambda: self.run.leader() is not None):
             raise Violation(self.run.states())
+
+    def _expect_skew(self, name: str, seconds: str) -> None:
+        """Expects log time to be this far ahead of the node's wall clock, within a second."""
+        host = self._host(name)
+        assert isinstance(host.node, RunningNode)
+        assert host.process is not None
+        skew_ms = host.node.node.raft.log_time_ms() - host.process.clock.wall_ms()
+        if abs(skew_ms - int(seconds) * 1000) > 1000:
+            raise Violation(f"log time is {skew_ms} ms ahead")
 
     def _expect_still(self, name: str) -> None:
         if self._host("leader").name != self._host(name).name:

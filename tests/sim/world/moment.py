@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, decode_row
 from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.versions import FIRST_VERSION
+from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
+from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION, FIRST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,20 +25,31 @@ class Moment:
     """The sum of all adjustments of log time relative to elapsed time so far, in either direction."""
     version: int = FIRST_VERSION
     """The cluster version."""
+    jumps: tuple[tuple[int, int], ...] = ()
+    """The log time after each large jump, and its size."""
+    set_back: int = 0
+    """The log time after the last step back."""
 
     @property
     def ahead(self) -> int:
         """Log time minus elapsed time."""
         return self.log - self.elapsed
 
+    def age_of(self, stamp_ms: int) -> int:
+        """Returns the age of a message for retention."""
+        return self.log - stamp_ms - sum(size for end, size in self.jumps if end > stamp_ms)
+
     def after(self, applied: Applied) -> Moment:
         """Returns the moment after a later entry. A no-op entry has no timestamp and leaves both times unchanged."""
-        log, elapsed = max(self.log, applied.stamp_ms), max(self.elapsed, applied.elapsed_ms)
+        log, elapsed = applied.stamp_ms or self.log, max(self.elapsed, applied.elapsed_ms)
         record = dict(applied.changes).get(keys.CLUSTER)
         version = self.version if record is None else decode_row(record, ClusterRow).version
-        return Moment(log, elapsed, self.drift + abs(log - elapsed - self.ahead) if self.log else 0, version)
+        step = log - elapsed - self.ahead if self.log else 0
+        jumps = (*self.jumps, (log, step)) if step >= JUMP_MS_MIN and version >= CLOCK_STEPS_VERSION else self.jumps
+        return Moment(log, elapsed, self.drift + abs(step), version, jumps, log if log < self.log else self.set_back)
 
     @classmethod
     def of(cls, machine: Machine) -> Moment:
         """Returns the moment of the last entry that the machine has applied."""
-        return cls(machine.log_time_ms, machine.elapsed_ms)
+        jumps = tuple((end, end - start) for start, end in machine.state.clock.jumps)
+        return cls(machine.log_time_ms, machine.elapsed_ms, jumps=jumps)

@@ -52,6 +52,7 @@ class SetStatus:
             "version": "0.1.0",
             "clusterVersion": 1,
             "awaitedUpgrades": [],
+            "logTimeAheadMs": 0,
             "startedAt": "2026-01-31T12:00:00.000Z",
             "ready": not self.reasons,
             "reasons": self.reasons,
@@ -89,6 +90,9 @@ class SetStatus:
     async def add_member(self, name: str, address: str, *, replaced: str | None, deadline_ms: int) -> None:
         del deadline_ms
         self.asked_for.append((name, address, replaced))
+
+    async def reset_clock(self, *, deadline_ms: int) -> None:
+        del deadline_ms
 
     async def remove_member(self, name: str, *, deadline_ms: int) -> None:
         del deadline_ms

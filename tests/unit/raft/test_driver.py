@@ -349,7 +349,7 @@ def test_a_followers_slow_disk_delays_no_answer_to_the_leaders_keepalives(bench:
     bench.disk.is_held = True
     bench.append(entries(3, 3, 2), term=2)
     bench.receive("n2", f.Keepalive(2, 7, 70_000))
-    assert bench.take(f.KeepaliveReply, "n2") == [f.KeepaliveReply(2, 7)]
+    assert bench.take(f.KeepaliveReply, "n2") == [f.KeepaliveReply(2, 7, bench.clock.wall_ms())]
     assert not bench.take(f.AppendReply)
 
 

@@ -75,11 +75,11 @@ def test_a_follower_that_hangs_while_it_switches_stores_stops_answering_its_lead
     bench.receive("n2", f.Keepalive(3, 1, 0, 0))
     bench.advance(HUNG_STALLS * bench.times.sync_stall_ms, grain_ms=100)
     bench.receive("n2", f.Keepalive(3, 2, 0, 0))
-    assert bench.take(f.KeepaliveReply) == [f.KeepaliveReply(3, 1)]
+    assert [(reply.term, reply.round) for reply in bench.take(f.KeepaliveReply)] == [(3, 1)]
     bench.disk.is_held = False
     bench.settle()
     bench.receive("n2", f.Keepalive(3, 3, 0, 0))
-    assert bench.take(f.KeepaliveReply) == [f.KeepaliveReply(3, 3)]
+    assert bench.take(f.KeepaliveReply) == [f.KeepaliveReply(3, 3, bench.clock.wall_ms())]
     assert bench.applied_index == SNAPSHOT[0]
 
 

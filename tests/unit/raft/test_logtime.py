@@ -29,7 +29,7 @@ def clocks() -> TwoClocks:
 def test_before_a_leader_was_heard_there_is_no_log_time(clocks: TwoClocks):
     log_time = LogTime(clocks)
     log_time.not_before(5000, 5000)
-    assert (log_time.is_known, log_time.now_ms(), log_time.elapsed_ms(), log_time.gap_ms()) == (False, 0, 0, 0)
+    assert (log_time.is_known, log_time.now_ms(), log_time.elapsed_ms()) == (False, 0, 0)
     assert log_time.lead_ms() == 0
     assert not log_time.is_known
 
@@ -98,7 +98,7 @@ def test_the_leaders_reading_is_drawn_to_the_wall_by_at_most_a_twentieth(clocks:
     log_time.begin_leading(
         term=2, last_term=1, last_stamp_ms=0, last_elapsed_ms=0, walls_ms=[clocks.wall_ms() - 10_000]
     )
-    assert log_time.gap_ms() == 10_000
+    log_time.aim_at((clocks.wall_ms(), clocks.wall_ms()))
     start = log_time.lead_ms()
     for _ in range(100):
         clocks.now_ms += 50
@@ -108,7 +108,7 @@ def test_the_leaders_reading_is_drawn_to_the_wall_by_at_most_a_twentieth(clocks:
     for _ in range(5000):
         clocks.now_ms += 50
         log_time.lead_ms()
-    assert log_time.gap_ms() == 0
+    assert log_time.now_ms() == clocks.wall_ms()
 
 
 def test_readings_in_quick_succession_draw_too(clocks: TwoClocks):
@@ -116,10 +116,11 @@ def test_readings_in_quick_succession_draw_too(clocks: TwoClocks):
     log_time.begin_leading(
         term=2, last_term=1, last_stamp_ms=0, last_elapsed_ms=0, walls_ms=[clocks.wall_ms() - 10_000]
     )
+    log_time.aim_at((clocks.wall_ms(), clocks.wall_ms()))
     for _ in range(10_000):
         clocks.now_ms += 1
         log_time.lead_ms()
-    assert log_time.gap_ms() == 10_000 - 500
+    assert clocks.wall_ms() - log_time.now_ms() == 10_000 - 500
 
 
 @given(
@@ -141,6 +142,7 @@ def test_the_leaders_reading_never_goes_back_and_elapsed_time_runs_with_the_mono
             clocks.now_ms += amount
         elif kind == "wall":
             clocks.wall_offset_ms += -1000 * amount if is_back else 1000 * amount
+            log_time.aim_at((clocks.wall_ms(), clocks.wall_ms()) if amount % 3 else None)
         elif kind == "apply":
             log_time.not_before(last, 0)
         else:

@@ -1,4 +1,4 @@
-"""Operator routes: probes, cluster status, change of leader, metrics and backup.
+"""Operator routes: probes, cluster status, change of leader, reset of the clock, metrics and backup.
 
 Status and probes respond at once from what the node knows, even if it is overloaded or has no leader. A change of
 leader responds when it has happened or timed out.
@@ -21,6 +21,7 @@ from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
     PROBLEMS_OF_READS,
+    PROBLEMS_OF_WRITES,
     Body,
     HttpOperation,
     HttpReply,
@@ -33,7 +34,7 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.http.shared_reads import SharedReads
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer, LiveAnswer, QuorumAnswer, ReadyAnswer
-from falconq_cluster.gateway.routes.base import READ, Backend, Routes
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes, refuse_body
 from falconq_cluster.telemetry import METRICS_CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE, Metrics
 
 LIVE = HttpOperation(
@@ -106,6 +107,20 @@ MOVE = HttpOperation(
         "leader_not_moved",
     ),
 )  # fmt: skip
+RESET_CLOCK = HttpOperation(
+    id="resetClock",
+    scope=Scope.SHARD,
+    summary="Set log time back to the members' clocks",
+    tag="Operations",
+    role=Role.ADMIN,
+    text=(
+        "Use this after the clocks of a majority were ahead and have been corrected. Log time steps back by "
+        "`logTimeAheadMs` of `/v1/cluster`; if that is 0, nothing changes. No message is removed, leases go on, and "
+        "delayed messages keep their remaining wait."
+    ),
+    replies=(HttpReply(text="Log time is not ahead; the cluster as seen by this node.", body=ClusterAnswer),),
+    problems=("precondition_failed", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
+)
 OPEN_METRICS = "application/openmetrics-text"
 ACCEPT_METRICS = Text(name="Accept", text=f"`{OPEN_METRICS}` for the format that has exemplars.")
 METRICS = HttpOperation(
@@ -138,6 +153,7 @@ class ClusterRoutes(Routes):
             Route(READ, "/v1/health/quorum-critical", self.quorum_critical, QUORUM),
             Route(READ, "/v1/cluster", self.cluster, CLUSTER),
             Route(("POST",), "/v1/cluster/leader", self.move_leader, MOVE),
+            Route(("POST",), "/v1/cluster/clock:reset", self.reset_clock, RESET_CLOCK),
             Route(READ, "/metrics", self.scrape, METRICS),
         ]
 
@@ -170,6 +186,12 @@ class ClusterRoutes(Routes):
             f"/v1/cluster); the leader is {self._node.leader or 'not known here'}"
         )
         raise FalconQError("leader_not_moved", text)
+
+    async def reset_clock(self, request: Request) -> Response:
+        await refuse_body(request)
+        await self._confirm_token(request)
+        await self._node.reset_clock(deadline_ms=request.deadline_ms)
+        return Response(encode(self._node.status()))
 
     async def scrape(self, request: Request) -> Response:
         is_open = OPEN_METRICS in (request.header(ACCEPT_METRICS.name) or "")
