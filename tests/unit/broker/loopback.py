@@ -104,6 +104,9 @@ class Member:
         return len(self.log.committed)
 
     def log_time_ms(self) -> int:
+        return self._stamp_ms() - self.machine.state.clock.offset_ms
+
+    def _stamp_ms(self) -> int:
         return self.elapsed_ms() + self.log.ahead_ms
 
     is_store_busy = False
@@ -127,7 +130,7 @@ class Member:
         self.wants_step = False
         commands = self.proposals.collect(bytes_max)
         for command in commands:
-            self.log.tail.append((self.log.term, encode_entry(command, self.log_time_ms(), self.elapsed_ms())))
+            self.log.tail.append((self.log.term, encode_entry(command, self._stamp_ms(), self.elapsed_ms())))
         return len(commands)
 
     def apply(self, until: int | None = None) -> int:

@@ -11,12 +11,22 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.schedules.runs import next_run_ms
 from falconq_cluster.broker.upkeep.schedules import WORK_MAX
 from falconq_cluster.machine.commands.access import CreateLimitedToken, RevokeToken
-from falconq_cluster.machine.commands.schedules import ScheduleOptions, ScheduleOwner, SetOwnedSchedule, Timing
+from falconq_cluster.machine.commands.cluster import SetClockBack
+from falconq_cluster.machine.commands.schedules import (
+    PauseSchedule,
+    ScheduleOptions,
+    ScheduleOwner,
+    SetOwnedSchedule,
+    Timing,
+)
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
 from falconq_cluster.machine.stored_settings import Quotas, Retention, TopicSettings
 from tests.unit.broker.loopback import settled
 
-EACH_SECOND = Timing(every_ms=1000)
+EACH_SECOND, HOURLY = Timing(every_ms=1000), Timing("@hourly", "UTC")
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+YEAR_MS = 365 * DAY_MS
 
 
 class Rig:
@@ -55,6 +65,17 @@ class Rig:
 
     def pass_seconds(self, seconds, grain_ms=100):
         self.cluster.advance(seconds * 1000, grain_ms=grain_ms)
+
+    def pass_hours(self, hours):
+        self.cluster.advance(hours * HOUR_MS, grain_ms=50_000)
+
+    def jump(self, step_ms):
+        """Steps log time forward or back."""
+        if step_ms > 0:
+            self.cluster.ahead_ms += step_ms
+        else:
+            self.apply(SetClockBack(0, self.node.machine.state.clock.offset_ms - step_ms))
+        self.pass_seconds(1, grain_ms=20)
 
 
 def numbered(count, prefix="s"):
@@ -138,3 +159,50 @@ def test_a_token_with_many_due_runs_does_not_make_others_wait():
     rig.set("other", token="other", quotas=Quotas())
     rig.pass_seconds(2, grain_ms=1000)
     assert [name for name, _ in rig.runs()].index("other") == 1
+
+
+@pytest.mark.parametrize(("timing", "period_ms"), [(HOURLY, HOUR_MS), (Timing("@weekly", "UTC"), 7 * DAY_MS)])
+def test_after_a_year_forward_and_back_a_schedule_goes_on_after_the_run_that_it_has_published(timing, period_ms):
+    rig = Rig()
+    first_ms = rig.set("s", timing=timing)
+    rig.jump(YEAR_MS)
+    rig.pass_hours(2)
+    assert rig.runs()[0] == ("s", first_ms)
+    rig.jump(-YEAR_MS - 2 * HOUR_MS)
+    assert rig.row("s").next_ms == first_ms + period_ms
+
+
+def test_after_hours_forward_and_back_each_time_is_published_once():
+    rig = Rig()
+    first_ms = rig.set("s", timing=HOURLY)
+    rig.jump(8 * HOUR_MS)
+    rig.pass_hours(2)
+    rig.jump(-8 * HOUR_MS)
+    rig.node.restart()
+    rig.pass_hours(10)
+    # The run of hour 1 was due while the clock was wrong, and counts as missed.
+    assert [(at_ms - first_ms) // HOUR_MS for _, at_ms in rig.runs()] == [0, 8, 9, 2, 3, 4, 5, 6, 7, 10, 11]
+
+
+@pytest.mark.parametrize(("hold_hours", "silent_hours"), [(24, 8), (3, 0)])
+def test_a_schedule_waits_for_the_times_that_have_run_only_up_to_a_limit(hold_hours, silent_hours):
+    rig = Rig(schedule_hold_ms_max=hold_hours * HOUR_MS)
+    rig.set("s", timing=HOURLY)
+    rig.pass_hours(10)
+    rig.jump(-8 * HOUR_MS)
+    assert (rig.row("s").next_ms - rig.node.log_time_ms()) // HOUR_MS == silent_hours
+
+
+def test_all_schedules_that_were_set_a_year_ahead_come_back_also_paused_ones():
+    rig = Rig()
+    rig.jump(YEAR_MS)
+    names = numbered(2 * WORK_MAX)
+    rig.set(*names, timing=HOURLY)
+    rig.set("interval")
+    rig.pass_seconds(3)
+    rig.apply(PauseSchedule(0, "t", "s0", True, rig.row("s0").version, 0))
+    rig.jump(-YEAR_MS)
+    before = len(rig.runs())
+    rig.pass_seconds(3)
+    assert [name for name, _ in rig.runs()[before:]] == ["interval"] * 3
+    assert {rig.row(name).next_ms for name in names} == {next_run_ms(HOURLY, rig.node.log_time_ms())}
