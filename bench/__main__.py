@@ -42,7 +42,9 @@ def speed(options: argparse.Namespace) -> str:
 
 
 def longest_steps(options: argparse.Namespace) -> str:
-    chosen = stalls.Options(scale=options.scale, states=options.states, clients=options.clients, only=options.only)
+    chosen = stalls.Options(
+        scale=options.scale, states=options.states, clients=options.clients, only=options.only, data=options.data
+    )
     periods = asyncio.run(stalls.measure(chosen))
     options.has_failed = any(period.step_ms > stalls.STEP_MS_MAX for period in periods)
     return stalls.report(periods, chosen)
@@ -75,6 +77,7 @@ def main() -> None:
         "--states", nargs="+", choices=stalls.STATES, default=list(stalls.STATES), help="default: all"
     )
     of_stalls.add_argument("--clients", type=int, default=stalls.CLIENTS, help=f"default {stalls.CLIENTS}")
+    of_stalls.add_argument("--data", type=Path, help="keep the built states in this new directory, or start from it")
     parser.set_defaults(has_failed=False)
     options = parser.parse_args()
     rounds, seconds = (compare.ROUNDS, compare.TURN_S) if options.benchmark == "speed" else (3, 2)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from bench.stalls.node import EVENT_STREAM, OTHER_SHARD
-from bench.stalls.states import CONSUMER, HOUR_MS, LEASE_MS, PULLED, Topic
+from bench.stalls.states import CONSUMER, HOUR_MS, LEASE_MS, PULLED, Topic, in_lanes
 
 SQS = "sqs:"
 """The start of the name of an SQS action."""
@@ -69,8 +69,8 @@ async def _all_leases(topic: Topic, count: int) -> Sequence[Any]:
 async def _first_tries(topic: Topic, count: int) -> Sequence[Any]:
     await topic.publish(FEW * count, keys=FEW * count)
     pull_ids = [secrets.token_hex(16) for _ in range(count)]
-    for pull_id in pull_ids:
-        await topic.node.call("POST", f"{topic.consumer_path}/pull", {"max": FEW}, **{"Pull-Id": pull_id})
+    path = f"{topic.consumer_path}/pull"
+    await in_lanes(topic.node.call("POST", path, {"max": FEW}, **{"Pull-Id": each}) for each in pull_ids)
     return pull_ids
 
 
@@ -94,7 +94,7 @@ async def _dead_letters(topic: Topic, count: int) -> Sequence[Any]:
 async def _receipts(topic: Topic, count: int) -> Sequence[Any]:
     await topic.publish(FEW * count, keys=FEW * count)
     receive = {"QueueUrl": _url(topic.name), "MaxNumberOfMessages": FEW}
-    pages = [await topic.node.call_sqs("ReceiveMessage", receive) for _ in range(count)]
+    pages = await in_lanes(topic.node.call_sqs("ReceiveMessage", receive) for _ in range(count))
     return _shared([each["ReceiptHandle"] for page in pages for each in page.get("Messages", ())], count)
 
 

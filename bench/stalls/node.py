@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,6 +22,9 @@ from tests.cluster.waiting import until
 
 SEND_S = 0.03
 """After the clients' tasks have run, their requests get this long to reach the sockets of the paused node."""
+READS_CPU_S = 0.7
+"""Further reads of the same kind would only repeat the steps of the first ones."""
+PATIENCE_S = 30
 EVENT_STREAM = "text/event-stream"
 STEPS = "steps.jsonl"
 OTHER_SHARD = "shard-1"
@@ -127,16 +131,38 @@ class MeasuredNode:
             except TimeoutError:
                 return Response(response.status, b"")
 
+    async def send_patiently(self, request: Request) -> Response:
+        """Repeats the request for a while if the node is still overloaded by earlier ones."""
+        for _ in range(PATIENCE_S):
+            response = await self.send(request)
+            if b'"code":"overloaded"' not in response.body[:1000]:
+                break
+            await asyncio.sleep(1)
+        return response
+
     async def send_together(self, requests: Sequence[Request]) -> list[Response]:
-        """Pauses the node while the requests are written, so that it finds them all in one poll of its sockets."""
+        """Pauses the node while the requests are written, so that it finds them all in one poll of its sockets.
+
+        The clients of reads leave once the node has worked on them for `READS_CPU_S`, and have no response then.
+        """
         self.process.pause()
         try:
-            responses = asyncio.gather(*map(self.send, requests))
+            tasks = [asyncio.create_task(self.send(request)) for request in requests]
             for _ in range(10):
                 await asyncio.sleep(SEND_S / 10)
         finally:
             self.process.resume()
-        return await responses
+        until_s = self._cpu_s() + READS_CPU_S if requests[0].method == "GET" else math.inf
+        while (waiting := (await asyncio.wait(tasks, timeout=0.2))[1]) and self._cpu_s() < until_s:
+            pass
+        for task in waiting:
+            task.cancel()
+        await asyncio.wait(tasks)
+        return [task.result() for task in tasks if not task.cancelled()]
+
+    def _cpu_s(self) -> float:
+        assert self.process.process is not None
+        return time.clock_gettime(~self.process.process.pid << 3 | 2)  # This is the id of the process's CPU clock.
 
     async def call(self, method: str, path: str, body: object = None, **headers: str) -> Any:
         """Returns the JSON of a request that must succeed."""
@@ -158,6 +184,6 @@ class MeasuredNode:
         return await until(f"{path} has {name}", read)
 
     async def _succeed(self, request: Request) -> Any:
-        response = await self.send(request)
+        response = await self.send_patiently(request)
         assert response.status < 300, f"{request.method} {request.url}: {response}"
         return msgspec.json.decode(response.body or b"{}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
+import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -42,7 +43,9 @@ class Options:
     states: Sequence[str] = tuple(STATES)
     clients: int = CLIENTS
     only: str = ""
-    """A pattern for the titles of the calls to make."""
+    """A pattern for the titles of the calls to make. These may be refused, because some calls build on others."""
+    data: Path | None = None
+    """A copy of the built states. A run makes it if it does not exist, and otherwise starts from it."""
 
 
 class Run:
@@ -55,12 +58,7 @@ class Run:
 
     async def run(self) -> None:
         node, options = self._node, self._options
-        with node.period("the start"):
-            await node.start()
-            await self._read_routes()
-        for name in options.states:
-            with node.period(f"building {name}"):
-                await STATES[name].build(Topic(node, name), max(10, round(STATES[name].size * options.scale)))
+        await self._start_with_states()
         await self._idle("upkeep, samples and metrics")
         queues = [name for name in options.states if STATES[name].is_queue]
         await self._call_each(calls.OF_THE_NODE)
@@ -84,6 +82,22 @@ class Run:
         node.token = (await node.call("POST", "/v1/tokens", calls.TENANT))["token"]
         await self._call_each(calls.OF_A_TENANT, where="with a tenant's token")
         node.read_steps()
+
+    async def _start_with_states(self) -> None:
+        node, options = self._node, self._options
+        is_built = options.data is not None and options.data.exists()
+        if options.data is not None and is_built:
+            shutil.copytree(options.data, node.process.data)
+        with node.period("the start"):
+            await node.start()
+            await self._read_routes()
+        for name in () if is_built else options.states:
+            with node.period(f"building {name}"):
+                await STATES[name].build(Topic(node, name), max(10, round(STATES[name].size * options.scale)))
+        if options.data is not None and not is_built:
+            node.process.terminate()
+            shutil.copytree(node.process.data, options.data)
+            await self._restart()
 
     async def _read_routes(self) -> None:
         """Raises: LookupError if the node has an operation that no call makes."""
@@ -121,12 +135,13 @@ class Run:
                 items = await call.prepare(topic, count)
         first, *others = (self._request(call, Client(topic.name, *each)) for each in enumerate(items))
         with node.period(f"{title}, alone") as period:
-            response = await node.send(first)
+            response = await node.send_patiently(first)
             period.note = _statuses([response])
-            assert response.status < 400 or response.status in call.refusals, f"{title}: {response}"
+            may_be_refused = response.status in call.refusals or self._options.only
+            assert response.status < 400 or may_be_refused, f"{title}: {response}"
         with node.period(f"{title}, together") as period:
             responses = await node.send_together(others)
-            period.note = _statuses(responses)
+            period.note = _statuses(responses) or "all clients left"
             assert all(each.status != 500 for each in responses), f"{title}: {node.process.log_tail()}"
 
     def _request(self, call: Call, client: Client) -> Request:

@@ -55,20 +55,20 @@ class Topic:
         return ids
 
     async def settle(self, kind: str, ids: list[str], **fields: Any) -> None:
-        for start in range(0, len(ids), PULLED):
-            items = [each if kind == "ack" else {"id": each, **fields} for each in ids[start : start + PULLED]]
-            await self.node.call("POST", f"{self.consumer_path}/ack", {kind: items})
+        items, path = [each if kind == "ack" else {"id": each, **fields} for each in ids], f"{self.consumer_path}/ack"
+        await in_lanes(
+            self.node.call("POST", path, {kind: items[at : at + PULLED]}) for at in range(0, len(ids), PULLED)
+        )
 
 
-async def in_lanes(jobs: Iterable[Awaitable[object]]) -> None:
-    """Runs a few of the jobs at a time."""
+async def in_lanes(jobs: Iterable[Awaitable[Any]]) -> list[Any]:
+    """Runs a few of the jobs at a time, and returns their results in any order."""
 
-    async def lane(left: Iterator[Awaitable[object]]) -> None:
-        for job in left:
-            await job
+    async def lane(left: Iterator[Awaitable[Any]]) -> list[Any]:
+        return [await job for job in left]
 
     left = iter(jobs)
-    await asyncio.gather(*(lane(left) for _ in range(LANES)))
+    return [result for results in await asyncio.gather(*(lane(left) for _ in range(LANES))) for result in results]
 
 
 def _parts(count: int, size: int) -> Iterator[int]:

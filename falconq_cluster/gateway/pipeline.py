@@ -53,6 +53,7 @@ class Pipeline:
         limits: GatewayLimits,
     ) -> None:
         self._responses, self._node, self._metrics = service.responses, node, metrics
+        self._work = service.work
         self._access, self._relay, self._origins, self._limits = access, relay, origins, limits
         self._publishes = LanePublishes(service, json_depth_max=limits.json_depth_max)
         self.has_operators_address = False
@@ -103,6 +104,8 @@ class Pipeline:
             response, pause_ms = request.failure(error, self.refusal(error)), request.pause_ms(error)
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             return self._defect(request, error)
+        if self._work.is_spent:
+            await asyncio.sleep(0)  # Timeouts pass the work budget as cancellations, and many may end together.
         if pause_ms and request.hop is None and not self.is_draining:
             self.leave(request.connection)  # A refused request must not take the room of others.
             await asyncio.sleep(pause_ms / 1000)

@@ -118,6 +118,7 @@ class Gateway:
         )
         self._sender = Sender(
             budget=service.responses,
+            work=service.work,
             stall_ms=limits.request_timeout_ms,
             in_progress=self._pipeline.in_progress,
         )

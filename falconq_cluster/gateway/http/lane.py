@@ -23,6 +23,7 @@ from falconq_cluster.gateway.http.routing import Request
 
 BODY_WAIT_SECONDS = 1.0
 """A body that takes longer to get its turn and to arrive is left to aiohttp, which enforces the request timeout."""
+LARGE_READ_BYTES = 65_536
 LATER_BYTES_MAX = 65_536
 """If a client pipelines more than this, it is not read until the current response has been written."""
 
@@ -110,6 +111,19 @@ class LaneConnection(BudgetedConnection):
         self.source, self._lane = Source.ENDPOINT, lane
 
     def data_received(self, data: bytes) -> None:
+        if len(data) < LARGE_READ_BYTES:
+            self._received(data)
+            return
+        work = self._lane.work
+        began_ns = work.now_ns()
+        self._received(data)
+        work.spend(began_ns)
+        # The loop would go on reading for as long as this socket has bytes.
+        if work.is_spent and self.transport is not None and self.transport.is_reading():
+            self.transport.pause_reading()
+            work.defer("bodies", self.take_turn)
+
+    def _received(self, data: bytes) -> None:
         self._request_bytes += len(data)
         if (self._request_bytes > UNCOUNTED_BYTES or self.is_refused) and not self._admits(data):
             return
@@ -230,7 +244,7 @@ class LaneConnection(BudgetedConnection):
         if self._is_counted:
             self._end_request()
         if self._later:
-            LaneConnection.data_received(self, self._take_later())  # A subclass has unpacked these bytes already.
+            self._received(self._take_later())
         if self.is_half_closed and not self.has_request:
             self.force_close()
 

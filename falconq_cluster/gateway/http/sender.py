@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from falconq_cluster.broker.api.response_budget import ResponseBudget
+from falconq_cluster.broker.api.work_budget import WorkBudget
 from falconq_cluster.gateway.http.connections import ClientConnection
 from falconq_cluster.tls import RECORD_BYTES
 
@@ -32,16 +33,20 @@ class Sender:
         self,
         *,
         budget: ResponseBudget,
+        work: WorkBudget,
         stall_ms: int,
         in_progress: Callable[[ClientConnection], AbstractContextManager[None]],
     ) -> None:
         self._budget = budget
+        self._work = work
         self._stall_ms = stall_ms
         self._in_progress = in_progress
 
     async def write(self, connection: ClientConnection, *parts: bytes) -> None:
         """Returns once the client has read all but a small rest. Raises: ConnectionError when it stalls."""
+        began_ns = self._work.now_ns()
         unwritten = _begin(connection, parts)
+        self._work.spend(began_ns)
         if connection.writing_paused:
             with self._in_progress(connection):
                 await self._finish(connection, unwritten, sum(map(len, parts)))

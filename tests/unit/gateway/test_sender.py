@@ -6,6 +6,8 @@ import asyncio
 from contextlib import nullcontext
 
 from falconq_cluster.broker.api.response_budget import ResponseBudget
+from falconq_cluster.broker.api.work_budget import WorkBudget
+from falconq_cluster.clock import LoopClock
 from falconq_cluster.gateway.http.sender import Sender
 from falconq_cluster.tls import RECORD_BYTES
 
@@ -35,7 +37,8 @@ class BrieflyPaused:
 
 async def test_a_response_is_written_whole_although_the_connection_resumes_at_once():
     connection, budget, body = BrieflyPaused(), ResponseBudget(1 << 20), bytes(range(256)) * 400
-    await Sender(budget=budget, stall_ms=60_000, in_progress=nullcontext).write(connection, b"head", body)
+    work = WorkBudget(LoopClock(asyncio.get_running_loop()), 10)
+    await Sender(budget=budget, work=work, stall_ms=60_000, in_progress=nullcontext).write(connection, b"head", body)
     assert b"".join(connection.written) == b"head" + body
     assert max(map(len, connection.written)) == RECORD_BYTES
     assert budget.unread_bytes == 0
