@@ -82,9 +82,11 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView
+from falconq_cluster.machine.views.reading import ReadUnfinishedError
 
 T = TypeVar("T")
 Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
+PageT = TypeVar("PageT", Deliveries, DeadLetterPage)
 
 
 class Broker:
@@ -223,21 +225,21 @@ class Broker:
 
     async def peek(self, request: PeekRequest) -> Deliveries:
         """Reads messages stored on this node without changing anything."""
-        return peeked(
-            self._proposals.views(),
-            request,
-            bytes_max=self._proposals.limits.pull_bytes_max,
-            index=self._proposals.raft.applied_index,
-        )
+        return await self._read_page(peeked, request)
 
     async def replay(self, request: ReplayRequest) -> Deliveries:
         """Reads one page of a partition on this node."""
-        return replayed(
-            self._proposals.views(),
-            request,
-            bytes_max=self._proposals.limits.pull_bytes_max,
-            index=self._proposals.raft.applied_index,
-        )
+        return await self._read_page(replayed, request)
+
+    async def _read_page(self, read: Callable[..., PageT], request: object) -> PageT:
+        """Repeats the read, with other work in between, until it has passed all cancelled messages in its way."""
+        proposals = self._proposals
+        while True:
+            bytes_max, index = proposals.limits.pull_bytes_max, proposals.raft.applied_index
+            try:
+                return read(proposals.views(), request, bytes_max=bytes_max, index=index)
+            except ReadUnfinishedError:
+                await self._waits.rest(0)
 
     async def explain_message(self, request: ExplainRequest) -> ExplainedMessage:
         """Explains one message from this node's state, which is refreshed first if the message is missing there."""
@@ -389,10 +391,7 @@ class Broker:
 
     async def dead_letters(self, request: DeadLettersRequest) -> DeadLetterPage:
         """Reads one page of the topic's dead letters on this node."""
-        views, raft = self._proposals.views(), self._proposals.raft
-        return dead_letter_page(
-            views, request, bytes_max=self._proposals.limits.pull_bytes_max, index=raft.applied_index
-        )
+        return await self._read_page(dead_letter_page, request)
 
     async def redrive(self, request: RedriveRequest) -> RedriveInfo:
         """Moves dead letters back to the topic."""

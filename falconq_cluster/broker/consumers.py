@@ -95,12 +95,8 @@ def _oldest_returned_ms(views: Views, topic: str, consumer: str, elapsed_ms: int
     ]
     places += views.consumers.stored_retries(topic, consumer, 0, 1)
     lowest = {partition: offset for offset, partition in sorted(places, reverse=True)}
-    found = (
-        message.timestamp_ms
-        for partition, offset in islice(lowest.items(), PARTITIONS_READ_MAX)
-        for message in views.peek_slices(topic, partition=partition, offset=offset, count=1)
-    )
-    return min(found, default=None)
+    found = (views.message_at(topic, *place) for place in islice(lowest.items(), PARTITIONS_READ_MAX))
+    return min((message.timestamp_ms for message in found if message is not None), default=None)
 
 
 async def offsets_at(views: Callable[[], Views], topic: str, start: Start | None) -> tuple[int, ...]:

@@ -93,10 +93,9 @@ def stored_after(views: Views, queue: TopicState, after: tuple[int, int], count:
         places = nsmallest(count, (place for place in held if after < place < start))
         after = places[-1] if len(places) == count else start
         for offset, partition in places:
-            for message in views.peek(name, partition=partition, offset=offset, count=1):
-                if message.offset == offset:  # Retention may have removed it.
-                    count -= 1
-                    yield message
+            if (message := views.message_at(name, partition, offset)) is not None:  # Retention may have removed it.
+                count -= 1
+                yield message
     while count > 0:
         part = views.peek(name, partition=None, offset=after[0], count=count, after_partition=after[1])
         if not part:

@@ -24,7 +24,7 @@ class TopicDeleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Erased(msgspec.Struct, frozen=True, gc=False):
-    """An EraseDeleted, ApplyRetention or RemoveSettled was applied."""
+    """An EraseDeleted, ApplyRetention, RemoveSettled or DropOverflow was applied."""
 
     ranges: tuple[tuple[bytes, bytes], ...]
     """(start, stop) of the keys that it deleted. Little else is left between them."""
@@ -36,6 +36,8 @@ class Erased(msgspec.Struct, frozen=True, gc=False):
     """Messages that it trimmed."""
     count_bytes: int = 0
     """Size of their packed records."""
+    hole_count: int = 0
+    """Keys that it deleted between live ones. Scans step over each of them until the store is compacted."""
 
 
 class TopicPurged(msgspec.Struct, frozen=True, gc=False):

@@ -44,7 +44,9 @@ class MachineLimits:
     index_rows_max: int = 250
     """Rows of key queues that it writes for them: about 3 ms (P12)."""
     key_steps_max: int = 600
-    """Record batches that one entry's cursors pass, and runs that its turns skip: about 3 ms."""
+    """Record batches of taken messages that one entry's cursors pass: about 3 ms."""
+    skip_steps_max: int = 1000
+    """What one entry spends on undeliverable messages: this many record batches, or a fifth as many retries."""
     retry_moves_max: int = 200
     """Retries that one entry moves to the store, and also that it sorts into key queues: about 4 ms each (P12). A pull
     may always move as many as it asks for."""

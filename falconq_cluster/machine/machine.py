@@ -55,6 +55,7 @@ from falconq_cluster.machine.commands.sqs import QueueCommand
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
     DeleteTopic,
+    DropOverflow,
     EraseDeleted,
     Purge,
     RemoveSettled,
@@ -83,6 +84,7 @@ from falconq_cluster.machine.operations.leases.ack_and_append import ack_and_app
 from falconq_cluster.machine.operations.leases.ack_ranges import ack_ranges
 from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each, lease_pull, settle
 from falconq_cluster.machine.operations.members import change_record
+from falconq_cluster.machine.operations.overflow import drop_overflow
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
 from falconq_cluster.machine.operations.schedules import manage_schedule, rewind, run_due
@@ -378,6 +380,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             apply_retention(tx, operation)
         case RemoveSettled():
             remove_settled(tx, operation)
+        case DropOverflow():
+            drop_overflow(tx, operation)
         case Purge():
             return purge(tx, operation)
         case SetClockBack():

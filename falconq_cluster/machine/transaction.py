@@ -23,7 +23,13 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.versions import SORTED_CHANGES_VERSION, STORED_RETRIES_VERSION
+from falconq_cluster.machine.versions import (
+    RELEASED_FIRST_VERSION,
+    SINGLE_RECALL_VERSION,
+    SKIPPING_VERSION,
+    SORTED_CHANGES_VERSION,
+    STORED_RETRIES_VERSION,
+)
 from falconq_cluster.storage.store import Change, Reader
 
 DEADLINE_MS_MAX = 3_600_000
@@ -51,12 +57,18 @@ class Remembered(msgspec.Struct, gc=False):
 
 
 @dataclass(slots=True)
-class KeyWork:
+class Steps:
+    """What an entry may still do of one kind of work (P12)."""
+
+    steps_left: int
+
+
+@dataclass(slots=True)
+class KeyWork(Steps):
     """What an entry may still do for key queues (P12); the fields count down from those of `MachineLimits`."""
 
     reads_left: int
     rows_left: int
-    steps_left: int
 
     @property
     def may_index(self) -> bool:
@@ -81,6 +93,7 @@ class Transaction:
         "_ordinal",
         "_partitions",
         "_runs",
+        "_skips",
         "blocked_left",
         "changes",
         "edit_bytes",
@@ -136,6 +149,7 @@ class Transaction:
         """By number, the topics that have grown enough to be indexed at the end of the entry."""
         self._key_store: KeyStore | None = None
         self._key_work: KeyWork | None = None
+        self._skips: Steps | None = None
         self._ordinal = 0
         self._partitions: dict[tuple[int, int], PartitionState] = {}
         self._consumers: dict[tuple[int, int], tuple[TopicState, ConsumerState]] = {}
@@ -153,6 +167,18 @@ class Transaction:
         return self.state.cluster.version >= STORED_RETRIES_VERSION
 
     @property
+    def recalls_singly(self) -> bool:
+        return self.state.cluster.version >= SINGLE_RECALL_VERSION
+
+    @property
+    def skips_apart(self) -> bool:
+        return self.state.cluster.version >= SKIPPING_VERSION
+
+    @property
+    def puts_released_first(self) -> bool:
+        return self.state.cluster.version >= RELEASED_FIRST_VERSION
+
+    @property
     def key_store(self) -> KeyStore:
         if self._key_store is None:
             self._key_store = KeyStore(self.reader)
@@ -162,8 +188,22 @@ class Transaction:
     def key_work(self) -> KeyWork:
         if self._key_work is None:
             limits = self.limits
-            self._key_work = KeyWork(limits.index_reads_max, limits.index_rows_max, limits.key_steps_max)
+            self._key_work = KeyWork(limits.key_steps_max, limits.index_reads_max, limits.index_rows_max)
         return self._key_work
+
+    @property
+    def skips(self) -> Steps:
+        """What the entry may still spend on undeliverable messages (machine/delivery/undeliverable.py)."""
+        if not self.skips_apart:
+            return self.key_work
+        if self._skips is None:
+            self._skips = Steps(self.limits.skip_steps_max)
+        return self._skips
+
+    def allow_skips(self, count: int) -> None:
+        """Leaves at least this many steps for skipping, whatever the operations before have used."""
+        if self._skips is not None:
+            self._skips.steps_left = max(self._skips.steps_left, min(count, self.limits.skip_steps_max))
 
     def next_number(self) -> int:
         """A number that is never issued again (P12)."""

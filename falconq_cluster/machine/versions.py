@@ -89,6 +89,18 @@ SCHEDULE_HISTORY_VERSION = 10
 """A schedule follows its last message through edits, and remembers its planned times, so that it can be rewound."""
 CLOCK_STEPS_VERSION = 10
 """Log time can step while the cluster runs, and retention leaves large jumps out of the age of messages."""
+OVERFLOW_VERSION = 10
+"""With `retention.acked`, only DropOverflow drops messages for size, and it counts none that is settled."""
+EXACT_SIZES_VERSION = 10
+"""A part of a record batch counts with the size of its own records, and not with the batch's average."""
+JOINED_GAPS_VERSION = 10
+"""Neighbouring gaps become one, and a consumer does not count them as lost."""
+SKIPPING_VERSION = 10
+"""Skipping undeliverable messages has a budget of its own, and the leader's Expire does the bulk of it."""
+SINGLE_RECALL_VERSION = 10
+"""The retries of an ordered key move to the store and back one by one."""
+RELEASED_FIRST_VERSION = 10
+"""A released message goes before all failed ones."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -23,6 +23,8 @@ COMPACTED_BYTES_MIN = 64 << 20
 """Trimmed bytes that start a compaction while there is more to trim."""
 LAST_BYTES_MIN = 1 << 20
 """Trimmed bytes that start a compaction once nothing is left to trim."""
+HOLES_MAX = 10_000
+"""Deleted keys between live ones that start a compaction, however small they were: scans step over each of them."""
 HISTORY_BYTES_MAX = 8 << 20
 """The growth of LevelDB's records of its own work after which they are dropped."""
 RANGES_MAX = 100
@@ -44,7 +46,7 @@ class Compaction:
         self._clock = clock
         self._fatal = fatal
         self._ranges: list[_Range] = []
-        self._size_bytes = 0
+        self._size_bytes = self._hole_count = 0
         self._is_over = False
         self._is_busy = False
         self._is_stopped = False
@@ -56,6 +58,7 @@ class Compaction:
                 for trimmed in event.ranges:
                     self._add(trimmed)
                 self._size_bytes += event.size_bytes
+                self._hole_count += event.hole_count
                 self._is_over = event.is_over
                 self._consider()
 
@@ -67,8 +70,8 @@ class Compaction:
         if trimmed[0][:1] != keys.BATCH:
             return  # Other keys are small.
         for place, (start, stop) in enumerate(self._ranges):
-            if stop == trimmed[0]:
-                self._ranges[place] = start, trimmed[1]
+            if trimmed[0] <= stop and start <= trimmed[1]:
+                self._ranges[place] = min(start, trimmed[0]), max(stop, trimmed[1])
                 return
         if len(self._ranges) < RANGES_MAX:
             self._ranges.append(trimmed)
@@ -79,14 +82,14 @@ class Compaction:
 
     def _consider(self) -> None:
         least = LAST_BYTES_MIN if self._is_over else COMPACTED_BYTES_MIN
-        if self._is_busy or self._is_stopped or self._size_bytes < least:
+        if self._is_busy or self._is_stopped or (self._size_bytes < least and self._hole_count < HOLES_MAX):
             return
         store, ranges = self._store(), self._ranges
         self._is_busy = True
         if store.has_snapshots:
             self._clock.call_later(RETRY_MS, lambda: self._compacted(None))
             return
-        self._ranges, self._size_bytes = [], 0
+        self._ranges, self._size_bytes, self._hole_count = [], 0, 0
 
         def compact() -> None:
             for start, stop in ranges:

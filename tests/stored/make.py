@@ -137,7 +137,7 @@ from falconq_cluster.storage.leveldb import LevelStore
 from tests.stored.opened import archive_of, without_owner
 from tests.unit.machine.helpers import Node
 
-RELEASED_VERSION = 8
+RELEASED_VERSION = 9
 """The cluster version of the latest release."""
 START_MS = 1_700_000_000_000
 SEGMENT_BYTES = 4096
@@ -268,6 +268,14 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [AckRanges(0, "straggler", "c", [LeaseRange(0, 1, 3, NONCE)])],
         [RaiseVersion(10)],
         [SetOwnedSchedule(0, "rated", "nightly", *NIGHTLY, ScheduleOwner("limited"), 5)],
+        [SetTopic(0, "full", 0, is_change=False, given=TopicSettings(retention=Retention(0, 1 << 20, 4, acked=True)))],
+        [append("full", "110", "1111", "112", "113", "114", "115", "116", "117"), lease("full", "c", 5)],
+        [AckRanges(0, "full", "c", [LeaseRange(0, 0, 1, NONCE), LeaseRange(0, 3, 1, NONCE)])],
+        [Settle(0, "full", "c", [SettleItem(SettleKind.RELEASE, 0, 4, NONCE)])],
+        [append("split", "118", "119", "120", key="a")],
+        [SetBatchingConsumer(0, "split", "c", ConsumerSettings(ordering=Ordering.KEY), messages_per_key=3)],
+        [lease("split", "c", 3), Settle(0, "split", "c", [SettleItem(SettleKind.NACK, 0, n, NONCE) for n in range(3)])],
+        [lease("split", "c", 1)],
         [SetClockBack(0, 1)],
         [ReleaseScheduled()],
     ]
@@ -325,7 +333,9 @@ def _erasure(machine: Machine) -> Iterator[bytes]:
     command = Command("", 0, 0, [RunDueSchedules([run])])
     yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     yield from _import(machine)
-    for scan in (partial(trim_now, machine, ["gaps"]), partial(remove_settled_now, machine, "straggler")):
+    removals = (partial(remove_settled_now, machine, name) for name in ("straggler", "full"))
+    late = SetConsumer(0, "full", "late", ConsumerSettings())
+    for scan in (partial(trim_now, machine, ["gaps"]), *removals, lambda _now_ms: late):
         command = Command("", 0, 0, [scan(machine.log_time_ms)])
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     yield encode_entry(encode_command(Command("", 0, 0, [Tick()])), machine.stamp_ms + JUMP_MS_MIN, machine.elapsed_ms)

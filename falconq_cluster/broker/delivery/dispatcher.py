@@ -4,6 +4,7 @@
   idle, or if the request also acknowledges or retries an attempt.
 - A pull that can share an operation that is already proposed always does, because that costs next to nothing.
 - A poll that finds nothing first confirms that this node is up to date, then waits, and then gets an empty response.
+- A pull that only skipped or sorted is proposed again for a while, even if it may not wait.
 - New messages wake only as many polls as they can serve, so that a thousand polls don't become a thousand operations.
 - A pull is held back while outstanding pulls may already read enough to fill one loop iteration, or to fill the
   response budget. A pull that is refused has taken no message.
@@ -36,7 +37,7 @@ from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
-from falconq_cluster.machine.commands.deliver import Leased, LeasedEach
+from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.views.topics import Views
@@ -63,6 +64,8 @@ RETURN_MS_MIN, RETURN_MS_MAX = 10, 1_000
 """Bounds of the wait for a due redelivery, because this node's estimate of log time may be ahead or unknown."""
 ROOM_CHECK_MS = 250
 """The interval at which a poll that waits for room tries again."""
+CONTINUE_MS_MAX = 2_000
+"""A pull that may not wait still goes on for this long while it only skips or sorts."""
 LONG_POLLS = "longPolls"
 """The name of the quota in error responses."""
 
@@ -390,18 +393,29 @@ class Dispatcher:
                 elif isinstance(own, Refused):
                     self._refuse(poll, error_of(own))
                 elif poll.done is not None:
-                    self._found_nothing(poll)
+                    self._found_nothing(poll, is_cut_short=isinstance(own, Leased | Pulled) and own.is_cut_short)
             except Exception:  # noqa: BLE001  # One caller's bug must not cost the others their results.
                 structlog.get_logger().exception("waiter_failed", index=outcome.index)
         self._pull_is_over(polls[0].consumer)
 
-    def _found_nothing(self, poll: Poll) -> None:
+    def _found_nothing(self, poll: Poll, *, is_cut_short: bool) -> None:
         self._proposals.metrics.pull_empty_count += 1
         poll.is_fresh = True
-        if self._proposals.views().consumer_exists(*poll.consumer):
-            self._wait(poll, is_first=True)
-        else:
+        if not self._proposals.views().consumer_exists(*poll.consumer):
             self._finish_empty(poll)  # The consumer was deleted, and a later pull would create it again.
+        elif is_cut_short and self._may_continue(poll):
+            poll.may_create = False
+            self._propose(poll)
+        else:
+            self._wait(poll, is_first=True)
+
+    def _may_continue(self, poll: Poll) -> bool:
+        """Returns whether a pull that was cut short may find a message, and has time to try again."""
+        proposals, now_ms = self._proposals, self._proposals.clock.monotonic_ms()
+        if poll.continues_until_ms is None:
+            poll.continues_until_ms = now_ms + min(CONTINUE_MS_MAX, (poll.request.deadline_ms - now_ms) // 2)
+        has_time = now_ms < poll.continues_until_ms and poll.until_ms > 0 and not self._is_ending
+        return has_time and poll.available_count(proposals.views(), proposals.raft.elapsed_ms()) > 0
 
     def _read(self, results: Mapping[Poll, Result | FalconQError], index: int) -> dict[Poll, Deliveries | FalconQError]:
         """Reads the messages of all polls that have got some and are not cancelled."""

@@ -51,6 +51,7 @@ class Poll(Pending[Deliveries | FalconQError]):
         "awaits_topic",
         "bytes_max",
         "consumer",
+        "continues_until_ms",
         "is_fresh",
         "level_min",
         "may_create",
@@ -75,6 +76,8 @@ class Poll(Pending[Deliveries | FalconQError]):
         self.bytes_max = min(request.bytes_max or limit, limit)
         self.until_ms = min(proposals.clock.monotonic_ms() + request.wait_left_ms, request.deadline_ms)
         """When an empty response is due."""
+        self.continues_until_ms: int | None = None
+        """Until then it is proposed again whenever it is cut short. It is None before the first time."""
         self.may_create = request.may_create
         """False once the poll has waited for an existing consumer, which it must not bring back after a deletion."""
         self.awaits_topic = False

@@ -18,10 +18,12 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.codec import Command, encode_command
 from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.delivery.skipping import Fronts
 from falconq_cluster.machine.events import LeftUndone
+from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.cleanup import EXPIRED_MAX, check_cost, is_due
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_wait_ms
-from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.raft.ports import RaftView
 
 LOOKED_AT_MAX = 2_000
@@ -31,9 +33,9 @@ LOOKED_AT_MAX = 2_000
 class ExpirySweep:
     """Proposes Expire on the leader; idle elsewhere."""
 
-    def __init__(self, *, raft: RaftView, state: Callable[[], State], clock: Clock, limits: BrokerLimits) -> None:
+    def __init__(self, *, raft: RaftView, machine: Callable[[], Machine], clock: Clock, limits: BrokerLimits) -> None:
         self._raft = raft
-        self._state = state
+        self._machine = machine
         self._clock = clock
         self._limits = limits
         self._term = 0
@@ -46,19 +48,31 @@ class ExpirySweep:
         self._to_scan: deque[tuple[str, str]] = deque()
         """(topic, last consumer scanned) of the rest of this round."""
 
+    def _state(self) -> State:
+        return self._machine().state
+
+    def _fronts(self) -> Fronts:
+        return Fronts(self._state(), self._machine().reader, self._raft.log_time_ms(), self._raft.elapsed_ms())
+
+    def _is_due(self, fronts: Fronts, topic: TopicState, consumer: ConsumerState) -> bool:
+        return is_due(self._state(), topic, consumer, self._raft.elapsed_ms()) or fronts.need_skipping(topic, consumer)
+
     def take(self) -> list[bytes]:
         """On the leader: the Expire to append now, if one is due."""
         if self._timer is not None or self._term == self._raft.term or not (self._due or self._redrives):
             return []
         topics, elapsed_ms = self._state().topics, self._raft.elapsed_ms()
         consumers: list[tuple[str, str]] = []
-        while self._due and len(consumers) < EXPIRED_MAX:
+        fronts, count = self._fronts(), 0
+        while self._due and len(consumers) < EXPIRED_MAX and count + fronts.cost < LOOKED_AT_MAX:
             name = next(iter(self._due))
             del self._due[name]
             found = topics.get(name[0])
             consumer = None if found is None else found.consumers.get(name[1])
-            if found is not None and consumer is not None and is_due(self._state(), found, consumer, elapsed_ms):
-                consumers.append(name)
+            if found is not None and consumer is not None:
+                count += 1 + check_cost(self._state(), found, consumer)
+                if self._is_due(fronts, found, consumer):
+                    consumers.append(name)
         self._redrives = {name: None for name in self._redrives if name in topics and topics[name].redrive_left}
         ready = (name for name in self._redrives if not redrive_wait_ms(topics[name], elapsed_ms))
         redrives = list(islice(ready, EXPIRED_MAX))
@@ -118,10 +132,10 @@ class ExpirySweep:
             self._redrives.clear()
             self._to_scan.clear()
             return
-        topics, elapsed_ms, count = self._state().topics, self._raft.elapsed_ms(), 0
+        topics, fronts, count = self._state().topics, self._fronts(), 0
         if not self._to_scan:
             self._to_scan.extend((name, "") for name in topics)
-        while self._to_scan and count < LOOKED_AT_MAX:
+        while self._to_scan and count + fronts.cost < LOOKED_AT_MAX:
             name, after = self._to_scan.popleft()
             topic = topics.get(name)
             if topic is None:
@@ -132,9 +146,9 @@ class ExpirySweep:
             for found in topic.consumers.after(after, LOOKED_AT_MAX):
                 consumer = topic.consumers[found]
                 count += 1 + check_cost(self._state(), topic, consumer)
-                if is_due(self._state(), topic, consumer, elapsed_ms):
+                if self._is_due(fronts, topic, consumer):
                     self._due[name, found] = None
-                if count >= LOOKED_AT_MAX:
+                if count + fronts.cost >= LOOKED_AT_MAX:
                     self._to_scan.appendleft((name, found))
                     break
         if self._due or self._redrives:

@@ -1,4 +1,4 @@
-"""Leader-side retention sweep: proposes EraseDeleted, ApplyRetention and RemoveSettled while they have work.
+"""Leader-side retention sweep: proposes the commands that trim and erase, while they have work.
 
 Rules:
 - At most one of them is outstanding in a term, and the next one waits `trim_interval_ms`, so that trimming millions of
@@ -6,6 +6,8 @@ Rules:
 - Nothing kept here decides anything: the next leader finds what is left in the machine's state.
 - A topic that grows too large is proposed at once, or scanned at once if settled messages may make room. For age and
   settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one loop iteration.
+- A topic is not scanned again until what its last scan found is applied, so that a scan knows of all settled messages
+  that the topic still has (P15).
 """
 
 from __future__ import annotations
@@ -16,10 +18,11 @@ from collections.abc import Callable, Sequence
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command
-from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, LevelGaps, RemoveSettled
+from falconq_cluster.machine.commands.topics import ApplyRetention, DropOverflow, EraseDeleted, LevelGaps, RemoveSettled
 from falconq_cluster.machine.commands.topics import RetentionScan as Found
 from falconq_cluster.machine.events import Event, TopicChanged, TopicOverfull, TopicPurged
 from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.operations.gaps import Budget
 from falconq_cluster.machine.operations.retention import is_over, removes_settled
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
 from falconq_cluster.raft.ports import RaftView
@@ -52,6 +55,8 @@ class RetentionSweep:
         self._limits = limits
         self._term = 0
         """Term in which a retention command is outstanding; 0 when none is."""
+        self._scanned_term = 0
+        """The term in which the results below were found."""
         self._timer: Timer | None = None
         self._scan_timer: Timer | None = None
         self._sweep_timer: Timer | None = None
@@ -61,27 +66,43 @@ class RetentionSweep:
         """topic -> what its consumers' progress allows to be removed, not proposed yet."""
         self._settled: dict[str, RetentionScanner] = {}
         """By topic, a scan that has found settled messages behind unsettled ones, which are not proposed yet."""
+        self._full: dict[str, RetentionScanner] = {}
+        """The same if the topic may be too large even without them."""
+        self._proposed: dict[str, None] = {}
+        """The topics that the outstanding command names. They may have more to remove than one command can."""
         self._changed: dict[str, None] = {}
         """Recently changed topics; they are scanned before the round goes on."""
         self._round: deque[str] = deque()
         """Topics left in this round."""
+        self._is_round_busy = False
+        """Whether the round's last step has found work. The next one then does not wait for its interval."""
         self._scan: RetentionScanner | None = None
         """The unfinished scan."""
         self._kinds: deque[Callable[[], AnyOperation | None]] = deque(
-            (self._erase_deleted, self._remove_settled, self._trim_levels)
+            (self._erase_deleted, self._drop_overflow, self._remove_settled, self._trim_levels)
         )
         """The kinds of commands take turns."""
 
     def take(self) -> list[bytes]:
         """On the leader: the command to append now, if one is due."""
         self._await_sweep()
-        if self._timer is not None or self._term == self._raft.term:
+        if self._timer is not None or self._term == self._raft.term or not self._has_caught_up():
             return []
         operation = self._next()
         if operation is None:
             return []
         self._term = self._raft.term
         return [encode_command(Command("", 0, 0, [operation]))]
+
+    def _has_caught_up(self) -> bool:
+        """Whether no command of an earlier term can still be applied. Forgets what was found in such a term."""
+        if self._scanned_term != self._raft.term:
+            self._scanned_term = self._raft.term
+            self._changed |= self._proposed | dict.fromkeys(self._full)
+            self._proposed.clear()
+            self._full.clear()
+            self._scan = None
+        return self._machine().applied_term == self._raft.term
 
     def _next(self) -> AnyOperation | None:
         for _ in range(len(self._kinds)):
@@ -93,14 +114,32 @@ class RetentionSweep:
     def _erase_deleted(self) -> EraseDeleted | None:
         return EraseDeleted() if self._machine().state.deletions else None
 
+    def _drop_overflow(self) -> DropOverflow | None:
+        if not self._full:
+            return None
+        scans = self._take_scans(self._full)
+        # The others would wait with a verdict that grows old, so they only remove what they found.
+        self._settled |= self._full
+        self._full.clear()
+        return DropOverflow([scan.full_topic for scan in scans])
+
     def _remove_settled(self) -> RemoveSettled | None:
         if not self._settled:
             return None
-        scan = self._settled.pop(next(iter(self._settled)))
-        self._changed[scan.topic.name] = None  # It may have more to remove than one command can.
-        if scan.is_over:
-            self._over[scan.topic.name] = None
-        return RemoveSettled(scan.settled.found, not scan.settled.has_more)
+        scans = [scan.settled for scan in self._take_scans(self._settled)]
+        is_last = not self._settled and not any(scan.has_more for scan in scans)
+        return RemoveSettled([level for scan in scans for level in scan.found], is_last)
+
+    def _take_scans(self, waiting: dict[str, RetentionScanner]) -> list[RetentionScanner]:
+        """Takes the first scans, as many as one command can carry out."""
+        budget, scans = Budget.of(self._machine().limits), list[RetentionScanner]()
+        while waiting and len(scans) < TOPICS_MAX:
+            name = next(iter(waiting))
+            if not budget.share_with(waiting[name].settled.budget) and scans:
+                break
+            scans.append(waiting.pop(name))
+            self._proposed[name] = None
+        return scans
 
     def _trim_levels(self) -> ApplyRetention | None:
         over = list(self._over)[:TOPICS_MAX]
@@ -117,8 +156,7 @@ class RetentionSweep:
             count += found.place_count + sum(len(level.gaps) for level in its_gaps)
         if not over and not scans:
             return None
-        # They may have more to remove than one command can.
-        self._changed |= dict.fromkeys([*over, *(found.topic for found in scans)])
+        self._proposed |= dict.fromkeys([*over, *(found.topic for found in scans)])
         return retention_command(over, scans, gaps)
 
     def _is_over(self, name: str) -> bool:
@@ -128,6 +166,8 @@ class RetentionSweep:
     def applied(self) -> None:
         """Allows the next command, a little later."""
         self._term = 0
+        self._changed |= self._proposed
+        self._proposed.clear()
         if self._raft.is_leader and self._timer is None:
             self._timer = self._clock.call_later(self._limits.trim_interval_ms, self._resume)
             self.consider()
@@ -136,9 +176,9 @@ class RetentionSweep:
         """Proposes and scans, if this node is the leader and there may be something to remove."""
         if not self._raft.is_leader:
             return
-        if self._machine().state.deletions or self._over or self._found or self._settled:
+        if self._machine().state.deletions or self._over or self._found or self._settled or self._full:
             self._raft.request_step()
-        if self._scan_timer is None and (self._changed or self._scan):
+        if self._scan_timer is None and (self._changed or self._scan or (self._is_round_busy and self._round)):
             self._scan_timer = self._clock.call_later(self._limits.trim_interval_ms, self._continue_scan)
         self._await_sweep()
 
@@ -166,7 +206,7 @@ class RetentionSweep:
 
     def _continue_scan(self) -> None:
         self._scan_timer = None
-        self._scan_topics()
+        self._scan_topics(is_round=self._is_round_busy)
         self.consider()
 
     def _sweep(self) -> None:
@@ -183,9 +223,11 @@ class RetentionSweep:
         if not self._raft.is_leader:
             self._forget()
             return
+        if not self._has_caught_up():
+            return
         if self._scan is not None and self._scan.machine is not self._machine():
             self._scan = None  # A snapshot has replaced the store that it reads.
-        budget, topics = LOOKS_MAX, 0
+        budget, topics, self._is_round_busy = LOOKS_MAX, 0, False
         while budget > 0 and topics < TOPICS_MAX and (scan := self._scan or self._begin(is_round=is_round)):
             self._scan = scan
             budget = scan.look(budget)
@@ -193,6 +235,7 @@ class RetentionSweep:
                 self._scan = None
                 topics += 1
                 self._record(scan)
+                self._is_round_busy = self._is_round_busy or (is_round and bool(scan.settled.found))
 
     def _begin(self, *, is_round: bool) -> RetentionScanner | None:
         """Starts a scan of the next topic that still exists."""
@@ -203,7 +246,8 @@ class RetentionSweep:
                 del self._changed[name]
             else:
                 name = self._round.popleft()
-            if name in machine.state.trimmable and name not in self._found and name not in self._settled:
+            is_waiting = any(name in each for each in (self._found, self._settled, self._full, self._proposed))
+            if name in machine.state.trimmable and not is_waiting:
                 topic, now_ms = machine.state.topics[name], self._raft.log_time_ms()
                 return RetentionScanner(machine, topic, log_time_ms=now_ms, elapsed_ms=self._raft.elapsed_ms())
         return None
@@ -215,17 +259,21 @@ class RetentionSweep:
         found = scan.found
         if found.place_count or scan.gaps:
             self._found[topic.name] = found, scan.gaps
-        if scan.settled.found:
-            self._settled[topic.name] = scan  # Its settled messages must go before any is dropped for size.
-        elif scan.is_over:
-            self._over[topic.name] = None
+        if scan.is_full:
+            self._full[topic.name] = scan
+        elif scan.settled.found:
+            self._settled[topic.name] = scan
         elif scan.settled.has_more:
             self._changed[topic.name] = None
+        if scan.is_over:
+            self._over[topic.name] = None
 
     def _forget(self) -> None:
         self._over.clear()
         self._found.clear()
         self._settled.clear()
+        self._full.clear()
+        self._proposed.clear()
         self._changed.clear()
         self._round.clear()
         state = self._machine().state

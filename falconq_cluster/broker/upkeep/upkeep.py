@@ -64,7 +64,7 @@ class Upkeep:
         self.noticed: Callable[[Notable], None] = lambda _event: None
         """Called with each notable event."""
         self._retention = RetentionSweep(raft=raft, machine=machine, clock=clock, limits=limits)
-        self._expiry = ExpirySweep(raft=raft, state=lambda: machine().state, clock=clock, limits=limits)
+        self._expiry = ExpirySweep(raft=raft, machine=machine, clock=clock, limits=limits)
         self._scheduled = ScheduledRelease(raft=raft, state=lambda: machine().state, clock=clock)
         self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits)
         self.schedule_shares = self._schedules.shares

@@ -63,6 +63,7 @@ from falconq_cluster.machine.commands.sqs import SqsOperation
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
     ApplyRetentionWithGaps,
+    DropOverflow,
     EraseDeleted,
     RemoveSettled,
     TopicOperation,
@@ -120,6 +121,7 @@ NodeOperation = (
     | ApplyRetention
     | ApplyRetentionWithGaps
     | RemoveSettled
+    | DropOverflow
     | RunDueSchedules
     | RewindSchedules
     | Expire

@@ -279,6 +279,8 @@ class Pulled(msgspec.Struct, frozen=True, tag=True):
     is_replay: bool
     start_offsets: dict[int, int]
     """partition -> lowest offset that had not been delivered before this pull."""
+    is_cut_short: bool = False
+    """This is as in `Leased`."""
 
 
 class LeasedRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -307,6 +309,8 @@ class Leased(msgspec.Struct, frozen=True, tag=True):
     """Delivery number of the first message of an event stream; the others follow."""
     expired_count: int = 0
     """Messages whose lease before had expired."""
+    is_cut_short: bool = False
+    """It is empty because the entry had no room for all skipping or sorting, so the same pull may get further."""
 
 
 class LeasedEach(msgspec.Struct, frozen=True, tag=True):

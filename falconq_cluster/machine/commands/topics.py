@@ -11,6 +11,7 @@ from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fair
 from falconq_cluster.machine.versions import (
     ERASURE_GAPS_VERSION,
     KEY_QUEUES_VERSION,
+    OVERFLOW_VERSION,
     PURGE_DELAYED_VERSION,
     SETTLED_GAPS_VERSION,
 )
@@ -162,7 +163,8 @@ class SettledBatches(msgspec.Struct, frozen=True, array_like=True, gc=False):
     partition: int
     level: int
     batches: list[tuple[bytes, bytes]]
-    """The key of each batch, in ascending order, with a little-endian bit for each of its settled messages."""
+    """The key of each batch, in ascending order, with a little-endian bit for each of its settled messages. From
+    cluster version 10 on, it also has the gaps that can be joined with a neighbour, without bits."""
 
 
 class RemoveSettled(Operation, frozen=True, tag=120):
@@ -172,6 +174,25 @@ class RemoveSettled(Operation, frozen=True, tag=120):
     levels: list[SettledBatches]
     is_last: bool
     """Whether the proposer knows of no more."""
+
+
+class FullTopic(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A topic with `retention.acked` that exceeds its size, with all of its messages that were settled at a scan."""
+
+    scan: RetentionScan
+    """This has only `acked`."""
+    settled: list[SettledBatches]
+    version: int
+    """This is the version of the topic's settings."""
+    appended: tuple[int, int]
+    """The number and the size of all messages that the topic had received when the scan began."""
+
+
+class DropOverflow(Operation, frozen=True, tag=130):
+    """Remove the settled messages, and drop what then exceeds the topic's size among those that the scan has seen."""
+
+    since: ClassVar[int] = OVERFLOW_VERSION
+    topics: list[FullTopic]
 
 
 class Purge(TopicRequest, frozen=True, tag=41):

@@ -13,16 +13,19 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Start, StartKind
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
+from falconq_cluster.machine.delivery.retry_rows import make_next_due
 from falconq_cluster.machine.events import InFlightChanged, MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.state.attempts import Attempts
+from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightMessage
-from falconq_cluster.machine.state.levels import Cursor, PartitionState
+from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import LATEST, Retry
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
 
 USED_GRAIN_MS = 60_000
 """Precision of a consumer's last use, since each update writes a key."""
@@ -134,16 +137,19 @@ def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> 
         topic.note_settled(each.partition, each.level, each.batch_offset, each.offset + each.count, tx.elapsed_ms)
 
 
-def note_expired(tx: Transaction, topic: TopicState, skipped: Range, batch: keys.RecordBatch) -> None:
+def note_expired(tx: Transaction, topic: TopicState, cursor: Cursor, skipped: Range, batch: keys.RecordBatch) -> None:
     """Reports that a consumer has skipped these messages of an expired or cancelled batch, or of a gap."""
-    if not batch.is_gap:
-        note_ranges(tx, topic, [skipped])
+    note_ranges(tx, topic, [skipped])  # The cursor may have kept two gaps from being joined.
+    if batch.is_gap:
+        cursor.gaps_ahead = max(cursor.gaps_ahead - skipped.count, 0)
     if skipped.count and not batch.is_cancelled:
         tx.events.append(MessagesExpired(topic.name, skipped.count))
 
 
 def wake_key(tx: Transaction, topic: TopicState, consumer: ConsumerState, order_key: bytes) -> None:
     """Lets the key take turns again if it may, after one of its messages has left flight."""
+    if consumer.retries and is_ranked(order_key) and tx.recalls_singly:
+        make_next_due(tx, topic, consumer, order_key[: keys.KEY_HASH_BYTES])
     index = consumer.key_index
     if index is not None and index.count:
         queues = KeyQueues(tx.key_store, topic, consumer, index)
@@ -169,9 +175,21 @@ def in_flight_max_of(topic: TopicState, consumer: ConsumerState) -> int:
 def start_at_retained(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
     """Start at the first retained message; messages trimmed earlier do not count as lost."""
     for partition in topic.partitions:
-        if any(level.trimmed_count for level in partition.levels):
-            consumer.cursors[partition.number] = [level.start() for level in partition.levels]
+        if any(level.trimmed_count or counts_gaps(tx, level) for level in partition.levels):
+            consumer.cursors[partition.number] = [start_cursor(tx, level) for level in partition.levels]
             tx.cursors_changed(topic, consumer, partition.number)
+
+
+def start_cursor(tx: Transaction, level: LevelState) -> Cursor:
+    """Returns the cursor of a consumer that starts at the level's first retained message."""
+    cursor = level.start()
+    cursor.gaps_ahead = level.gap_count if counts_gaps(tx, level) else 0
+    return cursor
+
+
+def counts_gaps(tx: Transaction, level: LevelState) -> bool:
+    """Whether a new cursor in this level needs `Cursor.gaps_ahead`."""
+    return level.gap_count > 0 and tx.state.cluster.version >= JOINED_GAPS_VERSION
 
 
 def drop_if_trimmed(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> bool:

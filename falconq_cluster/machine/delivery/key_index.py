@@ -22,7 +22,8 @@ from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.consumers import note_expired
 from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash, partition_hash
-from falconq_cluster.machine.delivery.taken import TakenBits, pass_taken
+from falconq_cluster.machine.delivery.rates import rest_before_adding
+from falconq_cluster.machine.delivery.taken import TakenBits, bits_per_step, pass_taken
 from falconq_cluster.machine.events import KeysExpired, LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
@@ -32,7 +33,7 @@ from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionSt
 from falconq_cluster.machine.state.state import ConsumerState, Deletion, State, TopicState
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, STORED_RETRIES_VERSION
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, SKIPPING_VERSION, STORED_RETRIES_VERSION
 
 INDEX_AFTER_COUNT = 256
 """Appends check the indexes of their topic once for this many messages."""
@@ -45,6 +46,8 @@ BATCH_READS = 10
 BYTES_PER_READ = 512
 RUNS_PER_ROW = 16
 """Adding this many runs to queues costs about as much as writing a row."""
+STALE_RETRIES_MIN = 1000
+"""Turns skip up to this many dropped retries, however small the index is."""
 
 
 def is_keyed(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -171,7 +174,13 @@ def _must_pass(level: LevelState, cursor: Cursor) -> bool:
 
 def _is_obsolete(state: State, topic: TopicState, consumer: ConsumerState, levels: Sequence[_Level]) -> bool:
     index = current_index(state, topic, consumer)
-    return index is None or index.count > 2 * sum(cursor.left_count(level) for _, _, level, cursor in levels)
+    if index is None or index.count > 2 * sum(cursor.left_count(level) for _, _, level, cursor in levels):
+        return True
+    stale_count = sum(line.queued_count - line.count for line in consumer.retries)
+    return (
+        stale_count > STALE_RETRIES_MIN + index.count + consumer.retry_count
+        and state.cluster.version >= SKIPPING_VERSION
+    )
 
 
 def drop_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
@@ -246,11 +255,14 @@ class _Indexing:
         count = batch.end - offset
         self._work.reads_left -= BATCH_READS
         if batch.is_expired(tx.log_time_ms):
+            if bits_per_step(tx, batch, offset) < count:
+                count = bits_per_step(tx, batch, offset)
+                self._work.rows_left -= 1
             bits = TakenBits(tx.key_store, consumer, level, cursor)
             expired_count = bits.change(ordinal, count, is_taken=True)
             cursor.is_behind = True
-            skipped = Range(partition.number, self._number, batch.base, batch.end - expired_count, expired_count)
-            note_expired(tx, self._topic, skipped, batch)
+            skipped = Range(partition.number, self._number, batch.base, offset + count - expired_count, expired_count)
+            note_expired(tx, self._topic, cursor, skipped, batch)
         else:
             taken = TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, count) if cursor.taken_count else 0
             count = self._sort(partition.number, batch, offset, ordinal, self._keys(partition, batch, offset, taken))
@@ -300,5 +312,6 @@ class _Indexing:
         is_hashed = index.ordering is Ordering.PARTITION
         for key, runs in self._runs.items():
             entry = queues.entry(key if is_hashed and key else key_hash(key))
+            self._work.rows_left -= rest_before_adding(tx, topic, consumer, entry)
             queues.append(entry, self._number, b"".join(runs), self._counts[key])
         tx.consumer_changed(topic, consumer)

@@ -5,7 +5,7 @@ Rules (P16):
   `messagesPerKey`, and is then locked until all of them are settled.
 - A key's retries use its turns. They alternate with its new messages, or go first if the key is ordered.
 - A key whose next message does not fit into the pull keeps its turn.
-- A pull skips a bounded number of messages and keys that can't be delivered, and then ends (P12).
+- A turn that finds only undeliverable messages is spent (machine/delivery/undeliverable.py).
 - A pull ends at a level that has only unindexed messages, so that less urgent ones do not overtake them.
 """
 
@@ -21,14 +21,16 @@ from falconq_cluster.machine.delivery.key_index import update_index
 from falconq_cluster.machine.delivery.key_queues import NO_KEY, UNLIMITED, KeyQueues
 from falconq_cluster.machine.delivery.queue import Room, Taken, continues
 from falconq_cluster.machine.delivery.rates import KeyRates
-from falconq_cluster.machine.delivery.retries import stored_retry
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due, with_key
-from falconq_cluster.machine.delivery.taken import PAGE_STEPS, TakenBits, pass_taken
+from falconq_cluster.machine.delivery.retry_rows import stored_retry
+from falconq_cluster.machine.delivery.taken import TakenBits, pass_taken
+from falconq_cluster.machine.delivery.undeliverable import ROW_STEPS, TURN_SHARE, drop_gone, is_gone
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
+from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.key_holders import UNRANKED
-from falconq_cluster.machine.state.key_store import KeyEntry
+from falconq_cluster.machine.state.key_store import RETRY_LEVELS, KeyEntry
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY
@@ -41,6 +43,17 @@ AGES_MAX = 32
 """The policy `aged` looks at the first message of this many keys of a level, those whose turns come next."""
 _STAMP = 6
 """The position of the log time in a `RUN`."""
+
+
+def first_retry(
+    rows: BufferedRows, topic: TopicState, consumer: ConsumerState, retries: KeyQueue
+) -> InFlightMessage | None:
+    """Returns the first retry of a key's queue, or None if it has left the store since it was sorted."""
+    run = RUN.unpack_from(retries.head)
+    held = stored_retry(rows, topic, consumer, *run[:2])
+    if held is None or (held.ready_ms, held.row.priority) != (run[_STAMP], retries.level - RETRY_LEVELS):
+        return None
+    return held
 
 
 class KeyTurns:
@@ -71,6 +84,10 @@ class KeyTurns:
         self._turn_count = max(room.count_left // TURNS_PER_PULL, 1) if has_long_turns else 1
         """The most messages that a key without an order delivers in one turn."""
         tx.key_work.allow(room.count_left)
+        self._skips, self._skips_apart, self._steps_end = tx.skips, tx.skips_apart, 0
+        """The present turn may skip until only `_steps_end` steps are left."""
+        self._left_levels: set[int] = set()
+        """The levels that the pull has given up on, because it could skip no more."""
         self._unindexed = update_index(tx, topic, consumer)
         if consumer.retries:
             sort_due(tx, topic, consumer)
@@ -78,7 +95,8 @@ class KeyTurns:
         if self.rates is not None:
             self.rates.run_timers(room.count_left)
         self._serves_ungrouped = (
-            topic.is_queue(consumer.name)
+            room.count_left > 0
+            and topic.is_queue(consumer.name)
             and consumer.config.ordering is Ordering.NONE
             and tx.state.cluster.version >= UNGROUPED_ORDER_VERSION
         )
@@ -90,7 +108,7 @@ class KeyTurns:
 
     def has_any(self, level: int) -> bool:
         """Whether the level may have a new message to deliver."""
-        return self._queues.ring(level).count > 0 or self._unindexed[level] > 0
+        return (self._queues.ring(level).count > 0 or self._unindexed[level] > 0) and level not in self._left_levels
 
     def take(self, level: int, count_max: int) -> int:
         """Lets the keys of the level take turns for up to `count_max` messages; returns how many they delivered."""
@@ -138,6 +156,7 @@ class KeyTurns:
         """Moves the cursors past what the turns have taken."""
         tx, topic, consumer = self._tx, self._topic, self._consumer
         is_unfinished = any(self._unindexed) or has_unsorted(tx.state, topic, consumer, tx.elapsed_ms)
+        self._taken.is_cut_short = is_unfinished
         for partition, level in self._bits:
             pass_taken(tx, topic, consumer, topic.partitions[partition], level)
             tx.cursors_changed(topic, consumer, partition)
@@ -153,7 +172,9 @@ class KeyTurns:
 
         The key's retries and new messages alternate, unless `is_new_first` decides between them.
         """
-        queues, room, work = self._queues, self._room, self._tx.key_work
+        queues, room, skips = self._queues, self._room, self._skips
+        if self._skips_apart:
+            self._steps_end = skips.steps_left - max(skips.steps_left // TURN_SHARE, 1)
         entry, queue = queues.linked(queues.index.rings[level].first, level)
         self._tx.consumer_changed(self._topic, self._consumer)
         if self._serves_ungrouped and (count := self._take_ungrouped(entry, queue)):
@@ -167,23 +188,32 @@ class KeyTurns:
             count, keeps_turn = 0, False
         elif retries is not None and not (fresh_max and is_new_first):
             count = self._take_retry(entry, retries, level, count_max)
-            entry.retried_levels |= bit if count else 0
-            keeps_turn = not count and queues.may_deliver(entry, queue)  # Its retry was gone.
+            is_spent = count > 0 or self._has_skipped_its_share
+            entry.retried_levels |= bit if is_spent else 0
+            keeps_turn = not is_spent and queues.may_deliver(entry, queue)  # Its retry was gone.
         else:
             is_alone = is_alone and retries is None
             count = self._take_new(entry, queue, min(count_max, fresh_max), is_alone=is_alone, open_count=open_count)
             keeps_turn = level in self._consumer.open_turns
-            if count:
+            if count or self._has_skipped_its_share:
                 entry.retried_levels &= ~bit
-        if self.rates is not None:
+        if self.rates is not None and (entry.retries or any(each.count for each in entry.queues)):
             self.rates.rest_if_exhausted(entry)
         if entry.is_resting or (not keeps_turn and (count or not room.is_full)):
             self._consumer.open_turns.pop(level, 0)
             queues.end_turn(entry, queue)
         if not count:
-            work.steps_left -= PAGE_STEPS
-            room.is_full = room.is_full or work.steps_left < 1
+            skips.steps_left -= ROW_STEPS
+            if skips.steps_left < 1 and not self._skips_apart:
+                room.is_full = True
+            elif skips.steps_left < 1 and not room.is_full:
+                self._left_levels.add(level)
+                room.is_out_of_steps = True
         return count
+
+    @property
+    def _has_skipped_its_share(self) -> bool:
+        return self._skips_apart and self._skips.steps_left <= self._steps_end
 
     def _take_new(self, entry: KeyEntry, queue: KeyQueue, count_max: int, *, is_alone: bool, open_count: int) -> int:
         """Takes the new messages of one turn, of which `open_count` are left if an earlier pull has begun it."""
@@ -213,21 +243,24 @@ class KeyTurns:
         return self._take_from(ungrouped, oldest, 1) if (run[_STAMP], run[:2]) < own else 0
 
     def _take_retry(self, entry: KeyEntry, retries: KeyQueue, level: int, count_max: int) -> int:
-        """Redelivers the first retry of the queue, and skips those that have left the store since they were sorted."""
-        tx, room = self._tx, self._room
-        while retries.count and tx.key_work.steps_left > 0:
-            run = RUN.unpack_from(retries.head)
-            held = stored_retry(tx.key_store.rows, self._topic, self._consumer, *run[:2])
-            if held is not None and (held.ready_ms, held.row.priority) == (run[_STAMP], level):
-                if not room.fits(held.row.size_bytes):
-                    return 0
+        """Redelivers the first retry of the queue, and skips those that are gone."""
+        tx, topic, consumer = self._tx, self._topic, self._consumer
+        while retries.count and self._skips.steps_left > self._steps_end:
+            held = first_retry(tx.key_store.rows, topic, consumer, retries)
+            if held is None:
+                self._queues.remove_retry(entry, retries)
+                self._skips.steps_left -= 1
+            elif self._skips_apart and is_gone(topic, held, tx.log_time_ms):
+                self._queues.remove_retry(entry, retries)
+                drop_gone(tx, topic, consumer, held, self._steps_end)
+            elif self._room.fits(held.row.size_bytes):
                 self._queues.remove_retry(entry, retries)
                 self._turn_key = entry.key
                 count = self._redeliver(with_key(held, entry.key), level, count_max)
                 self._turn_key = b""
                 return count
-            self._queues.remove_retry(entry, retries)
-            tx.key_work.steps_left -= 1
+            else:
+                break
         return 0
 
     def _stamp_ms(self, entry: KeyEntry, queue: KeyQueue) -> int:
@@ -266,10 +299,10 @@ class KeyTurns:
                     continue
                 gone_count = count
                 self._mark(partition, queue.level, ordinal, count)
-                note_expired(tx, topic, Range(partition, queue.level, base, offset, count), batch)
+                note_expired(tx, topic, cursor, Range(partition, queue.level, base, offset, count), batch)
             self._queues.remove_first(entry, queue, gone_count)
-            tx.key_work.steps_left -= 1
-            if tx.key_work.steps_left < 1:
+            self._skips.steps_left -= 1
+            if self._skips.steps_left <= self._steps_end:
                 break
         if self.rates is not None and taken_count:
             self.rates.charge(entry.key, taken_count)

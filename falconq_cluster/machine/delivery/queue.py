@@ -4,7 +4,7 @@ Rules:
 - Within a queue, new messages are delivered in order, once, without gaps; ordering may block some for later.
 - Messages that were taken while keys took turns are skipped.
 - Bytes are counted from keys.
-- A pull skips a bounded number of expired batches in a bounded number of partitions, then ends (P12).
+- Expired batches and gaps are skipped as far as the entry has steps (machine/delivery/undeliverable.py).
 - No decision depends on caches that a restart would lose.
 """
 
@@ -17,7 +17,8 @@ from operator import attrgetter
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.consumers import note_expired
 from falconq_cluster.machine.delivery.ordering import OrderingGate
-from falconq_cluster.machine.delivery.taken import TakenBits, pass_taken
+from falconq_cluster.machine.delivery.taken import TakenBits, bits_per_step, pass_taken
+from falconq_cluster.machine.delivery.undeliverable import ROW_STEPS
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
@@ -25,7 +26,7 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 PASSES_MAX = 1000
-"""Expired batches that a pull skips: each costs one key read, and none is written."""
+"""Expired batches that a pull skips before cluster version 10."""
 
 
 @dataclass(slots=True)
@@ -45,6 +46,8 @@ class Taken:
     """(partition, offset) -> ordering key of each new message, for a consumer with an order."""
     blocked_count: int = 0
     """Messages that were blocked by ordering; they are already in flight."""
+    is_cut_short: bool = False
+    """Whether messages may be left behind others that the entry had no room to skip or to sort."""
 
     def split(self) -> None:
         """Gives each message a range of its own."""
@@ -83,13 +86,15 @@ class Room:
     bytes_left: int
     is_full: bool = False
     is_empty: bool = True
+    is_out_of_steps: bool = False
+    """Whether the pull has left a line because it could skip no more."""
     passes_left: int = PASSES_MAX
     passed: set[int] = field(default_factory=set)
     """Partitions in which expired messages were skipped."""
     passed_max: int = 1
 
     def may_pass(self, partition: int) -> bool:
-        """Whether another expired batch may be skipped; if not, the pull ends (P12)."""
+        """Whether another expired batch may be skipped before cluster version 10; if not, the pull ends (P12)."""
         if self.passes_left and (partition in self.passed or len(self.passed) < self.passed_max):
             self.passes_left -= 1
             self.passed.add(partition)
@@ -124,6 +129,7 @@ class Queue:
         "_batches",
         "_consumer",
         "_cursor",
+        "_is_left",
         "_level",
         "_number",
         "_room",
@@ -150,9 +156,13 @@ class Queue:
         self._batches: Iterator[RecordBatch] | None = None
         self._batch = cursor.known_batch(self._level)
         """The batch at the cursor, once it is read."""
+        self._is_left = False
+        """Whether the pull has given up on it, because it could skip no more."""
 
     @property
     def left_count(self) -> int:
+        if self._is_left:
+            return 0
         return self._level.appended_count - self._cursor.delivered_count - self._cursor.taken_count
 
     def _find_batch(self) -> RecordBatch | None:
@@ -163,16 +173,31 @@ class Queue:
             batch = self._batch = self._batch or self._next_batch()
             if not batch.is_expired(self._tx.log_time_ms):
                 return batch
-            if not self._room.may_pass(self.partition.number):
+            if not self._may_skip():
                 return None
             offset = max(batch.base, self._cursor.next_offset)
-            count = self._untaken_count(batch.end - offset)
+            count = self._untaken_count(batch, offset)
             self._pass(batch, offset, count)
             self._tx.cursors_changed(self._topic, self._consumer, self.partition.number)
-            note_expired(
-                self._tx, self._topic, Range(self.partition.number, self._number, batch.base, offset, count), batch
-            )
+            skipped = Range(self.partition.number, self._number, batch.base, offset, count)
+            note_expired(self._tx, self._topic, self._cursor, skipped, batch)
         return None
+
+    def skip(self) -> None:
+        """Moves the cursor to its next deliverable message, as far as the entry has steps."""
+        self._find_batch()
+
+    def _may_skip(self) -> bool:
+        room, partition = self._room, self.partition.number
+        if not self._tx.skips_apart:
+            return room.may_pass(partition)
+        skips = self._tx.skips
+        if skips.steps_left < 1:
+            self._is_left = room.is_out_of_steps = True
+            return False
+        skips.steps_left -= 1 if partition in room.passed else ROW_STEPS
+        room.passed.add(partition)
+        return True
 
     @property
     def oldest_ms(self) -> int | None:
@@ -191,7 +216,7 @@ class Queue:
         cursor, room, taken_count = self._cursor, self._room, 0
         while taken_count < count_max and not room.is_full and (batch := self._find_batch()) is not None:
             offset = max(batch.base, cursor.next_offset)
-            left = self._untaken_count(batch.end - offset) if cursor.taken_count else batch.end - offset
+            left = self._untaken_count(batch, offset) if cursor.taken_count else batch.end - offset
             wanted = min(left, room.fresh_left, count_max - taken_count)
             count = room.take(wanted, -(-batch.size // batch.record_count)) if wanted else 0
             if count < 1:
@@ -204,7 +229,7 @@ class Queue:
         if cursor.taken_count:
             self._pass_taken()
         if self._level.gap_count and taken_count:
-            self._find_batch()  # Gaps that are still ahead would count as lag, and as lost once they are trimmed.
+            self.skip()  # Gaps that are still ahead would count as lag.
         return taken_count
 
     def take_in_order(self, taken: Taken, count_max: int, gate: OrderingGate, *, is_one_batch: bool = False) -> int:
@@ -244,12 +269,12 @@ class Queue:
             self._batches = self._cursor.batches(self._tx.reader, self._level)
         return next(self._batches)
 
-    def _untaken_count(self, count: int) -> int:
-        """Returns how many of the next `count` messages come before a taken one."""
+    def _untaken_count(self, batch: RecordBatch, offset: int) -> int:
+        """Returns how many messages of the batch, from the offset on, are known to come before a taken one."""
         if not self._cursor.taken_count:
-            return count
+            return batch.end - offset
         bits = TakenBits(self._tx.key_store, self._consumer, self._level, self._cursor)
-        return bits.untaken_count(self._cursor.delivered_count, count)
+        return bits.untaken_count(self._cursor.delivered_count, bits_per_step(self._tx, batch, offset))
 
     def _pass_taken(self) -> bool:
         """Moves the cursor past taken messages; returns whether it stands at an undelivered one."""
@@ -257,5 +282,8 @@ class Queue:
         pass_taken(self._tx, self._topic, self._consumer, self.partition, self._number)
         if before != self._cursor.delivered_count:
             self._batch = self._batches = None
-        self._room.is_full = self._room.is_full or self._cursor.is_behind
+        if self._cursor.is_behind and self._tx.skips_apart:
+            self._is_left = self._room.is_out_of_steps = True
+        elif self._cursor.is_behind:
+            self._room.is_full = True
         return not self._cursor.is_behind and self.left_count > 0

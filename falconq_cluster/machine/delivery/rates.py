@@ -14,6 +14,7 @@ from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Timer
 from falconq_cluster.machine.format.rows import Rates, UsageRow, decode_row, encode_row
+from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.key_store import KeyEntry
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -136,6 +137,16 @@ def has_due_timer(consumer: ConsumerState, now_ms: int) -> bool:
     return rates is not None and any(timer and timer[0] <= now_ms for timer in (rates.first_rest, rates.first_usage))
 
 
+def key_usage(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, key: bytes) -> UsageRow:
+    value = rows.get(keys.KEY_USAGE + keys.owner(topic.number, consumer.number) + key)
+    return _UNUSED if value is None else decode_row(value, UsageRow)
+
+
+def rest_before_adding(tx: Transaction, topic: TopicState, consumer: ConsumerState, entry: KeyEntry) -> bool:
+    """Keeps a key that is about to get a message out of the rings if it has no rate left; returns whether it did."""
+    return consumer.has_key_rate and tx.skips_apart and KeyRates(tx, topic, consumer).rest_if_exhausted(entry)
+
+
 class KeyRates:
     """The usage of the keys of one consumer, which must have `rates`, within one entry."""
 
@@ -145,8 +156,7 @@ class KeyRates:
         self._rows, self._owner = tx.key_store.rows, keys.owner(topic.number, consumer.number)
 
     def _usage(self, key: bytes) -> UsageRow:
-        value = self._rows.get(keys.KEY_USAGE + self._owner + key)
-        return _UNUSED if value is None else decode_row(value, UsageRow)
+        return key_usage(self._rows, self._topic, self._consumer, key)
 
     def allowed_count(self, key: bytes) -> int:
         return allowed_count(self._rates.per_key, self._usage(key), self._tx.elapsed_ms)
@@ -161,13 +171,14 @@ class KeyRates:
         if before is _UNUSED:
             self._keep(key, usage)
 
-    def rest_if_exhausted(self, entry: KeyEntry) -> None:
-        """Parks a key that has more to deliver and may not. The caller ends its turn."""
-        has_more = entry.retries or any(queue.count for queue in entry.queues)
-        if has_more and not entry.is_resting and not self.allowed_count(entry.key):
-            entry.is_resting = entry.is_changed = True
-            timer = self.allowed_ms(entry.key), entry.key
-            self._rates.first_rest = self._start(self._rest_line(), self._rates.first_rest, timer)
+    def rest_if_exhausted(self, entry: KeyEntry) -> bool:
+        """Parks a key that has more to deliver, unless it may; returns whether it did. The caller ends its turn."""
+        if entry.is_resting or self.allowed_count(entry.key):
+            return False
+        entry.is_resting = entry.is_changed = True
+        timer = self.allowed_ms(entry.key), entry.key
+        self._rates.first_rest = self._start(self._rest_line(), self._rates.first_rest, timer)
+        return True
 
     def run_timers(self, count_max: int) -> None:
         """Lets up to `count_max` keys take turns again, and deletes as many drained rows."""

@@ -10,7 +10,8 @@ postponed, the message's row moves to the store, where it has up to three keys:
 `recall` brings a message back into memory, so delivery, settlement and dead letters know only one kind of message.
 
 Rules (P12, P16):
-- The messages of an ordered key move together, and only the first has a due key.
+- The first messages of an ordered key may be in memory while the rest are in the store. Only the very first has a due
+  key, so a key with a message in memory has none. Before cluster version 10, they all move together.
 - Due keys are the truth. A consumer that has key queues also sorts them into those when they are due, and sorts them
   again if that index is dropped.
 - An entry moves a bounded number of messages to the store. The leader's Expire continues.
@@ -19,30 +20,20 @@ Rules (P12, P16):
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 
 from falconq_cluster.machine.delivery.consumers import add_in_flight, leave_run
+from falconq_cluster.machine.delivery.retry_rows import due_key_of, make_due, stored_retry, tally_of
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES, DueRetry
-from falconq_cluster.machine.format.rows import InFlightRow, RetryLine, RetryTallyRow, decode_row, encode_row
+from falconq_cluster.machine.format.rows import RetryLine, RetryTallyRow, encode_row
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
-
-
-def stored_retry(
-    rows: BufferedRows, topic: TopicState, consumer: ConsumerState, partition: int, offset: int
-) -> InFlightMessage | None:
-    """Returns the stored retry at this position, and leaves it in the store."""
-    for level, cursor in enumerate(consumer.cursors.get(partition, ()) if consumer.retries else ()):
-        if cursor.retry_count and 0 <= cursor.retry_from <= offset <= keys.OFFSET_MAX:
-            value = rows.get(keys.retry_key(topic.number, consumer.number, partition, level, offset))
-            if value is not None:
-                return consumer.in_flight.outside(partition, offset, decode_row(value, InFlightRow))
-    return None
 
 
 def unsettled(
@@ -110,22 +101,26 @@ def next_due(
     return None if key is None else keys.read_retry_due_key(key)
 
 
-def store_idle(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
-    """Moves the messages that wait for a retry to the store, as far as the entry has room."""
+def store_idle(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
+    """Moves the messages that wait for a retry to the store, and returns whether the entry had room for all."""
     if not tx.stores_retries:
-        return
+        return True
     in_flight = consumer.in_flight
     while (held := in_flight.first_idle(tx.elapsed_ms)) is not None:
         if tx.retries_left < 1:
             tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))
-            return
+            return False
         group = in_flight.of_key(held) if is_ranked(held.row.order_key) else [held]
-        tx.retries_left -= len(group)
-        _store(tx, topic, consumer, group)
+        moved = group[-tx.retries_left :] if tx.recalls_singly else group
+        tx.retries_left -= len(moved)
+        _store(tx, topic, consumer, moved)
+        if len(moved) == len(group) and not make_due(tx, topic, consumer, held):
+            consumer.retries[held.row.priority].late += (held.entry,)
+    return True
 
 
 def _store(tx: Transaction, topic: TopicState, consumer: ConsumerState, group: Sequence[InFlightMessage]) -> None:
-    rows, names, first = tx.key_store.rows, (topic.number, consumer.number), group[0]
+    rows, names = tx.key_store.rows, (topic.number, consumer.number)
     for held in reversed(group):
         place = held.partition, held.offset
         if not leave_run(tx, topic, consumer, place):
@@ -133,47 +128,77 @@ def _store(tx: Transaction, topic: TopicState, consumer: ConsumerState, group: S
             tx.delete(keys.lease_key(*names, *place))
         rows.add(keys.retry_key(*names, held.partition, held.row.level, held.offset), encode_row(held.row))
         _count(tx, topic, consumer, held, 1)
-    if order_key := first.row.order_key:
+    if order_key := group[0].row.order_key:
+        key = order_key[:KEY_HASH_BYTES]
+        before = tally_of(rows, topic, consumer, key)
         positions = tuple((held.partition, held.offset) for held in group) if is_ranked(order_key) else ()
-        _tally(rows, keys.retry_tally_key(*names, order_key[:KEY_HASH_BYTES]), len(group), positions)
-    line, due = consumer.retries[first.row.priority], first.entry
-    rows.add(keys.retry_due_key(*names, first.row.priority, due), b"")
-    line.first = min(line.first or due, due)
-    if line.sorted_to is not None and due <= line.sorted_to:
-        line.late += (due,)
-    else:
-        line.unsorted = min(line.unsorted or due, due)
+        _set_tally(tx, topic, consumer, key, RetryTallyRow(before.count + len(group), positions + before.positions))
 
 
 def recall(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> InFlightMessage:
-    """Brings the message into memory if it is stored, with the others of its ordered key."""
+    """Brings the message into memory if it is stored. The caller settles it, unless it is the first of its key."""
     if not held.is_stored:
         return held
-    rows, names, group = tx.key_store.rows, (topic.number, consumer.number), [held]
-    if order_key := held.row.order_key:
-        name = keys.retry_tally_key(*names, order_key[:KEY_HASH_BYTES])
-        if is_ranked(order_key):
-            positions = decode_row(rows.get(name) or b"", RetryTallyRow).positions
-            group = [found for place in positions if (found := stored_retry(rows, topic, consumer, *place))]
-        _tally(rows, name, -len(group), ())
-    rows.delete(keys.retry_due_key(*names, group[0].row.priority, group[0].entry))
-    for each in group:
-        rows.delete(keys.retry_key(*names, each.partition, each.row.level, each.offset))
-        _count(tx, topic, consumer, each, -1)
-        add_in_flight(tx, topic, consumer, (each.partition, each.offset), held.row if each is held else each.row)
-    consumer.forget_empty_retries()
+    rows, key = tx.key_store.rows, held.row.order_key[:KEY_HASH_BYTES]
+    if is_ranked(held.row.order_key):
+        stored = StoredKey(tx, topic, consumer, key)
+        if not consumer.in_flight.holders.of(key) and (first := stored.first()) is not None:
+            rows.delete(due_key_of(topic, consumer, first))
+        if tx.recalls_singly:
+            stored.recall(held)
+        while not tx.recalls_singly and (each := stored.first()) is not None:
+            stored.recall(each)
+        stored.close()
+    else:
+        if key:
+            _set_tally(tx, topic, consumer, key, RetryTallyRow(tally_of(rows, topic, consumer, key).count - 1))
+        rows.delete(due_key_of(topic, consumer, held))
+        _bring_back(tx, topic, consumer, held)
+        consumer.forget_empty_retries()
     recalled = consumer.in_flight.get(held.partition, held.offset)
     assert recalled is not None
     return recalled
 
 
-def _tally(rows: BufferedRows, name: bytes, change: int, positions: tuple[tuple[int, int], ...]) -> None:
-    value = rows.get(name)
-    count = change + (0 if value is None else decode_row(value, RetryTallyRow).count)
-    if count:
-        rows.put(name, encode_row(RetryTallyRow(count, positions)))
+class StoredKey:
+    """The stored retries of one ordered key. Call `close` before the key's last message in memory is settled."""
+
+    def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState, key: bytes) -> None:
+        self._tx, self._topic, self._consumer, self._key = tx, topic, consumer, key
+        self._positions = deque(tally_of(tx.key_store.rows, topic, consumer, key).positions)
+        self._stored_count = len(self._positions)
+
+    def first(self) -> InFlightMessage | None:
+        """Returns the next one, and leaves it in the store."""
+        rows = self._tx.key_store.rows
+        return stored_retry(rows, self._topic, self._consumer, *self._positions[0]) if self._positions else None
+
+    def recall(self, held: InFlightMessage) -> InFlightMessage:
+        """Brings one of them into memory. It must have no due key."""
+        self._positions.remove((held.partition, held.offset))
+        return _bring_back(self._tx, self._topic, self._consumer, held)
+
+    def close(self) -> None:
+        if (count := len(self._positions)) < self._stored_count:
+            _set_tally(self._tx, self._topic, self._consumer, self._key, RetryTallyRow(count, tuple(self._positions)))
+            self._consumer.forget_empty_retries()
+
+
+def _bring_back(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> InFlightMessage:
+    tx.key_store.rows.delete(keys.retry_key(topic.number, consumer.number, held.partition, held.row.level, held.offset))
+    _count(tx, topic, consumer, held, -1)
+    add_in_flight(tx, topic, consumer, (held.partition, held.offset), held.row)
+    recalled = consumer.in_flight.get(held.partition, held.offset)
+    assert recalled is not None
+    return recalled
+
+
+def _set_tally(tx: Transaction, topic: TopicState, consumer: ConsumerState, key: bytes, tally: RetryTallyRow) -> None:
+    name = keys.retry_tally_key(topic.number, consumer.number, key)
+    if tally.count:
+        tx.key_store.rows.put(name, encode_row(tally))
     else:
-        rows.delete(name)
+        tx.key_store.rows.delete(name)
 
 
 def _count(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, change: int) -> None:

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.delivery.key_index import BYTES_PER_READ, is_keyed, open_index
 from falconq_cluster.machine.delivery.key_queues import NO_KEY, KeyQueues, key_hash
-from falconq_cluster.machine.delivery.retries import next_due, stored_retry
+from falconq_cluster.machine.delivery.rates import rest_before_adding
+from falconq_cluster.machine.delivery.retries import next_due
+from falconq_cluster.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES, DueRetry
 from falconq_cluster.machine.format.records import record_keys
@@ -55,7 +57,9 @@ class _Sorting:
         self._tx.sorts_left -= 1
         held = stored_retry(self._tx.key_store.rows, self._topic, self._consumer, *due[1:])
         if held is not None:
-            self._queues.append_retry(self._queues.entry(self._finder.key_of(held)), priority, due)
+            entry = self._queues.entry(self._finder.key_of(held))
+            rest_before_adding(self._tx, self._topic, self._consumer, entry)
+            self._queues.append_retry(entry, priority, due)
 
 
 class KeyFinder:

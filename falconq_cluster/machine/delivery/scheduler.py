@@ -3,7 +3,7 @@
 Rules:
 - `strict` delivers the most urgent level first; `weighted` gives each level its share of a round; `aged` first
   delivers messages that waited longer than their level's limit, then continues as `strict`.
-- A redelivery counts for the level that its priority names. Released messages go before new ones; failed ones take
+- A redelivery counts for the level that its priority names. Released messages go before all others; failed ones take
   turns with new ones, or use the turns of their keys if the consumer has key queues.
 - Before cluster version 9, a group of an SQS FIFO queue that becomes visible again lets one waiting group go first.
 - For new messages, the partition after the last one served goes first, and delivers all it may before the next.
@@ -25,8 +25,6 @@ from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, Range
 from falconq_cluster.machine.delivery.consumers import (
     add_in_flight,
-    drop_if_expired,
-    drop_if_trimmed,
     leave_run,
     note_ranges,
 )
@@ -36,9 +34,10 @@ from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
 from falconq_cluster.machine.delivery.rates import RECHECK_MS
-from falconq_cluster.machine.delivery.retries import first_due, recall
+from falconq_cluster.machine.delivery.retries import StoredKey, first_due, recall
 from falconq_cluster.machine.delivery.retry_index import KeyFinder
-from falconq_cluster.machine.events import InFlightChanged
+from falconq_cluster.machine.delivery.undeliverable import PULL_STEPS_MIN, ROW_STEPS, drop_gone, drop_one, is_gone
+from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
@@ -71,6 +70,7 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
 
 def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, demand: Demand) -> Taken:
     """Chooses the next messages, moves the consumer's cursors past them, and marks both rows as changed."""
+    tx.allow_skips(PULL_STEPS_MIN)
     choice = _Choice(tx, topic, consumer, demand)
     if len(choice.asked) == 1 and choice.turns is None:
         partition = choice.asked[0]
@@ -81,10 +81,15 @@ def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, deman
         _take_weighted(choice)
     else:
         if topic.config.scheduler.policy == AGED:
+            choice.is_by_age = True
             _take_overdue(choice)
+            choice.is_by_age = False
         _take_strict(choice)
     if choice.turns is not None:
         choice.turns.close()
+    if choice.room.is_out_of_steps:
+        choice.taken.is_cut_short = True
+        tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))
     if not demand.is_leased:
         note_ranges(tx, topic, choice.taken.ranges)
     if before != (consumer.last_partition, consumer.served, consumer.turns, consumer.returned_levels):
@@ -163,13 +168,28 @@ def _shares(config: TopicConfig) -> list[int]:
 class _Choice:
     """The state of one pull's choice."""
 
-    __slots__ = ("asked", "consumer", "cursors", "demand", "finder", "gate", "room", "taken", "topic", "turns", "tx")
+    __slots__ = (
+        "asked",
+        "consumer",
+        "cursors",
+        "demand",
+        "finder",
+        "gate",
+        "is_by_age",
+        "room",
+        "taken",
+        "topic",
+        "turns",
+        "tx",
+    )
 
     def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState, demand: Demand) -> None:
         self.tx, self.topic, self.consumer, self.demand = tx, topic, consumer, demand
         fresh_max = demand.count_max if demand.fresh_max is None else demand.fresh_max
         self.room, self.taken = Room(demand.count_max, fresh_max, demand.bytes_max), Taken()
         is_ordered = consumer.config.ordering is not Ordering.NONE and demand.fresh_max is not None
+        self.is_by_age = False
+        """While this is set, the redelivery that has been ready for longest goes first, and not a released one."""
         self.gate: OrderingGate | None = None
         self.turns: KeyTurns | None = None
         if demand.fresh_max is not None and is_keyed(tx.state, topic, consumer):
@@ -217,12 +237,14 @@ class _Choice:
     def first_ready(self, number: int) -> InFlightMessage | None:
         """Returns the next redelivery of this priority that does not wait for the turn of its key."""
         in_flight = self.consumer.in_flight
-        held = in_flight.first_ready(number)
+        held = in_flight.oldest_ready(number) if self.is_by_age else in_flight.first_ready(number)
         if self.turns is not None:
             is_to_be_stored = (
                 held is not None and self.tx.stores_retries and in_flight.is_idle(held, self.tx.elapsed_ms)
             )
             return None if is_to_be_stored else held
+        if held is not None and held.row.is_released and not self.is_by_age:
+            return held
         if self.consumer.retries and self.room.fresh_left > 0:
             stored = first_due(self.tx, self.topic, self.consumer, number)
             if stored is not None and (held is None or stored.entry < held.entry):
@@ -280,9 +302,16 @@ class _Choice:
             # Another message took its ordering key meanwhile, or the other stored retries are not due.
             level.returned_count = 0
             return 0
-        if held.is_stored and not self.room.fits(held.row.size_bytes):
+        if self.tx.skips_apart and is_gone(self.topic, held, self.tx.log_time_ms):
+            if not self._may_skip():
+                level.returned_count = 0
+                return 0
+            drop_gone(self.tx, self.topic, self.consumer, held)
+            count = 0
+        elif held.is_stored and not self.room.fits(held.row.size_bytes):
             return 0
-        count = self._take_held(held, level.number, count_max)
+        else:
+            count = self._take_held(held, level.number, count_max)
         if count:
             level.returned_count -= 1
             if held.has_failed:
@@ -291,6 +320,8 @@ class _Choice:
             level.returned_count -= 1
             if self.turns is not None:  # The next message of its key may be ready now.
                 level.returned_count = self.consumer.in_flight.ready_count(level.number)
+        elif self.room.is_out_of_steps:
+            level.returned_count = 0  # It was postponed for its key's rate, and the next one might be too.
         if self.consumer.retries and self.turns is None and self.first_ready(level.number) is None:
             level.returned_count = 0  # The other stored retries are not due, and must not begin a weighted round.
         return count
@@ -321,30 +352,65 @@ class _Choice:
                 if not self._redeliver(held):
                     return count
                 count += 1
+        if self.consumer.retries and self.tx.recalls_singly:
+            stored = StoredKey(self.tx, self.topic, self.consumer, key)
+            stored_count, is_whole = self._take_stored(stored, number, count_max - count)
+            stored.close()
+            count += stored_count
+            if not is_whole:
+                return count
         return count + turns.take_after(key, count_max - count, number)
 
+    def _take_stored(self, stored: StoredKey, number: int, count_max: int) -> tuple[int, bool]:
+        """Redelivers the stored rest of an ordered key. Returns how many messages, and whether none of it is left."""
+        count, room = 0, self.room
+        while (held := stored.first()) is not None:
+            has_room = count < count_max and room.fresh_left > 0 and not room.is_full
+            if not has_room or held.ready_ms > self.tx.elapsed_ms or held.row.priority < number:
+                return count, False
+            held = stored.recall(held)
+            if not self._drop_if_gone(held):
+                room.fresh_left -= 1
+                if not self._redeliver(held):
+                    return count, False
+                count += 1
+        return count, True
+
+    def _may_skip(self) -> bool:
+        """Whether the entry has steps left for an undeliverable message."""
+        has_steps = self.tx.skips.steps_left > 0
+        self.room.is_out_of_steps = self.room.is_out_of_steps or not has_steps
+        return has_steps
+
     def _drop_if_gone(self, held: InFlightMessage) -> bool:
-        tx, topic, consumer = self.tx, self.topic, self.consumer
-        is_gone = drop_if_trimmed(tx, topic, consumer, held) or drop_if_expired(tx, topic, consumer, held)
-        if is_gone:
-            # Dropping it writes a key as a delivery would: it takes room, so the pull stays within its limit of keys
-            # (P12).
+        """Drops a message in memory that is gone, if the entry has steps for that; returns whether it did."""
+        tx = self.tx
+        if not is_gone(self.topic, held, tx.log_time_ms) or (tx.skips_apart and not self._may_skip()):
+            return False
+        drop_one(tx, self.topic, self.consumer, held)
+        if not tx.skips_apart:
             self.room.take(1, 1)
-        return is_gone
+        return True
 
     def _postpone(self, held: InFlightMessage, until_ms: int) -> None:
         """Sends a message that was to go out of turn, such as a released one, to the retries of its key."""
         row = held.row
         count_failures(self.tx, self.topic, self.consumer, bool(row.nonce))
         later = replace(row, nonce=b"", until_ms=until_ms, failed_count=row.failed_count + bool(row.nonce))
-        later = replace(later, is_postponed=True, is_blocked=False, number=0, stream_before=None)
+        later = replace(later, is_postponed=True, is_released=False, is_blocked=False, number=0, stream_before=None)
         add_in_flight(self.tx, self.topic, self.consumer, (held.partition, held.offset), later)
         self.tx.events.append(InFlightChanged(self.topic.name, self.consumer.name))
-        self.tx.key_work.steps_left -= 1
-        self.room.is_full = self.tx.key_work.steps_left < 1
+        if self.tx.skips_apart:
+            self.tx.skips.steps_left -= ROW_STEPS
+            self._may_skip()
+        else:
+            self.tx.skips.steps_left -= 1
+            self.room.is_full = self.tx.skips.steps_left < 1
 
     def _redeliver(self, held: InFlightMessage, *, may_postpone: bool = False) -> bool:
-        """Take the message if it fits, and the rate of its key allows it."""
+        """Take the message if it is not gone, if it fits, and if the rate of its key allows it."""
+        if is_gone(self.topic, held, self.tx.log_time_ms):
+            return False
         row, position, key = held.row, (held.partition, held.offset), b""
         rates = None if self.turns is None else self.turns.rates
         if rates is not None and not rates.allowed_count(key := self.finder.key_of(held)):

@@ -13,11 +13,12 @@ Rules:
 from __future__ import annotations
 
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.keys import TAKEN_PAGE_BITS
+from falconq_cluster.machine.format.keys import TAKEN_PAGE_BITS, RecordBatch
 from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
 
 PAGE_STEPS = 4
 """Deleting a page costs as much as moving a cursor past this many record batches."""
@@ -61,6 +62,12 @@ class TakenBits:
         return changed_count
 
 
+def bits_per_step(tx: Transaction, batch: RecordBatch, offset: int) -> int:
+    """Returns for how many messages of the batch, from the offset on, one step reads or writes the bitmap."""
+    is_unbounded = batch.is_gap and tx.state.cluster.version >= JOINED_GAPS_VERSION
+    return min(batch.end - offset, TAKEN_PAGE_BITS) if is_unbounded else batch.end - offset
+
+
 def pass_taken(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: PartitionState, number: int
 ) -> None:
@@ -81,10 +88,8 @@ def _pass_trimmed(tx: Transaction, consumer: ConsumerState, level: LevelState, c
         tx.key_work.steps_left -= PAGE_STEPS
         first = cursor.delivered_count
         count = min(level.trimmed_count - first, TAKEN_PAGE_BITS - first % TAKEN_PAGE_BITS)
-        lost_count = count - bits.change(first, count, is_taken=False)
+        consumer.lost_count.value += cursor.lose(level, count - bits.change(first, count, is_taken=False))
         cursor.delivered_count += count
-        cursor.lost_count += lost_count
-        consumer.lost_count.value += lost_count
     if cursor.delivered_count == level.trimmed_count:
         cursor.batch_offset, cursor.next_offset = level.trimmed_base, level.trimmed_to
 
@@ -98,7 +103,8 @@ def _pass_retained(tx: Transaction, level: LevelState, cursor: Cursor, bits: Tak
         tx.key_work.steps_left -= 1
         batch = next(batches)
         offset = max(batch.base, cursor.next_offset)
-        taken = bits.read(cursor.delivered_count, batch.end - offset)
+        taken = bits.read(cursor.delivered_count, step_count := bits_per_step(tx, batch, offset))
+        tx.key_work.steps_left -= PAGE_STEPS if step_count < batch.end - offset else 0
         count = (taken ^ taken + 1).bit_length() - 1
         bits.change(cursor.delivered_count, count, is_taken=False)
         cursor.move(batch, offset, count)

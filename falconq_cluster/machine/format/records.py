@@ -135,6 +135,15 @@ def skip_records(data: bytes, position: int, count: int) -> int:
     return position
 
 
+def record_ends(value: bytes) -> list[int]:
+    """Returns the size of a stored batch's records up to the end of each. Raises: RecordError."""
+    ends, position = [], _BATCH.size
+    while position < len(value):
+        position = skip_records(value, position, 1)
+        ends.append(position - _BATCH.size)
+    return ends
+
+
 def read_batch(value: bytes) -> tuple[BatchHeader, bytes]:
     """A stored batch as its header and its packed records. Raises: RecordError."""
     return read_batch_header(value), value[_BATCH.size :]

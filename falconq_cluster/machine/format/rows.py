@@ -300,7 +300,7 @@ class LevelCounts(Row, frozen=True):
 
 
 class PartitionRow(Row, frozen=True):
-    later_count: ClassVar[int] = 1
+    later_count: ClassVar[int] = 2
     first_offset: int
     """Lowest retained offset; `next_offset` if nothing is retained."""
     next_offset: int
@@ -308,6 +308,8 @@ class PartitionRow(Row, frozen=True):
     """Levels added since the row was written are missing: they are empty."""
     gap_counts: tuple[int, ...] = ()
     """By level, `gap_count` of `state.LevelState`. It is empty without gaps."""
+    head_bytes: tuple[int, ...] = ()
+    """By level, `head_bytes` of `state.LevelState`. It is empty if all are 0."""
 
 
 class AdditionRow(Row, frozen=True):
@@ -528,11 +530,13 @@ class KeyPosition(Row, frozen=True):
 class CursorRow(Row, frozen=True):
     """A consumer's cursors in one partition, one per level. Missing cursors are at 0 (P16)."""
 
-    later_count: ClassVar[int] = 2
+    later_count: ClassVar[int] = 3
     levels: list[CursorPosition]
     by_key: tuple[KeyPosition, ...] = ()
     retries: tuple[tuple[int, int], ...] = ()
     """By level, `retry_count` and `retry_from` of `state.Cursor`."""
+    gaps_ahead: tuple[int, ...] = ()
+    """By level, `gaps_ahead` of `state.Cursor`. It is empty if all are 0."""
 
 
 class AttemptRow(Row, frozen=True):
@@ -556,7 +560,7 @@ class AttemptRow(Row, frozen=True):
 class InFlightRow(Row, frozen=True):
     """A message in flight: leased and not settled, waiting for redelivery, or blocked by its ordering key."""
 
-    later_count: ClassVar[int] = 4
+    later_count: ClassVar[int] = 5
     level: int
     """The level in which it is stored."""
     batch_offset: int
@@ -596,6 +600,8 @@ class InFlightRow(Row, frozen=True):
     """A worker has put it off without a failure."""
     error: str = ""
     """The last error that a nack has given."""
+    is_released: bool = False
+    """A worker has given it back untouched, so it goes first, whatever happened to earlier deliveries."""
 
     @property
     def first_ms(self) -> int:

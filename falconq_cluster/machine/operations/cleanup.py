@@ -1,9 +1,9 @@
-"""Due work besides the end of leases: unused consumers, dead messages, old attempts, redrives, key queues.
+"""Due work besides the end of leases: unused consumers, dead messages, old attempts, redrives, key queues, skipping.
 
 Rules (P12, P15):
 - The proposer names consumers and dead-letter topics that may have due work; each is checked again by elapsed time.
-- Unused consumers are deleted, dead messages dead-lettered, expired attempts dropped, redrives continued, and key
-  queues filled, as far as the entry has room.
+- Unused consumers are deleted, dead messages dead-lettered, expired attempts dropped, redrives continued,
+  undeliverable messages skipped, and key queues filled, as far as the entry has room.
 - An event names those with work left, so that they are proposed again.
 """
 
@@ -15,6 +15,7 @@ from falconq_cluster.machine.delivery.rates import KeyRates, has_due_timer
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, has_over
 from falconq_cluster.machine.delivery.retries import store_idle
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due
+from falconq_cluster.machine.delivery.skipping import skip_undeliverable
 from falconq_cluster.machine.events import ConsumerExpired, ExpireApplied, InFlightChanged, LeftUndone
 from falconq_cluster.machine.operations.consumers import delete_consumer, is_abandoned
 from falconq_cluster.machine.operations.dead_letters.dead_letters import dead_letter_failed
@@ -81,7 +82,8 @@ def expire(tx: Transaction, operation: Expire) -> None:
                 redrives.append(topic_name)
     tx.events.append(ExpireApplied())
     if left or redrives:
-        tx.events.append(LeftUndone(tuple(left), tuple(redrives)))
+        # The first consumer may have used all the room, so another one begins the next time.
+        tx.events.append(LeftUndone((*left[1:], *left[:1]), tuple(redrives)))
 
 
 def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -96,6 +98,7 @@ def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState
         tx.events.append(ConsumerExpired(topic.name, consumer.name, tx.elapsed_ms - consumer.used_ms))
         return False
     tx.move_count_left -= forget_over(tx, topic, consumer, tx.move_count_left)
+    has_skipped_all = not tx.skips_apart or skip_undeliverable(tx, topic, consumer)
     if tx.key_work.may_index and has_index_work(tx.state, topic, consumer):
         update_index(tx, topic, consumer)
         tx.events.append(InFlightChanged(topic.name, consumer.name))
@@ -108,7 +111,7 @@ def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState
         KeyRates(tx, topic, consumer).run_timers(tx.sorts_left // 2 + 1)
         tx.sorts_left = 0
         tx.events.append(InFlightChanged(topic.name, consumer.name))
-    if has_due_timer(consumer, tx.elapsed_ms):
+    if not has_skipped_all or has_due_timer(consumer, tx.elapsed_ms):
         return True
     is_left = has_over(consumer, tx.elapsed_ms) or _has_retry_work(tx.state, topic, consumer, tx.elapsed_ms)
     return is_left or has_index_work(tx.state, topic, consumer)

@@ -35,7 +35,14 @@ from falconq_cluster.machine.commands.consumers import (
     StartKind,
     with_consumer_settings,
 )
-from falconq_cluster.machine.delivery.consumers import create_consumer, end_cursors, new_consumer, refusal_of_new
+from falconq_cluster.machine.delivery.consumers import (
+    counts_gaps,
+    create_consumer,
+    end_cursors,
+    new_consumer,
+    refusal_of_new,
+    start_cursor,
+)
 from falconq_cluster.machine.delivery.key_index import drop_index, erase_index
 from falconq_cluster.machine.delivery.rates import set_rates
 from falconq_cluster.machine.events import ConsumerUnlinked, InFlightChanged
@@ -298,11 +305,32 @@ def _cursor_at(tx: Transaction, level: LevelState, offset: int) -> Cursor:
     found = _batch_at(tx, level, offset) if offset > level.trimmed_to else None
     if found is None or found[1] + found[0].record_count <= level.trimmed_count:
         # No retained message is before the offset; trimmed ones do not count as lost for a new start.
-        return level.start()
+        return start_cursor(tx, level)
     batch, before_count = found
     if offset >= batch.end:
-        return Cursor(offset, offset, before_count + batch.record_count)
-    return Cursor(batch.base, offset, before_count + offset - batch.base)
+        cursor = Cursor(offset, offset, before_count + batch.record_count)
+    else:
+        cursor = Cursor(batch.base, offset, before_count + offset - batch.base)
+    if counts_gaps(tx, level):
+        behind_count, is_exact = _gaps_between(tx, level, level.start(), offset)
+        cursor.gaps_ahead = (
+            level.gap_count - behind_count if is_exact else _gaps_between(tx, level, cursor, keys.OFFSET_MAX)[0]
+        )
+    return cursor
+
+
+def _gaps_between(tx: Transaction, level: LevelState, start: Cursor, stop: int) -> tuple[int, bool]:
+    """Counts the messages in gaps from the cursor to the offset. Returns also whether the entry had room for all."""
+    work, count = tx.key_work, 0
+    reads_end = work.reads_left // 2
+    for batch in level.batches(tx.reader, start.batch_offset):
+        if batch.base >= stop:
+            break
+        if work.reads_left <= reads_end:
+            return count, False
+        work.reads_left -= 2
+        count += max(min(batch.end, stop) - max(batch.base, start.next_offset), 0) if batch.is_gap else 0
+    return count, True
 
 
 def _batch_at(tx: Transaction, level: LevelState, offset: int) -> tuple[RecordBatch, int] | None:

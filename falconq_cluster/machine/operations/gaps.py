@@ -7,12 +7,12 @@ Rules (P12, P15):
 - The proposer has scanned the consumers (machine/views/settled_scan.py). A newer consumer stops the removal.
 - A gap takes its offsets from its first message on, even if other levels lie between its messages. That is harmless
   because no reader sees them, but a gap must never be joined across a cursor.
-- Stored gaps are not joined, because the store would have to step over all the deleted keys between them.
+- Neighbouring gaps become one, so their number follows what the level keeps, and not what has passed through it.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -20,15 +20,19 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.topics import RemoveSettled, SettledBatches
 from falconq_cluster.machine.events import Erased
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.keys import CANCELLED_MS, TAKEN_PAGE_BITS, RecordBatch
+from falconq_cluster.machine.format.keys import CANCELLED_MS, RecordBatch
+from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.retention import forget_tombstones
 from falconq_cluster.machine.operations.splitting import Piece, store_piece, take_apart
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction, index_of
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
 
-JOINED_MAX = TAKEN_PAGE_BITS
-"""The most messages for which batches are joined into one gap, so that marking it as taken writes two rows at most."""
+JOINED_MAX = 1 << 31
+"""The most messages in one gap, whose key has four bytes for their number."""
+_NEAR_COUNT = 2048
+"""Batches with fewer messages between them are compacted together. Before cluster version 10, it limits joining."""
 _CONSUMERS_PER_KEY = 40
 """Visiting this many consumers takes as long as writing a key."""
 
@@ -39,15 +43,22 @@ class Budget:
 
     keys_left: int
     bytes_left: int
+    limits: MachineLimits
     is_unused: bool = True
 
     @classmethod
     def of(cls, limits: MachineLimits) -> Budget:
-        return cls(limits.trim_keys_max, limits.trim_bytes_max)
+        return cls(limits.trim_keys_max, limits.trim_bytes_max, limits)
 
     @property
     def is_spent(self) -> bool:
         return not self.is_unused and (self.keys_left < 1 or self.bytes_left < 1)
+
+    def share_with(self, scan: Budget) -> bool:
+        """Takes what a scan has used of its own budget, and returns whether one command has room for all so far."""
+        self.keys_left -= scan.limits.trim_keys_max - scan.keys_left
+        self.bytes_left -= scan.limits.trim_bytes_max - scan.bytes_left
+        return scan.is_unused or (self.keys_left > 0 and self.bytes_left > 0)
 
     def enter_level(self, topic: TopicState) -> None:
         """Counts the rows of the partition and the topic, and a look at each consumer."""
@@ -70,42 +81,52 @@ def cuts_of(settled: int, count: int) -> list[int]:
 
 
 @dataclass(slots=True)
-class _Removed:
+class Removed:
+    """What one command has removed."""
+
     ranges: list[tuple[bytes, bytes]] = field(default_factory=list)
     count: int = 0
     size_bytes: int = 0
+    hole_count: int = 0
 
 
 def remove_settled(tx: Transaction, operation: RemoveSettled) -> None:
     """Replaces the named messages by gaps. Where it can't, the leader's scan looks at their batches again."""
-    budget, removed = Budget.of(tx.limits), _Removed()
+    budget, removed = Budget.of(tx.limits), Removed()
     for named in operation.levels:
         topic = tx.state.topics.get(named.topic)
         if topic is not None and topic.number == named.topic_number and topic.config.retention.acked:
-            _remove(tx, topic, named, budget, removed)
+            remove_level(tx, topic, named, budget, removed)
     size = removed.size_bytes
-    tx.events.append(Erased(tuple(removed.ranges), size, operation.is_last, removed.count, size))
+    tx.events.append(Erased(tuple(removed.ranges), size, operation.is_last, removed.count, size, removed.hole_count))
 
 
-def _remove(tx: Transaction, topic: TopicState, named: SettledBatches, budget: Budget, removed: _Removed) -> None:
-    place, change = (named.partition, named.level), None
+def remove_level(tx: Transaction, topic: TopicState, named: SettledBatches, budget: Budget, removed: Removed) -> bool:
+    """Removes the named messages of one level, and returns whether none of them stays."""
+    place, change, is_whole = (named.partition, named.level), None, True
     numbers = () if budget.is_spent else [consumer.number for consumer in topic.consumers.values()]
     if numbers and index_of(max(numbers)) <= named.index:
         change = _LevelChange(tx, topic, place, removed)
     for key, bits in named.batches:
         batch, settled = keys.read_batch_key(key), int.from_bytes(bits, "little")
-        if change is None or budget.is_spent or not change.take(batch, settled):
+        if batch.is_gap:  # Only the scan counts these, so that a gap and its neighbour are never taken apart.
+            is_taken = change is not None and change.take_gap(batch)
+        else:
+            is_taken = change is not None and not budget.is_spent and change.take(batch, settled)
+            is_whole = is_whole and is_taken
+            budget.take(batch, settled)
+        if not is_taken:
             topic.note_settled(*place, batch.base, batch.end, tx.elapsed_ms)
-        budget.take(batch, settled)
     if change is not None:
         change.close()
     budget.enter_level(topic)
+    return is_whole
 
 
 class _LevelChange:
     """Collects the batches of one level that leave the store, and the pieces and gaps that replace them."""
 
-    def __init__(self, tx: Transaction, topic: TopicState, place: tuple[int, int], removed: _Removed) -> None:
+    def __init__(self, tx: Transaction, topic: TopicState, place: tuple[int, int], removed: Removed) -> None:
         self._tx, self._topic, self._place, self._removed = tx, topic, place, removed
         self._level = topic.partitions[place[0]].levels[place[1]]
         self._old: list[RecordBatch] = []
@@ -121,12 +142,11 @@ class _LevelChange:
 
     def take(self, batch: RecordBatch, settled: int) -> bool:
         """Replaces the batch's settled messages. Returns False if the batch has been split since the scan."""
-        level, trimmed_count = self._level, max(self._level.trimmed_to - batch.base, 0)
+        trimmed_count = max(self._level.trimmed_to - batch.base, 0)
         settled = settled >> trimmed_count << trimmed_count
         if not settled:
             return True
-        value = None if level.is_replaced(batch) else self._tx.reader.get(keys.batch_key(level.prefix, batch))
-        if value is None:
+        if (value := self._read(batch)) is None:
             return False
         cuts = [cut for cut in cuts_of(settled, batch.record_count) if cut > trimmed_count]
         pieces = take_apart(self._tx, self._topic, self._place, batch, value, cuts)
@@ -139,16 +159,33 @@ class _LevelChange:
                 self._new.append(piece)
         return True
 
+    def take_gap(self, gap: RecordBatch) -> bool:
+        """Offers a stored gap for joining. Returns False if it has changed since the scan."""
+        if self._level.is_trimmed(gap.end - 1):
+            return True
+        if (value := self._read(gap)) is None:
+            return False
+        header = read_batch_header(value)
+        self._tx.delete(keys.batch_key(self._level.prefix, gap))
+        self._add_range(gap, header.before_count)
+        self._old.append(gap)
+        self._join(Piece(gap, header, b""))
+        return True
+
+    def _read(self, batch: RecordBatch) -> bytes | None:
+        level = self._level
+        return None if level.is_replaced(batch) else self._tx.reader.get(keys.batch_key(level.prefix, batch))
+
     def _add_range(self, batch: RecordBatch, before_count: int) -> None:
         """Names the batch for compaction, which should not rewrite the many messages that may lie between two."""
         ranges, start = self._removed.ranges, keys.batches_from(self._level.prefix, batch.base)
-        if self._old and before_count - self._end_count < JOINED_MAX:
+        if self._old and before_count - self._end_count < _NEAR_COUNT:
             start = ranges.pop()[0]
         ranges.append((start, keys.batches_from(self._level.prefix, batch.end)))
         self._end_count = before_count + batch.record_count
 
     def _add_gap(self, piece: Piece) -> None:
-        batch, header, count = piece.batch, piece.header, piece.batch.record_count
+        batch, count = piece.batch, piece.batch.record_count
         self._level.gap_count += count
         self._level.trimmed_bytes += batch.size
         self._topic.retained_count -= count
@@ -157,6 +194,11 @@ class _LevelChange:
         self._removed.size_bytes += batch.size
         if batch.is_cancelled:
             forget_tombstones(self._tx, self._topic, count)
+        self._join(piece)
+
+    def _join(self, piece: Piece) -> None:
+        """Adds the piece as a gap, or to the gap before it."""
+        batch, header, count = piece.batch, piece.header, piece.batch.record_count
         if self._may_join(piece):
             batch, header, _ = self._new.pop()
             count += batch.record_count
@@ -170,8 +212,13 @@ class _LevelChange:
             return False
         last, end = self._new[-1].header, piece.header.before_count + piece.header.count
         is_next = last.before_count + last.count == piece.header.before_count
-        has_cursor = bisect_right(self._stops, last.before_count) < bisect_left(self._stops, end)
-        return is_next and not has_cursor and end - last.before_count <= JOINED_MAX
+        if self._tx.state.cluster.version >= JOINED_GAPS_VERSION:
+            # A cursor within the first gap keeps its offset. A read may have moved it there on this node alone.
+            first, count_max = piece.header.before_count, JOINED_MAX
+        else:
+            first, count_max = last.before_count + 1, _NEAR_COUNT
+        has_cursor = bisect_left(self._stops, first) < bisect_left(self._stops, end)
+        return is_next and not has_cursor and end - last.before_count <= count_max
 
     def close(self) -> None:
         if not self._old:
@@ -180,6 +227,7 @@ class _LevelChange:
         for piece in self._new:
             store_piece(self._tx, self._topic, self._place, piece)
         self._level.replace(self._old, [piece.batch for piece in self._new])
+        self._removed.hole_count += len(self._old)
         if not self._level.retained_count:
             self._level.purge(partition.next_offset)
         self._tx.partition_changed(self._topic, partition)

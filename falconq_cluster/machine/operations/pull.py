@@ -49,7 +49,8 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
         return Refused("messages_in_flight", f"{text}; settle them, use pull, or seek")
     taken = _take(tx, topic, consumer, operation)
     remember(tx, topic, consumer, (operation.attempt, operation.worker), taken)
-    return Pulled(topic.name, consumer.name, taken.ranges, is_replay=False, start_offsets=taken.start_offsets)
+    is_cut_short = taken.is_cut_short and not taken.ranges
+    return Pulled(topic.name, consumer.name, taken.ranges, False, taken.start_offsets, is_cut_short)
 
 
 def _take(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: Pull) -> Taken:

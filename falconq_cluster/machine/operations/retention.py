@@ -4,6 +4,7 @@ Rules:
 - Trimming only moves counters, and ends delivery at once; erasing deletes the keys of whole batches later.
 - Both are bounded for each command (P12).
 - The proposer has scanned the consumers (machine/views/retention_scan.py); only newer ones are checked here.
+- With `retention.acked`, only `overflow.py` drops messages for size, because the counters include settled ones.
 - Batches in a remembered attempt are not erased before it expires (P13), but those around them are.
 - Batches written by the current entry are not in the store yet; a later command erases them.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from heapq import heapify, heappop, heapreplace
 
 from msgspec.structs import replace
@@ -30,10 +32,12 @@ from falconq_cluster.machine.commands.topics import (
     RetentionScan,
 )
 from falconq_cluster.machine.delivery.consumers import drop_if_trimmed
-from falconq_cluster.machine.delivery.retries import lowest_retry, recall, stored_retry
+from falconq_cluster.machine.delivery.retries import lowest_retry, recall
+from falconq_cluster.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.machine.events import Erased, TopicPurged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
+from falconq_cluster.machine.format.records import record_ends
 from falconq_cluster.machine.operations.consumers import refusal_of_deletion
 from falconq_cluster.machine.operations.delayed.scheduled import purge_delayed
 from falconq_cluster.machine.operations.erasure import seeks_allowed
@@ -43,21 +47,28 @@ from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention
 from falconq_cluster.machine.transaction import Transaction, index_of
-from falconq_cluster.machine.versions import SEEK_BUDGET_VERSION, SETTLED_GAPS_VERSION
+from falconq_cluster.machine.versions import (
+    EXACT_SIZES_VERSION,
+    OVERFLOW_VERSION,
+    SEEK_BUDGET_VERSION,
+    SETTLED_GAPS_VERSION,
+)
 
 _KEYS_LEAST = 3
 """Keys for a batch, the position of its ids, and its partition's row; a lease and its cursors' row need fewer."""
 
 _SEEKS_TO_ERASE = 2
 """Erasure scans a level's batches and its records of dead letters."""
-_LEVELS_MAX = 10_000
+LEVELS_MAX = 10_000
 """Levels that one command checks, over all topics; the last topic may exceed it."""
-_CONSUMERS_MAX = 20_000
+CONSUMERS_MAX = 20_000
 """Consumers of the scanned topics that one command checks; the first topic may exceed it."""
 _PAIRS_MAX = 10_000
 """Cursors of consumers newer than the scan that one command checks."""
 _COUNTED_MAX = 1_000
 """Cursors that an append to a full topic checks, to count its settled messages."""
+_BYTES_PER_RECORD = 256
+"""Finding the end of a record takes as long as reading this many bytes."""
 
 _Place = tuple[int, int]
 """(partition, level)."""
@@ -120,6 +131,11 @@ def _settled_count(state: State, topic: TopicState, coming_count: int = 0) -> in
 def removes_settled(state: State, topic: TopicState) -> bool:
     """Whether the topic's messages are removed once all consumers have settled them, in whatever order."""
     return topic.config.retention.acked and bool(topic.consumers) and state.cluster.version >= SETTLED_GAPS_VERSION
+
+
+def drops_by_scan(state: State, topic: TopicState) -> bool:
+    """Whether only a DropOverflow may drop the topic's messages for size."""
+    return removes_settled(state, topic) and state.cluster.version >= OVERFLOW_VERSION
 
 
 def needs_room(state: State, topic: TopicState) -> bool:
@@ -186,13 +202,10 @@ def forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:
 
 def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
     """Erases and trims as much as one command may; the next one continues."""
-    limits, seeks = tx.limits, seeks_allowed(tx)
-    work = _Work(
-        limits.trim_keys_max, limits.trim_bytes_max, limits.trim_batches_max, seeks, erase_seeks_left=seeks // 2
-    )
+    work = Work.of(tx)
     gaps = operation.levels if isinstance(operation, ApplyRetentionWithGaps) else []
     changed: dict[str, TopicState] = {}
-    consumers_left, levels_left = _CONSUMERS_MAX, _LEVELS_MAX
+    consumers_left, levels_left = CONSUMERS_MAX, LEVELS_MAX
     for scan in operation.scans:
         topic = tx.state.topics.get(scan.topic)
         if topic is None or topic.number != scan.number:
@@ -221,8 +234,8 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
 
 
 def is_over(state: State, topic: TopicState, now_ms: int) -> bool:
-    """Whether the topic exceeds its limit of age or size."""
-    if is_over_size(state, topic):
+    """Whether the topic exceeds a limit of age or size that an ApplyRetention enforces."""
+    if not drops_by_scan(state, topic) and is_over_size(state, topic):
         return True
     retention = topic.config.retention
     return retention.ms > 0 and any(
@@ -232,7 +245,7 @@ def is_over(state: State, topic: TopicState, now_ms: int) -> bool:
 
 def is_over_size(state: State, topic: TopicState) -> bool:
     """Whether the topic exceeds its limit of bytes or messages, and may drop some."""
-    return topic.config.overflow != REJECT and any(_over_size(topic, _settled_count(state, topic)))
+    return topic.config.overflow != REJECT and any(_over_size(topic, _settled_count(state, topic), 0))
 
 
 def _is_over_age(state: State, level: LevelState, retention: Retention, now_ms: int) -> bool:
@@ -249,7 +262,7 @@ def needed_by(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, pl
 
 
 @dataclass(slots=True)
-class _Work:
+class Work:
     """What one command may still do, and what it has done."""
 
     keys_left: int
@@ -257,10 +270,17 @@ class _Work:
     batches_left: int
     trim_seeks_left: int = 0
     erase_seeks_left: int = 0
+    measured_bytes_left: int = 0
     erased_bytes: int = 0
     trimmed_count: int = 0
     trimmed_bytes: int = 0
     ranges: list[tuple[bytes, bytes]] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, tx: Transaction) -> Work:
+        limits, seeks = tx.limits, seeks_allowed(tx)
+        bytes_max = limits.trim_bytes_max
+        return cls(limits.trim_keys_max, bytes_max, limits.trim_batches_max, seeks, seeks // 2, bytes_max)
 
     @property
     def may_erase(self) -> bool:
@@ -274,16 +294,16 @@ def _levels(topic: TopicState) -> Iterator[tuple[_Place, LevelState]]:
             yield (partition.number, number), level
 
 
-def _over_size(topic: TopicState, settled_count: int) -> tuple[int, int]:
-    """(messages, bytes) above the topic's limits."""
+def _over_size(topic: TopicState, spared_count: int, spared_bytes: int) -> tuple[int, int]:
+    """Returns the messages and bytes above the topic's limits, without the spared ones."""
     retention = topic.config.retention
     return (
-        max(topic.retained_count - settled_count - retention.messages, 0) if retention.messages else 0,
-        max(topic.retained_bytes - retention.bytes, 0) if retention.bytes else 0,
+        max(topic.retained_count - spared_count - retention.messages, 0) if retention.messages else 0,
+        max(topic.retained_bytes - spared_bytes - retention.bytes, 0) if retention.bytes else 0,
     )
 
 
-def _erase(tx: Transaction, topic: TopicState, scan: RetentionScan, work: _Work) -> None:
+def _erase(tx: Transaction, topic: TopicState, scan: RetentionScan, work: Work) -> None:
     """Delete trimmed batches from the store."""
     named = [(topic.partitions[partition], level, base) for partition, level, base in scan.erasable]
     # What this entry wrote is not in the store yet.
@@ -298,7 +318,7 @@ def _erase(tx: Transaction, topic: TopicState, scan: RetentionScan, work: _Work)
             topic.last_erased = partition.number, number
 
 
-def _erase_gaps(tx: Transaction, named: LevelGaps, work: _Work) -> bool:
+def _erase_gaps(tx: Transaction, named: LevelGaps, work: Work) -> bool:
     """Deletes trimmed batches after those that attempts need, and returns whether it got to the end."""
     topic = tx.state.topics.get(named.topic)
     if topic is None or topic.number != named.topic_number:
@@ -312,7 +332,7 @@ def _erase_gaps(tx: Transaction, named: LevelGaps, work: _Work) -> bool:
 
 
 def _erase_level(
-    tx: Transaction, topic: TopicState, level: LevelState, spans: list[tuple[int, int]], work: _Work
+    tx: Transaction, topic: TopicState, level: LevelState, spans: list[tuple[int, int]], work: Work
 ) -> int:
     """Deletes the batches whose base offsets are within the spans, and returns the base offset at which it stopped."""
     start, stop = spans[0][0], spans[-1][1]
@@ -343,7 +363,7 @@ def _erase_level(
     return stop
 
 
-def _release(tx: Transaction, topic: TopicState, scan: RetentionScan, work: _Work) -> None:
+def _release(tx: Transaction, topic: TopicState, scan: RetentionScan, work: Work) -> None:
     """End the leases of trimmed messages."""
     for name, partition, level in scan.held:
         consumer = topic.consumers.get(name)
@@ -357,7 +377,7 @@ def _release(tx: Transaction, topic: TopicState, scan: RetentionScan, work: _Wor
             _release_retries(tx, topic, consumer, (partition, level), work)
 
 
-def _release_retries(tx: Transaction, topic: TopicState, consumer: ConsumerState, place: _Place, work: _Work) -> None:
+def _release_retries(tx: Transaction, topic: TopicState, consumer: ConsumerState, place: _Place, work: Work) -> None:
     """Drops the stored retries of trimmed messages."""
     rows, level = tx.key_store.rows, topic.partitions[place[0]].levels[place[1]]
     while work.keys_left >= _KEYS_LEAST and (offset := lowest_retry(rows, topic, consumer, *place)) is not None:
@@ -374,11 +394,13 @@ def _release_retries(tx: Transaction, topic: TopicState, consumer: ConsumerState
 class Trimming:
     """Trims one topic, as far as the work allows; single messages without a limit."""
 
-    def __init__(self, tx: Transaction, topic: TopicState, work: _Work | None = None) -> None:
-        self._tx, self._topic, self._work = tx, topic, work or _Work(0, 0, 0)
+    def __init__(self, tx: Transaction, topic: TopicState, work: Work | None = None) -> None:
+        self._tx, self._topic, self._work = tx, topic, work or Work(0, 0, 0)
         self._batches: dict[_Place, Iterator[RecordBatch]] = {}
         self._first: dict[_Place, RecordBatch] = {}
         """The batch of the oldest retained message, of each level visited so far."""
+        self._ends: dict[bytes, list[int]] = {}
+        """By key, `record_ends` of the batches that were measured."""
 
     def run(self) -> None:
         """Trim by age, then by size."""
@@ -394,44 +416,72 @@ class Trimming:
         for place, level in aged:
             while level.retained_count and _is_over_age(state, level, retention, now_ms) and self._may_drop(place):
                 self.drop(place, level, level.appended_count)
-        if is_over_size(self._tx.state, self._topic):
-            self._trim_to_size()
+        if not drops_by_scan(self._tx.state, self._topic):
+            self.trim_to_size(0, 0)
 
-    def drop_acked(self, scan: RetentionScan) -> None:
-        """Trim what every consumer has settled: those in the scan, and those that are newer."""
-        topic = self._topic
+    def drop_acked(self, scan: RetentionScan) -> tuple[int, int]:
+        """Trims what every consumer has settled: those in the scan, and those that are newer.
+
+        Returns upper bounds of the number and the size of such messages that the command had no room for.
+        """
+        topic, left_count, left_bytes = self._topic, 0, 0
         if not topic.config.retention.acked or not topic.consumers:
-            return
+            return 0, 0
         newer = [consumer for consumer in topic.consumers.values() if index_of(consumer.number) > scan.index]
-        for partition_number, number, offset in scan.acked[: _PAIRS_MAX // max(len(newer), 1)]:
-            partition = topic.partitions[partition_number]
-            level = partition.levels[number]
-            needed = offset
+        checked = scan.acked[: _PAIRS_MAX // max(len(newer), 1)]
+        for partition_number, number, offset in checked:
+            partition, place = topic.partitions[partition_number], (partition_number, number)
+            level, needed = partition.levels[number], offset
             for consumer in newer:
                 needed = min(needed, consumer.cursors_of(partition)[number].next_offset)
-                needed = needed_by(self._tx.key_store.rows, topic, consumer, (partition_number, number), needed)
-            while level.retained_count and needed > level.first_offset and self._may_drop((partition_number, number)):
-                self.drop((partition_number, number), level, needed - level.first_offset)
+                needed = needed_by(self._tx.key_store.rows, topic, consumer, place, needed)
+            if size := self._drop_before(place, level, needed):
+                left_count, left_bytes = left_count + needed - level.first_offset, left_bytes + size
+        if len(checked) < len(scan.acked):
+            return topic.retained_count, topic.retained_bytes
+        return left_count, left_bytes
+
+    def _drop_before(self, place: _Place, level: LevelState, offset: int) -> int:
+        """Trims the messages before the offset, and returns at least the size of those that stay."""
+        while level.retained_count and offset > level.first_offset:
+            if not self._may_drop(place):
+                return max(level.retained_bytes, 1)
+            if offset < (batch := self.first_batch(place, level)).end and not self._may_cut(level, batch):
+                return batch.size
+            self.drop(place, level, offset - level.first_offset)
+        return 0
 
     def _may_drop(self, place: _Place) -> bool:
         """Whether the command can afford another batch of this level. The level's first one costs a seek."""
         return self._work.batches_left > 0 and (self._work.trim_seeks_left > 0 or place in self._batches)
 
-    def _trim_to_size(self) -> None:
+    def trim_to_size(self, spared_count: int, spared_bytes: int) -> None:
+        """Drops messages until the topic is within its limits, not counting this many of them and of their bytes."""
+        if not is_over_size(self._tx.state, self._topic) or not self._measure_heads():
+            return
         order = [(*self._rank(place, level), place) for place, level in _levels(self._topic) if level.retained_count]
         heapify(order)
-        settled_count = _settled_count(self._tx.state, self._topic)
+        spared_count = max(spared_count, _settled_count(self._tx.state, self._topic))
         while order and self._may_drop(order[0][-1]):
-            count_over, bytes_over = _over_size(self._topic, settled_count)
-            if not count_over and not bytes_over:
-                return
+            count_over, bytes_over = _over_size(self._topic, spared_count, spared_bytes)
             place = order[0][-1]
             level = self._topic.partitions[place[0]].levels[place[1]]
+            if not (count_over or bytes_over) or not self._may_cut(level, self.first_batch(place, level)):
+                return
             self.drop(place, level, max(count_over, self._count_of(place, level, bytes_over)))
             if level.retained_count:
                 heapreplace(order, (*self._rank(place, level), place))
             else:
                 heappop(order)
+
+    def _measure_heads(self) -> bool:
+        """Corrects what was trimmed by averages before there was a limit; returns whether the command had room."""
+        for place, level in _levels(self._topic) if self._topic.config.retention.bytes and self._has_byte_limit else ():
+            if level.trimmed_base < level.trimmed_to and level.retained_count and not level.head_bytes:
+                if not self._may_drop(place) or not self._may_cut(level, self.first_batch(place, level)):
+                    return False
+                self.drop(place, level, 0)
+        return True
 
     def _rank(self, place: _Place, level: LevelState) -> tuple[int, int]:
         """Sort key: the level with the lowest one is trimmed first.
@@ -446,7 +496,37 @@ class Trimming:
         batch = self.first_batch(place, level)
         before = max(level.trimmed_to - batch.base, 0)
         left_count = batch.record_count - before
-        return left_count if batch.is_gap else min(-(-size * batch.record_count // batch.size), left_count)
+        if batch.is_gap:
+            return left_count
+        if not self._is_measured(level, batch):
+            return min(-(-size * batch.record_count // batch.size), left_count)
+        end_bytes = level.trimmed_size(batch) + size
+        if end_bytes >= batch.size:
+            return left_count
+        return max(bisect_left(self._measure(level, batch), end_bytes) + 1 - before, 1) if size else 0
+
+    @cached_property
+    def _has_byte_limit(self) -> bool:
+        return self._tx.state.cluster.version >= EXACT_SIZES_VERSION and self._tx.state.limits_bytes_of(self._topic)
+
+    def _is_measured(self, level: LevelState, batch: RecordBatch) -> bool:
+        """Whether a trimmed part of the level's first batch counts with its real size, for which the batch is read."""
+        return batch.record_count > 1 and not batch.is_gap and (level.head_bytes > 0 or self._has_byte_limit)
+
+    def _may_cut(self, level: LevelState, batch: RecordBatch) -> bool:
+        """Whether the command can afford to trim only a part of the level's first batch."""
+        return self._work.measured_bytes_left > 0 or not self._is_measured(level, batch)
+
+    def _measure(self, level: LevelState, batch: RecordBatch) -> list[int]:
+        """Returns the batch's size up to the end of each record."""
+        key = keys.batch_key(level.prefix, batch)
+        if key not in self._ends:
+            self._work.measured_bytes_left -= batch.size + _BYTES_PER_RECORD * batch.record_count
+            ends = record_ends(self._tx.stored(key))
+            if ends[-1] != batch.size:  # A split before cluster version 10 gave it a share of another batch's size.
+                ends = [batch.size_of(0, end + 1) for end in range(batch.record_count)]
+            self._ends[key] = ends
+        return self._ends[key]
 
     def first_batch(self, place: _Place, level: LevelState) -> RecordBatch:
         """The batch of the level's oldest retained message, which must exist."""
@@ -466,7 +546,7 @@ class Trimming:
         batch = self.first_batch(place, level)
         before = max(level.trimmed_to - batch.base, 0)
         count = min(count, batch.record_count - before)
-        size, stored_count = batch.size_of(before, before + count), 0 if batch.is_gap else count
+        size, stored_count = self._cut(level, batch, before + count), 0 if batch.is_gap else count
         level.gap_count -= count - stored_count
         if batch.is_cancelled and stored_count and self._topic.tombstone_count:
             forget_tombstones(self._tx, self._topic, count)
@@ -485,6 +565,15 @@ class Trimming:
         self._topic.retained_count -= stored_count
         self._topic.retained_bytes -= size
         self._work.trimmed_count += stored_count
-        self._work.trimmed_bytes += size
+        self._work.trimmed_bytes += max(size, 0)  # An earlier average may have been too high.
         self._work.batches_left -= 1
         self._tx.partition_changed(self._topic, self._topic.partitions[place[0]])
+
+    def _cut(self, level: LevelState, batch: RecordBatch, end: int) -> int:
+        """Notes that the level's first batch is trimmed before this record, and returns the size that this frees."""
+        before_bytes = level.trimmed_size(batch)
+        if end == batch.record_count or not self._is_measured(level, batch):
+            level.head_bytes = 0
+            return batch.size_of(0, end) - before_bytes
+        level.head_bytes = self._measure(level, batch)[end - 1]
+        return level.head_bytes - before_bytes

@@ -1,4 +1,4 @@
-"""Splitting of a stored record batch, so that single messages can leave it. Offsets, ids and the total size stay."""
+"""Splitting of a stored record batch, so that single messages can leave it. Offsets and ids stay."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import BatchHeader, cut_records, pack_batch, read_batch
 from falconq_cluster.machine.format.rows import PlacedRow
+from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import EXACT_SIZES_VERSION
 
 
 class Piece(NamedTuple):
@@ -36,15 +38,28 @@ def take_apart(
     tx.delete(keys.batch_key(level.prefix, batch))
     if batch.log_index:
         tx.delete(keys.placed_key(topic.number, batch))
+    counted_bytes = batch.size - level.trimmed_size(batch)
     if level.trimmed_to > batch.base:
         cuts = [level.trimmed_to - batch.base, *cuts]
-        level.trimmed_base = level.trimmed_to
+        level.trimmed_base, level.head_bytes = level.trimmed_to, 0
         tx.state.watch(topic)  # The trimmed part of the batch can be erased now.
-    return [
+    pieces = [
         Piece(_part(batch, first, end), _header(header, first, end), part)
         for first, end, part in zip([0, *cuts], [*cuts, batch.record_count], cut_records(records, cuts), strict=True)
         if first < end
     ]
+    if tx.state.cluster.version >= EXACT_SIZES_VERSION and not batch.is_cancelled:
+        pieces = [piece._replace(batch=piece.batch._replace(size=len(piece.records))) for piece in pieces]
+        retained_bytes = sum(piece.batch.size for piece in pieces if not level.is_trimmed(piece.batch.base))
+        _correct_size(topic, level, retained_bytes - counted_bytes)
+    return pieces
+
+
+def _correct_size(topic: TopicState, level: LevelState, change: int) -> None:
+    """Replaces an average by the real size. Neither of the level's totals may ever fall."""
+    topic.retained_bytes += change
+    level.appended_bytes += max(change, 0)
+    level.trimmed_bytes -= min(change, 0)
 
 
 def store_piece(tx: Transaction, topic: TopicState, place: tuple[int, int], piece: Piece) -> None:

@@ -134,7 +134,7 @@ def _release(
     row = replace(held.row, number=0, stream_before=None if is_resumed else before)
     if held.phase is Phase.LEASED:
         # Not a failed delivery: redeliver immediately without counting it.
-        row = replace(row, nonce=b"", until_ms=tx.elapsed_ms)
+        row = replace(row, nonce=b"", until_ms=tx.elapsed_ms, is_released=tx.puts_released_first)
     add_in_flight(tx, topic, consumer, (held.partition, held.offset), row)
 
 

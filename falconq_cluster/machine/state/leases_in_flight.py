@@ -2,7 +2,8 @@
 
 Rules:
 - All of it follows from the stored rows and elapsed time: `advance` ends leases without a write.
-- Ready messages are ordered by priority, then by the time they became ready, then by partition and offset.
+- Ready messages are ordered by priority, then released before others, then by the time they became ready, and then by
+  partition and offset.
 - A message with an ordering key is ready only while no other message of that key goes first.
 - Stale heap entries are skipped; a heap is rebuilt before they outnumber live ones.
 - Only the first member of a lease run is in the heaps; the others are counted.
@@ -13,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from enum import Enum
 from heapq import heapify, heappop, heappush, heapreplace
+from operator import attrgetter
 
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.format.rows import InFlightRow
@@ -82,9 +84,10 @@ class InFlightMessage:
     def has_failed(self) -> bool:
         """Whether a delivery of it failed: by a nack, or by the end of the lease that it is or was under.
 
-        A postponed message waits and takes turns as if it had failed.
+        A postponed message waits and takes turns as if it had failed, and a released one as if it had not.
         """
-        return self.row.failed_count > 0 or bool(self.row.nonce) or self.row.is_postponed
+        row = self.row
+        return (row.failed_count > 0 and not row.is_released) or bool(row.nonce) or row.is_postponed
 
     @property
     def idle_ms(self) -> int | None:
@@ -138,8 +141,8 @@ class InFlight:
         """Ends of leases."""
         self._returns: dict[int, Timeline] = {}
         """By priority, the times at which messages become ready."""
-        self._queues: dict[int, list[_Entry]] = {}
-        """By priority, a heap of messages that are ready or only wait for their time."""
+        self._queues: dict[tuple[int, bool], list[_Entry]] = {}
+        """By priority and `is_released`, a heap of messages that are ready or only wait for their time."""
         self._dying: list[_Entry] = []
         """Heap of messages that are dead, or will be when their lease ends."""
         self._idle: list[_Entry] = []
@@ -388,7 +391,15 @@ class InFlight:
 
     def first_ready(self, priority: int) -> InFlightMessage | None:
         """The next message of this priority to redeliver."""
-        held = self._first(self._queues.get(priority, []))
+        return self._first_ready(priority, is_released=True) or self._first_ready(priority, is_released=False)
+
+    def oldest_ready(self, priority: int) -> InFlightMessage | None:
+        """The message of this priority that has been ready for longest."""
+        found = (self._first_ready(priority, is_released=is_released) for is_released in (True, False))
+        return min((held for held in found if held is not None), key=attrgetter("entry"), default=None)
+
+    def _first_ready(self, priority: int, *, is_released: bool) -> InFlightMessage | None:
+        held = self._first(self._queues.get((priority, is_released), []))
         return held if held is not None and held.phase is Phase.READY else None
 
     def first_dead(self) -> InFlightMessage | None:
@@ -463,7 +474,7 @@ class InFlight:
         return returns
 
     def _heap(self, held: InFlightMessage) -> list[_Entry]:
-        return self._dying if held.may_die else self._queues.setdefault(held.row.priority, [])
+        return self._dying if held.may_die else self._queues.setdefault((held.row.priority, held.row.is_released), [])
 
     def _is_in(self, held: InFlightMessage, heap: list[_Entry]) -> bool:
         return not held.is_held_back and self._heap(held) is heap

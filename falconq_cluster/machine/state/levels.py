@@ -43,6 +43,8 @@ class Cursor:
     retry_count: int = 0
     retry_from: int = 0
     """The level's stored retries, and an offset below which there is none (machine/delivery/retries.py)."""
+    gaps_ahead: int = 0
+    """The messages that were in gaps before the consumer started, and that it has not passed. It may be too low."""
     head: RecordBatch | None = field(default=None, compare=False)
     head_from: int = field(default=0, compare=False)
     head_splits: int = field(default=0, compare=False)
@@ -51,6 +53,16 @@ class Cursor:
     def left_count(self, level: LevelState) -> int:
         """The number of undelivered messages. It may be too high while trimmed ones or gaps follow the cursor."""
         return min(level.appended_count - self.delivered_count - self.taken_count, level.retained_count)
+
+    def lose(self, level: LevelState, count: int) -> int:
+        """Counts undelivered messages that were trimmed as lost, except those in gaps; returns how many were lost.
+
+        The level's remaining gaps all lie ahead, so the others must have been trimmed.
+        """
+        gap_count = min(max(self.gaps_ahead - level.gap_count, 0), count)
+        self.gaps_ahead -= gap_count
+        self.lost_count += count - gap_count
+        return count - gap_count
 
     def unindexed_count(self, level: LevelState) -> int:
         """The number of messages at the level's end that are neither delivered nor in a key queue."""
@@ -105,7 +117,9 @@ class LevelState:
     appended_bytes: int = 0
     trimmed_count: int = 0
     trimmed_bytes: int = 0
-    """Each message of a batch counts as the batch's average size. Those in gaps count as trimmed here."""
+    """Messages in gaps count as trimmed here."""
+    head_bytes: int = 0
+    """The size of the trimmed records of the batch at `trimmed_base`. It is 0 if each counts as the batch's average."""
     gap_count: int = 0
     """The messages after the trimmed ones that were replaced by gaps."""
     trimmed_to: int = 0
@@ -144,6 +158,11 @@ class LevelState:
         """Whether the level's message at this offset is trimmed, and may no longer be read."""
         return offset < self.trimmed_to
 
+    def trimmed_size(self, batch: RecordBatch) -> int:
+        """Returns how much of a retained batch counts as trimmed."""
+        before_count = self.trimmed_to - batch.base
+        return (self.head_bytes or batch.size_of(0, before_count)) if before_count > 0 else 0
+
     def start(self) -> Cursor:
         """The cursor of a consumer that has received nothing."""
         return Cursor(self.trimmed_base, self.trimmed_to, self.trimmed_count)
@@ -161,6 +180,7 @@ class LevelState:
         if self.trimmed_count < self.appended_count:
             self.trimmed_count, self.trimmed_bytes, self.gap_count = self.appended_count, self.appended_bytes, 0
             self.trimmed_base = self.trimmed_to = next_offset
+            self.head_bytes = 0
 
     def batches(self, reader: Reader, base: int) -> Iterator[RecordBatch]:
         """The level's batches with a base offset of at least `base`, in order."""
@@ -279,8 +299,13 @@ class PartitionState:
             )
             for level in self.levels
         ]
-        gap_counts = [level.gap_count for level in self.levels]
-        return PartitionRow(self.first_offset, self.next_offset, counts, tuple(gap_counts) if any(gap_counts) else ())
+        gap_counts = _unless_zero([level.gap_count for level in self.levels])
+        head_bytes = _unless_zero([level.head_bytes for level in self.levels])
+        return PartitionRow(self.first_offset, self.next_offset, counts, gap_counts, head_bytes)
+
+
+def _unless_zero(values: list[int]) -> tuple[int, ...]:
+    return tuple(values) if any(values) else ()
 
 
 def first_undelivered(reader: Reader, partition: PartitionState, cursors: list[Cursor]) -> int:
@@ -331,12 +356,15 @@ def cursor_row(cursors: list[Cursor]) -> CursorRow:
     positions = [CursorPosition(c.batch_offset, c.next_offset, c.delivered_count, c.lost_count) for c in cursors]
     by_key: tuple[KeyPosition, ...] = ()
     retries: tuple[tuple[int, int], ...] = ()
+    gaps_ahead: tuple[int, ...] = ()
     for cursor in cursors:
         if not by_key and (cursor.taken_count or cursor.is_behind or cursor.indexed is not None):
             by_key = tuple(map(_key_position, cursors))
         if cursor.retry_count and not retries:
             retries = tuple((each.retry_count, each.retry_from) for each in cursors)
-    return CursorRow(positions, by_key, retries)
+        if cursor.gaps_ahead and not gaps_ahead:
+            gaps_ahead = tuple(each.gaps_ahead for each in cursors)
+    return CursorRow(positions, by_key, retries, gaps_ahead)
 
 
 def _key_position(cursor: Cursor) -> KeyPosition:
@@ -353,4 +381,6 @@ def read_cursors(row: CursorRow) -> list[Cursor]:
             cursor.indexed = Cursor(at.batch_offset, at.next_offset, at.delivered_count)
     for cursor, retries in zip(cursors, row.retries, strict=False):
         cursor.retry_count, cursor.retry_from = retries
+    for cursor, gaps_ahead in zip(cursors, row.gaps_ahead, strict=False):
+        cursor.gaps_ahead = gaps_ahead
     return cursors

@@ -144,6 +144,8 @@ def _read_partitions(scan: _Scan, topics: dict[int, TopicState]) -> None:
         partition.next_offset = row.next_offset
         for level, gap_count in zip(partition.levels, row.gap_counts, strict=False):
             level.gap_count = gap_count
+        for level, head_bytes in zip(partition.levels, row.head_bytes, strict=False):
+            level.head_bytes = head_bytes
         for level, counts in zip(partition.levels, row.levels, strict=False):
             level.appended_count, level.appended_bytes = counts.appended_count, counts.appended_bytes
             level.trimmed_count, level.trimmed_bytes = counts.trimmed_count, counts.trimmed_bytes

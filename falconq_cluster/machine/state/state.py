@@ -92,6 +92,10 @@ class ConsumerState:
     idle_count: int = field(default=-1, compare=False)
     """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
 
+    live_heads: tuple[int, int] = field(default=(-1, 0), compare=False)
+    """The `change_count` when the leader last found no expired message at a cursor, and the log time at which the
+    first of them expires. It only guides scans too."""
+
     @property
     def has_key_rate(self) -> bool:
         return self.rates is not None and self.rates.per_key.messages > 0
@@ -145,8 +149,7 @@ class ConsumerState:
         for cursor, level in zip(cursors, partition.levels, strict=True):
             missed_count = level.trimmed_count - cursor.delivered_count
             if missed_count > 0 and not cursor.taken_count:
-                cursor.lost_count += missed_count
-                self.lost_count.value += missed_count
+                self.lost_count.value += cursor.lose(level, missed_count)
                 cursor.batch_offset, cursor.next_offset = level.trimmed_base, level.trimmed_to
                 cursor.delivered_count = level.trimmed_count
             elif missed_count == 0 and cursor.next_offset == level.trimmed_to:
@@ -204,6 +207,12 @@ class TopicState:
     def receipt_number(self) -> int:
         """The number that SQS receipts name. It stays the same when the topic moves to another shard."""
         return self.first_number or self.number
+
+    @property
+    def appended(self) -> tuple[int, int]:
+        """The number and the size of all messages that it has ever received."""
+        levels = [level for partition in self.partitions for level in partition.levels]
+        return sum(level.appended_count for level in levels), sum(level.appended_bytes for level in levels)
 
     @property
     def has_unerased(self) -> bool:
@@ -368,6 +377,11 @@ class State:
             del topic.schedules[name]
         else:
             topic.schedules[name] = row
+
+    def limits_bytes_of(self, topic: TopicState) -> bool:
+        """Whether a retention limit or a quota may count the bytes of the topic."""
+        has_own = topic.config.retention.bytes or topic.quotas.stored_bytes
+        return bool(has_own) or any(token.quotas.stored_bytes for token in self.tokens.values())
 
     def is_paused(self, topic: str) -> bool:
         """Whether the topic's family is fenced, so that none of its leases and consumers may expire."""

@@ -183,8 +183,10 @@ class MessageStates:
             return None
         self._counted_left -= len(consumer.in_flight)
         others = (other for other in consumer.in_flight if other.phase is Phase.READY)
+        rank = not held.row.is_released, held.entry
         return urgent_count + sum(
-            other.row.priority == held.row.priority and other.entry < held.entry for other in others
+            other.row.priority == held.row.priority and (not other.row.is_released, other.entry) < rank
+            for other in others
         )
 
     def _waiting(self, consumer: ConsumerState) -> tuple[WaitsFor | None, int | None]:

@@ -5,6 +5,7 @@ Rules:
 - A cancelled message is not shown.
 - Ranges that lie close together in a level cost one scan; what lies between distant ones is not read.
 - Reads are bounded by count and bytes, but return at least one message if there is one.
+- A peek passes a bounded number of cancelled messages and gaps. It remembers how far it came, for its repetition.
 """
 
 from __future__ import annotations
@@ -47,9 +48,18 @@ READINGS_MAX = 16
 """Levels whose readings are kept for the next pull; each holds a record batch."""
 POSITIONS_MAX = 4096
 """Record batches for which a node remembers where its last read ended: about 1 MB."""
+SKIPPED_MAX = 2_000
+"""Cancelled record batches and gaps that one peek passes in long stretches: about 3 ms."""
+STRETCH_MIN = 8
+"""A stretch with fewer of them is read through each time."""
+STRETCHES_MAX = 20_000
 _NO_OFFSET = (1 << 64) - 1
 _BEFORE_ALL, _NO_BATCH = RecordBatch(0, 0, 0, 0), RecordBatch(_NO_OFFSET, 1, 0, 0)
 """Sentinels before and after all batches."""
+
+
+class ReadUnfinishedError(Exception):
+    """A peek has passed as many cancelled messages as one step may. The same peek continues where it stopped."""
 
 
 class DeliveredMessage(msgspec.Struct, frozen=True, gc=False):
@@ -178,6 +188,9 @@ class StoredMessages:
         self._reader = reader
         self.readings: dict[bytes, Reading] | None = None
         """If set, each read of a level goes on where the last one ended; the store must not change meanwhile."""
+        self._stretches: dict[bytes, bytes] = {}
+        """Maps the first key of a long stretch of cancelled batches to where it goes on. None ever gets a message."""
+        self._skips_left = 0
 
     def read_ranges(self, name: str, ranges: Sequence[Range]) -> list[DeliveredMessage]:
         """The messages of a pull, in its order. The topic must exist. Raises: CorruptionError, RecordError."""
@@ -200,6 +213,14 @@ class StoredMessages:
             found[place] = reading.read(wanted)
         return found
 
+    def message_at(self, name: str, partition: int, offset: int) -> DeliveredMessage | None:
+        """Returns the retained message at this position of an existing partition, or None. Raises: RecordError."""
+        for number, level in enumerate(self._machine.state.topics[name].partitions[partition].levels):
+            batch = None if level.is_trimmed(offset) else level.batch_holding(self._reader, offset)
+            if batch is not None and not batch.is_cancelled:
+                return self.read_ranges(name, [Range(partition, number, batch.base, offset, 1)])[0]
+        return None
+
     def peek(self, name: str, **options: Any) -> list[DeliveredMessage]:
         """Returns the messages of `peek_slices`, unpacked."""
         return [message for each in self.peek_slices(name, **options) for message in each.messages()]
@@ -220,8 +241,9 @@ class StoredMessages:
 
         In offset order, ties by partition (None is all partitions); or in the order in which a new consumer would
         receive them. Partitions up to `after_partition` begin one offset later: a page goes on after any message.
-        Empty for an unknown topic or partition. Raises: RecordError.
+        Empty for an unknown topic or partition. Raises: RecordError, ReadUnfinishedError.
         """
+        self._skips_left = SKIPPED_MAX
         topic = self._machine.state.topics.get(name)
         asked = [] if topic is None else partitions_of(topic, -1 if partition is None else partition)
         offset = max(offset, 0)
@@ -237,13 +259,13 @@ class StoredMessages:
             if state.retained_count
         ]
         if order == "offset":
-            found = _in_offset_order(self._reader, levels)
+            found = self._in_offset_order(levels)
         else:
             levels.sort(key=lambda entry: -entry[0])
             found = (
                 message
                 for level, state, number, start in levels
-                for message in _level_from(self._reader, state, number, level, start)
+                for message in self._level_from(state, number, level, start)
             )
         return _joined(_bounded(found, count, bytes_max))
 
@@ -251,52 +273,67 @@ class StoredMessages:
         """The lowest offset from `least` on that was published at `at_ms` or later. The partition must exist."""
         return offset_at(self._reader, self._machine.state.topics[name].partitions[partition], at_ms, least=least)
 
+    def _in_offset_order(self, levels: list[tuple[int, LevelState, int, int]]) -> Iterator[RecordSlice]:
+        """Merges levels by offset. Each is read only when its turn may have come: there may be thousands."""
+        opened: dict[tuple[int, int], tuple[RecordSlice, Iterator[RecordSlice]]] = {}
+        sources = {(number, level): (state, start) for level, state, number, start in levels}
+        # (offset of the level's next message, or a lower bound until it is read, partition, level)
+        heap = [(max(start, state.first_offset), *place) for place, (state, start) in sources.items()]
+        heapify(heap)
+        while heap:
+            place = heap[0][1:]
+            if place in opened:
+                message, source = opened[place]
+                yield message
+            else:
+                state, start = sources[place]
+                source = self._level_from(state, *place, start)
+            following = next(source, None)
+            if following is None:
+                heappop(heap)
+            else:
+                opened[place] = following, source
+                heapreplace(heap, (following.offset, *place))
 
-def _in_offset_order(reader: Reader, levels: list[tuple[int, LevelState, int, int]]) -> Iterator[RecordSlice]:
-    """Merges levels by offset. Each is read only when its turn may have come: there may be thousands."""
-    opened: dict[tuple[int, int], tuple[RecordSlice, Iterator[RecordSlice]]] = {}
-    sources = {(number, level): (state, start) for level, state, number, start in levels}
-    # (offset of the level's next message, or a lower bound until it is read, partition, level)
-    heap = [(max(start, state.first_offset), *place) for place, (state, start) in sources.items()]
-    heapify(heap)
-    while heap:
-        place = heap[0][1:]
-        if place in opened:
-            message, source = opened[place]
-            yield message
-        else:
-            state, start = sources[place]
-            source = _level_from(reader, state, *place, start)
-        following = next(source, None)
-        if following is None:
-            heappop(heap)
-        else:
-            opened[place] = following, source
-            heapreplace(heap, (following.offset, *place))
+    def _level_from(self, state: LevelState, partition: int, level: int, offset: int) -> Iterator[RecordSlice]:
+        """Yields one slice for each retained message of the level, from the offset on."""
+        offset = max(offset, state.trimmed_to)
+        start, stop = keys.batches_from(state.prefix, offset), keys.prefix_end(state.prefix)
+        # The batch that contains the offset may begin before it.
+        for key in self._reader.scan_keys(keys.batches_from(state.prefix, state.trimmed_base), start, reverse=True):
+            before = keys.read_batch_key(key)
+            if offset < before.end:
+                start = key
+            break
+        for batch, value in self._uncancelled(start, stop):
+            header, first = read_batch_header(value), max(batch.base, offset)
+            end = skip_records(value, BATCH_HEADER_BYTES, first - batch.base)
+            for each in range(first, batch.end):
+                begin, end = end, skip_records(value, end, 1)
+                number = header.first_id + each - batch.base
+                yield RecordSlice(
+                    partition, level, each, 1, header.log_index, number, header.timestamp_ms, value[begin:end]
+                )
 
-
-def _level_from(reader: Reader, state: LevelState, partition: int, level: int, offset: int) -> Iterator[RecordSlice]:
-    """Yields one slice for each retained message of the level, from the offset on."""
-    offset = max(offset, state.trimmed_to)
-    start, stop = keys.batches_from(state.prefix, offset), keys.prefix_end(state.prefix)
-    # The batch that contains the offset may begin before it.
-    for key in reader.scan_keys(keys.batches_from(state.prefix, state.trimmed_base), start, reverse=True):
-        before = keys.read_batch_key(key)
-        if offset < before.end:
-            start = key
-        break
-    for key, value in reader.scan(start, stop):
-        batch = keys.read_batch_key(key)
-        if batch.is_cancelled:
-            continue
-        header, first = read_batch_header(value), max(batch.base, offset)
-        end = skip_records(value, BATCH_HEADER_BYTES, first - batch.base)
-        for each in range(first, batch.end):
-            begin, end = end, skip_records(value, end, 1)
-            number = header.first_id + each - batch.base
-            yield RecordSlice(
-                partition, level, each, 1, header.log_index, number, header.timestamp_ms, value[begin:end]
-            )
+    def _uncancelled(self, start: bytes, stop: bytes) -> Iterator[tuple[RecordBatch, bytes]]:
+        """Yields the batches between these keys that have messages. Raises: ReadUnfinishedError."""
+        pairs, first, count = self._reader.scan(start, stop), b"", 0
+        while (pair := next(pairs, None)) is not None:
+            key, batch = pair[0], keys.read_batch_key(pair[0])
+            if not batch.is_cancelled:
+                count = 0
+                yield batch, pair[1]
+                continue
+            first, count = first if count else key, count + 1
+            if count == 1 and key in self._stretches:
+                pairs, count = self._reader.scan(self._stretches[key], stop), STRETCH_MIN
+            elif count >= STRETCH_MIN:
+                if len(self._stretches) >= STRETCHES_MAX:
+                    self._stretches.clear()
+                self._stretches[first] = key + b"\0"
+                self._skips_left -= 1
+                if self._skips_left < 1:
+                    raise ReadUnfinishedError
 
 
 def _bounded(found: Iterator[RecordSlice], count: int, bytes_max: int) -> Iterator[RecordSlice]:

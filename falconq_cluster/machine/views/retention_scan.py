@@ -13,9 +13,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from falconq_cluster.machine.commands import topics as keeping
-from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, LevelGaps, RemoveSettled
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    ApplyRetentionWithGaps,
+    DropOverflow,
+    FullTopic,
+    LevelGaps,
+    RemoveSettled,
+)
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.retention import is_over, is_over_size, needed_by, removes_settled
+from falconq_cluster.machine.operations.retention import (
+    drops_by_scan,
+    is_over,
+    is_over_size,
+    needed_by,
+    removes_settled,
+)
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -42,7 +55,10 @@ class RetentionScanner:
         """With `finds_settled`, the scan takes the record of recent settlements, so its result must be proposed."""
         self.machine, self.topic = machine, topic
         self.is_over = False
-        """Whether the topic exceeds its limit of age or size."""
+        """Whether the topic exceeds a limit of age or size that an ApplyRetention enforces."""
+        self.is_full = False
+        """Whether it exceeds its size, and the scan has found all its settled messages for a DropOverflow."""
+        self._version, self._appended = topic.version, (0, 0)
         self.is_done = False
         self._index, self._limits = machine.id_index, machine.limits
         self._log_time_ms, self._elapsed_ms = log_time_ms, elapsed_ms
@@ -74,23 +90,34 @@ class RetentionScanner:
     def found(self) -> keeping.RetentionScan:
         """The results, cut to what one command may do."""
         limits = self._limits
-        acked = [(partition, n, offset) for partition, of in self._acked.items() for n, offset in of.items()]
-        # A command may end before the last level, so those with the most to trim go first.
-        acked.sort(key=lambda each: self._level(each[:2]).first_offset - each[2])
         erasable = [each for each in self._erasable if self._level(each[:2]).erased_to < each[2]]
         return keeping.RetentionScan(
             self.topic.name,
             self.topic.number,
             self._index,
-            acked[: limits.trim_batches_max],
+            self._sorted_acked()[: limits.trim_batches_max],
             erasable[: limits.trim_keys_max // 2],
             self._held[: limits.trim_keys_max // 2],
         )
+
+    @property
+    def full_topic(self) -> FullTopic:
+        """The results for a DropOverflow, if `is_full` is set."""
+        scan = keeping.RetentionScan(self.topic.name, self.topic.number, self._index, self._sorted_acked(), [], [])
+        return FullTopic(scan, self.settled.found, self._version, self._appended)
+
+    def _sorted_acked(self) -> list[tuple[int, int, int]]:
+        """A command may end before the last level, so those with the most to trim go first."""
+        acked = [(partition, n, offset) for partition, of in self._acked.items() for n, offset in of.items()]
+        return sorted(acked, key=lambda each: self._level(each[:2]).first_offset - each[2])
 
     def _run(self) -> Iterator[int]:
         """Yields the cost of each step."""
         topic, state, consumers = self.topic, self.machine.state, self.settled.consumers
         self.is_over = is_over(state, topic, self._log_time_ms)
+        is_too_large = removes_settled(state, topic) and is_over_size(state, topic)
+        if is_too_large:
+            self._appended = topic.appended
         has_trimmed = False
         for partition in topic.partitions:
             acked: dict[int, int] = {}
@@ -118,9 +145,11 @@ class RetentionScanner:
                 self._see_gaps(place, kept)
                 yield 1 + len(kept) // _LEVELS_PER_LOOK
         if self._finds_settled and consumers and removes_settled(state, topic):
-            yield from self.settled.run(self._acked)
-            # No unsettled message is dropped for the room that settled ones still take.
-            self.is_over = self.is_over and not (self.settled.has_more and is_over_size(state, topic))
+            yield from self.settled.run(self._acked, is_urgent=is_too_large)
+            if drops_by_scan(state, topic):
+                self.is_full = is_too_large and not self.settled.has_more
+            elif is_too_large and (self.settled.has_more or self.settled.found or self._acked):
+                self.is_over = False  # Before cluster version 10, a command would count the settled messages.
 
     def _see_attempts(self, consumer: ConsumerState) -> Iterator[int]:
         for attempt in list(consumer.attempts):
@@ -196,13 +225,17 @@ def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetent
     return retention_command(over, found, gaps)
 
 
-def remove_settled_now(machine: Machine, name: str, now_ms: int) -> RemoveSettled:
+def remove_settled_now(machine: Machine, name: str, now_ms: int) -> RemoveSettled | DropOverflow:
     """Returns the command for the settled messages of this topic, from a complete scan. It is for tests too."""
     scan = RetentionScanner(
         machine, machine.state.topics[name], log_time_ms=now_ms, elapsed_ms=now_ms - machine.ahead_ms
     )
     scan.look(1 << 60)
-    return RemoveSettled(scan.settled.found, not scan.settled.has_more)
+    return (
+        DropOverflow([scan.full_topic])
+        if scan.is_full
+        else RemoveSettled(scan.settled.found, not scan.settled.has_more)
+    )
 
 
 def is_due(machine: Machine, name: str, now_ms: int) -> bool:

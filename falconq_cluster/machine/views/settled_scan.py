@@ -2,7 +2,8 @@
 
 The scan looks only where messages were settled lately (machine/state/settlements.py), so a large backlog costs nothing.
 Most messages are trimmed in their order within a second and never need a gap, so it waits that long, unless the topic
-needs room. The rules of machine/views/retention_scan.py hold here too.
+needs room. It also names the gaps beside what it finds, so that they are joined.
+The rules of machine/views/retention_scan.py hold here too.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.settlements import NEAR_COUNT, Settlements
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
 
 WAIT_MS = 1000
 _NOTES_MAX = 5_000
@@ -33,6 +35,7 @@ _CHUNKS_MAX = 50
 """A scan ends after this many chunks, so that what it has found does not wait long."""
 _BATCH_COST, _SEEK_COST = 4, 40
 _PIECE_KEYS = 4
+_NEVER_MS = 1 << 62
 
 _Span = tuple[int, int]
 """The (start, stop) of base offsets."""
@@ -54,6 +57,43 @@ class _Candidate:
 
 
 @dataclass(slots=True)
+class _Naming:
+    """Collects the batches of one level that a command is to replace, with the gaps that touch their settled ends."""
+
+    budget: Budget
+    batches: list[tuple[bytes, bytes]] = field(default_factory=list)
+    _end_count: int = -1
+    """The level's number of messages up to the end of the last gap, which may be a future one."""
+    _gap: _Candidate | None = None
+    """That gap, if it is stored and not named yet."""
+
+    def add(self, each: _Candidate, settled: int) -> None:
+        count = each.batch.record_count
+        if settled & 1 and each.before_count == self._end_count:
+            self._name_gap()
+        self.batches.append((each.key, settled.to_bytes((settled.bit_length() + 7) // 8, "little")))
+        self._gap, self._end_count = None, each.before_count + count if settled >> count - 1 else -1
+
+    def add_gap(self, gap: _Candidate) -> bool:
+        """Returns False if the gap has a neighbour, but the command has no room to join them."""
+        is_next, has_room = gap.before_count == self._end_count, not self.budget.is_spent
+        if is_next and has_room:
+            self._name_gap()
+            self._gap = gap
+            self._name_gap()
+        else:
+            self._gap = gap
+        self._end_count = gap.before_count + gap.batch.record_count
+        return has_room or not is_next
+
+    def _name_gap(self) -> None:
+        if self._gap is not None:
+            self.batches.append((self._gap.key, b""))
+            self.budget.take(self._gap.batch, 0)
+            self._gap = None
+
+
+@dataclass(slots=True)
 class SettledScan:
     """Scans one topic. Each step of `run` yields its cost."""
 
@@ -66,12 +106,16 @@ class SettledScan:
     found: list[SettledBatches] = field(default_factory=list)
     has_more: bool = False
     """Whether the scan has left settlements that are due for a look."""
+    budget: Budget = field(init=False)
+    """What a command would have left after removing `found`."""
     _chunks_left: int = _CHUNKS_MAX
 
-    def run(self, trimmable: dict[int, dict[int, int]]) -> Iterator[int]:
+    def __post_init__(self) -> None:
+        self.budget = Budget.of(self.machine.limits)
+
+    def run(self, trimmable: dict[int, dict[int, int]], *, is_urgent: bool) -> Iterator[int]:
         """`trimmable` has, by partition and level, the offsets before which all messages are about to be trimmed."""
-        budget = Budget.of(self.machine.limits)
-        due_ms = self.elapsed_ms - (0 if needs_room(self.machine.state, self.topic) else WAIT_MS)
+        due_ms = _NEVER_MS if is_urgent or needs_room(self.machine.state, self.topic) else self.elapsed_ms - WAIT_MS
         places = [(partition, number) for partition in self.topic.partitions for number in range(len(partition.levels))]
         # A scan may end before the last level, so the first one changes.
         first = self.index % len(places)
@@ -86,7 +130,7 @@ class SettledScan:
             if settlements is None or settlements.term != self.machine.applied_term:
                 settlements = level.settlements = self._begin(partition, number)
             if settlements.recent or settlements.unvisited:
-                yield from self._see_level(partition, number, settlements, budget, (least, due_ms))
+                yield from self._see_level(partition, number, settlements, (least, due_ms))
 
     def _begin(self, partition: PartitionState, number: int) -> Settlements:
         """Starts a record. Nothing is settled beyond a consumer's cursor, unless it has taken messages out of turn."""
@@ -100,34 +144,39 @@ class SettledScan:
         return Settlements(self.machine.applied_term, [(partition.levels[number].trimmed_base, end)])
 
     def _see_level(
-        self, partition: PartitionState, number: int, settlements: Settlements, budget: Budget, bounds: tuple[int, int]
+        self, partition: PartitionState, number: int, settlements: Settlements, bounds: tuple[int, int]
     ) -> Iterator[int]:
         """`bounds` are the lowest offset and the latest time of the settlements that need a look."""
-        level, (least, due_ms) = partition.levels[number], bounds
+        level, (least, due_ms), budget = partition.levels[number], bounds, self.budget
         if budget.is_spent or self._chunks_left < 1:
             self.has_more = True
             return
         spans, noted_count = self._take_spans(settlements, least, due_ms)
         yield 1 + noted_count // 2
-        batches: list[tuple[bytes, bytes]] = []
+        naming, seen_to = _Naming(budget), -1
         while spans and not budget.is_spent and self._chunks_left > 0:
             self._chunks_left -= 1
             chunk, cost = self._next_chunk(level, spans, least)
             yield cost
+            messages = [each for each in chunk if not each.batch.is_gap]
             for consumer in self.consumers:
-                if not any(each.settled for each in chunk):
+                if not any(each.settled for each in messages):
                     break
-                yield self._see_consumer(consumer, partition, number, chunk)
-            for each in filter(self._is_worthwhile, chunk):
-                settled = self._take(each, budget, spans)
-                if settled:
-                    batches.append((each.key, settled.to_bytes((settled.bit_length() + 7) // 8, "little")))
+                yield self._see_consumer(consumer, partition, number, messages)
+            for each in chunk:
+                if not each.batch.is_gap:
+                    if self._is_worthwhile(each) and (settled := self._take(each, budget, spans)):
+                        naming.add(each, settled)
+                elif each.batch.base > seen_to:  # Two spans may have the same neighbour.
+                    seen_to = each.batch.base
+                    if not naming.add_gap(each):
+                        spans.append((each.batch.base, each.batch.base + 1))
         settlements.unvisited = sorted(spans)
         self.has_more = self.has_more or bool(spans)
-        if batches:
+        if naming.batches:
             budget.enter_level(self.topic)
             names = self.topic.name, self.topic.number, self.index
-            self.found.append(SettledBatches(*names, partition.number, number, batches))
+            self.found.append(SettledBatches(*names, partition.number, number, naming.batches))
 
     def _take_spans(self, settlements: Settlements, least: int, due_ms: int) -> tuple[list[_Span], int]:
         """Returns the spans to look at, the last one first, and the number of settlements that this has taken."""
@@ -150,25 +199,35 @@ class SettledScan:
         """Takes the next batches off the spans, and returns them with the cost of reading them."""
         chunk: list[_Candidate] = []
         cost = count = size = 0
-        while spans and cost + count < _CHUNK_COUNT:
+        joins_gaps, bytes_max = self.machine.cluster.version >= JOINED_GAPS_VERSION, self.machine.limits.trim_bytes_max
+        while spans and cost + count < _CHUNK_COUNT and size < bytes_max:
             start, stop = spans.pop()
-            cost += _SEEK_COST
-            span = (
-                keys.batches_from(level.prefix, max(start, level.trimmed_base)),
-                keys.batches_from(level.prefix, stop),
-            )
-            for key, value in self.machine.reader.scan(*span):
+            first = keys.batches_from(level.prefix, level.trimmed_base)
+            low, high = max(keys.batches_from(level.prefix, start), first), keys.batches_from(level.prefix, stop)
+            cost += _SEEK_COST * (3 if joins_gaps else 1)
+            chunk += self._neighbour(first, low, least, reverse=True) if joins_gaps else ()
+            for key, value in self.machine.reader.scan(low, high):
                 batch = keys.read_batch_key(key)
                 cost, size = cost + _BATCH_COST, size + batch.size
-                if not batch.is_gap and batch.end > least:
-                    count += batch.record_count
+                if batch.end > least and (joins_gaps or not batch.is_gap):
+                    message_count = 0 if batch.is_gap else batch.record_count
+                    count += message_count
                     chunk.append(
-                        _Candidate(key, batch, read_batch_header(value).before_count, (1 << batch.record_count) - 1)
+                        _Candidate(key, batch, read_batch_header(value).before_count, (1 << message_count) - 1)
                     )
-                if cost + count >= _CHUNK_COUNT or size >= self.machine.limits.trim_bytes_max:
-                    spans += [(batch.end, stop)] if batch.end < stop else []
+                if (cost + count >= _CHUNK_COUNT or size >= bytes_max) and batch.end < stop:
+                    spans.append((batch.end, stop))
                     return chunk, cost + size // 1024
+            chunk += self._neighbour(high, keys.prefix_end(level.prefix), least, reverse=False) if joins_gaps else ()
         return chunk, cost + size // 1024
+
+    def _neighbour(self, start: bytes, stop: bytes, least: int, *, reverse: bool) -> list[_Candidate]:
+        """Returns the first batch between these keys, if it is a gap that is not about to be trimmed."""
+        reader = self.machine.reader
+        key = next(iter(reader.scan_keys(start, stop, reverse=reverse)), None)
+        if key is None or not (batch := keys.read_batch_key(key)).is_gap or batch.end <= least:
+            return []
+        return [_Candidate(key, batch, read_batch_header(reader.get(key) or b"").before_count, 0)]
 
     def _see_consumer(
         self, consumer: ConsumerState, partition: PartitionState, number: int, chunk: list[_Candidate]
@@ -176,7 +235,8 @@ class SettledScan:
         """Marks what the consumer needs. This is one step, because a message must not change its state meanwhile."""
         cursors, level, cost = consumer.cursors.get(partition.number, []), partition.levels[number], len(chunk)
         if number >= len(cursors):
-            chunk.clear()
+            for each in chunk:
+                each.settled = 0
             return cost
         cursor, in_flight = cursors[number], consumer.in_flight
         taken = TakenBits(KeyStore(self.machine.reader), consumer, level, cursor)
@@ -217,9 +277,7 @@ class SettledScan:
         """Whether to rewrite the batch. Unless a limit counts its messages, at least half of them must be settled."""
         if not candidate.settled or 2 * candidate.settled.bit_count() >= candidate.batch.record_count:
             return bool(candidate.settled)
-        retention, tokens = self.topic.config.retention, self.machine.state.tokens.values()
-        is_limited = retention.messages or retention.bytes or self.topic.quotas.stored_bytes
-        return bool(is_limited) or any(token.quotas.stored_bytes for token in tokens)
+        return self.topic.config.retention.messages > 0 or self.machine.state.limits_bytes_of(self.topic)
 
     def _take(self, candidate: _Candidate, budget: Budget, spans: list[_Span]) -> int:
         """Returns the bits of those settled messages that the command has room for, and puts the rest back."""

@@ -125,7 +125,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         operation = replace(operation, count_max=min(operation.count_max, total_allowed(consumer, tx.elapsed_ms)))
     count = min(operation.count_max, tx.limits.lease_count_max)
     tx.retries_left, tx.sorts_left = max(tx.retries_left, count), max(tx.sorts_left, count)
-    store_idle(tx, topic, consumer)
+    is_storing = not store_idle(tx, topic, consumer)
     taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     while isinstance(taken, Taken) and dead_letter_exhausted(tx, topic, consumer, taken) and not taken.ranges:
         taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
@@ -151,7 +151,10 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     expired_count = sum(1 for row in taken.returned.values() if row.nonce)
     count_failures(tx, topic, consumer, expired_count)
     expires_ms = tx.log_time_ms + lease_ms if until_ms else 0
-    return Leased(topic.name, consumer.name, ranges, operation.nonce, expires_ms, first_number, expired_count)
+    is_cut_short = not ranges and (taken.is_cut_short or is_storing)
+    return Leased(
+        topic.name, consumer.name, ranges, operation.nonce, expires_ms, first_number, expired_count, is_cut_short
+    )
 
 
 def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
@@ -389,6 +392,7 @@ class _Leasing:
             is_last=self._is_last(failed_count + 1),
             number=0,
             is_blocked=False,
+            is_released=False,
             received=self._received(before.first_ms),
         )
 
@@ -435,6 +439,8 @@ def _settle_one(
             if item.ms > 0 and has_details:
                 until_ms = now_ms + min(item.ms, RETURN_MS_MAX)
                 released = replace(released, until_ms=until_ms, is_postponed=True, stream_before=None)
+            elif tx.puts_released_first:
+                released = replace(released, is_released=True)
             add_in_flight(tx, topic, consumer, place, released)
         case SettleKind.NACK:
             count_failures(tx, topic, consumer, 1, item.reason)

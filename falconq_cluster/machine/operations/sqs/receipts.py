@@ -74,7 +74,7 @@ def _settle(tx: Transaction, topic: TopicState, consumer: ConsumerState, receipt
     hidden_ms = 0 if row.received is None else (tx.elapsed_ms - row.received[1]) // _SECOND_MS * _SECOND_MS
     if receipt.visibility_ms < 0 or (receipt.visibility_ms and hidden_ms + receipt.visibility_ms > LEASE_MS_MAX):
         return HIDDEN_TOO_LONG, _TOO_LONG
-    changed = replace(row, until_ms=tx.elapsed_ms + receipt.visibility_ms)
+    changed = replace(row, until_ms=tx.elapsed_ms + receipt.visibility_ms, is_released=False)
     if not row.nonce:
         # The end of a lease counts as a failed delivery, and this receive was counted when it was released.
         changed = replace(changed, nonce=receipt.nonce, failed_count=max(row.failed_count - 1, 0))

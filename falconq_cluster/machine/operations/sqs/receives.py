@@ -72,7 +72,7 @@ def receive_again(
         return None
     until_ms = tx.elapsed_ms + lease_ms
     for each in messages:
-        # Recalling one message of a FIFO group brings back all of them.
+        # Before cluster version 10, recalling one message of a FIFO group brings back all of them.
         held = consumer.in_flight.get(each.partition, each.offset) or recall(tx, topic, consumer, each)
         add_in_flight(tx, topic, consumer, (held.partition, held.offset), replace(held.row, until_ms=until_ms))
     remember(tx, topic, consumer, (attempt.attempt, ""), Taken(attempt.ranges), attempt.counts, until_ms)

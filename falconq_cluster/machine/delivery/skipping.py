@@ -1,0 +1,155 @@
+"""The leader's part of skipping: its Expire clears the front of each of a consumer's lines, and delivers nothing.
+
+So undeliverable messages are usually gone before a pull meets them (machine/delivery/undeliverable.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
+from falconq_cluster.machine.delivery.key_queues import KeyQueues
+from falconq_cluster.machine.delivery.key_turns import KeyTurns, first_retry
+from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
+from falconq_cluster.machine.delivery.rates import allowed_count, key_usage
+from falconq_cluster.machine.delivery.retries import first_due, next_due
+from falconq_cluster.machine.delivery.retry_rows import stored_retry
+from falconq_cluster.machine.delivery.undeliverable import drop_gone, is_gone
+from falconq_cluster.machine.events import InFlightChanged
+from falconq_cluster.machine.format.keys import RecordBatch
+from falconq_cluster.machine.format.rows import RUN
+from falconq_cluster.machine.state.key_store import KeyStore
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import SKIPPING_VERSION
+from falconq_cluster.storage.store import Reader
+
+_NEVER_MS = 1 << 62
+_LEVELS_PER_STEP = 4
+_READ_COST = 5
+"""Reading the front of a line takes as long as looking at this many consumers or levels in memory."""
+
+
+def skip_undeliverable(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
+    """Skips as far as the entry has steps, the most urgent level first. Returns whether it got to the end."""
+    skips, levels = tx.skips, range(len(topic.config.levels) - 1, -1, -1)
+    if skips.steps_left < 1:
+        return False
+    steps_before = skips.steps_left
+    for number in levels:
+        while skips.steps_left > 0 and (held := _gone_retry(tx, topic, consumer, number)) is not None:
+            drop_gone(tx, topic, consumer, held)
+    room = Room(count_left=0, fresh_left=1, bytes_left=0, is_empty=False)  # No message fits, so none is taken.
+    if is_keyed(tx.state, topic, consumer):
+        _skip_turns(tx, topic, consumer, room)
+    else:
+        for number in levels:
+            for partition in topic.partitions:
+                Queue(tx, topic, consumer, room, partition, number, consumer.cursors_of(partition)[number]).skip()
+    if skips.steps_left < steps_before:
+        tx.events.append(InFlightChanged(topic.name, consumer.name))
+    is_done = skips.steps_left > 0
+    skips.steps_left -= len(topic.partitions) * len(levels) // _LEVELS_PER_STEP
+    return is_done
+
+
+def _gone_retry(tx: Transaction, topic: TopicState, consumer: ConsumerState, number: int) -> InFlightMessage | None:
+    firsts = consumer.in_flight.first_ready(number), first_due(tx, topic, consumer, number)
+    return next((held for held in firsts if held is not None and is_gone(topic, held, tx.log_time_ms)), None)
+
+
+def _skip_turns(tx: Transaction, topic: TopicState, consumer: ConsumerState, room: Room) -> None:
+    fronts, turns = Fronts(tx.state, tx.reader, tx.log_time_ms, tx.elapsed_ms), None
+    for number in reversed(range(len(topic.config.levels))):
+        room.is_full = False
+        while (
+            tx.skips.steps_left > 0
+            and not room.is_full
+            and fronts.is_turn_wasted(tx.key_store, topic, consumer, number)
+        ):
+            if turns is None:  # This brings the index up to date, after which another key may be first.
+                turns = KeyTurns(
+                    tx, topic, consumer, room, Taken(), is_leased=False, is_for_one_worker=True, redeliver=_refuse
+                )
+            else:
+                turns.take_turn(number, 1)
+    if turns is not None:
+        turns.close()
+
+
+def _refuse(_held: InFlightMessage, _level: int, _count_max: int) -> int:
+    raise AssertionError("a pull without room has taken a retry")
+
+
+class Fronts:
+    """Tells whether `skip_undeliverable` has work for a consumer at one time. It changes nothing that is stored."""
+
+    def __init__(self, state: State, reader: Reader, log_time_ms: int, elapsed_ms: int) -> None:
+        self._state, self._reader, self._log_time_ms, self._elapsed_ms = state, reader, log_time_ms, elapsed_ms
+        self.cost = 0
+        """What the answers have cost so far, in consumers and levels that were looked at."""
+
+    def need_skipping(self, topic: TopicState, consumer: ConsumerState) -> bool:
+        if self._state.cluster.version < SKIPPING_VERSION or self._state.is_paused(topic.name):
+            return False
+        levels, store = range(len(topic.config.levels)), KeyStore(self._reader)
+        if consumer.unsettled_count and any(self._has_gone_retry(store, topic, consumer, each) for each in levels):
+            return True
+        if is_keyed(self._state, topic, consumer):
+            return any(self.is_turn_wasted(store, topic, consumer, each) for each in levels)
+        if consumer.live_heads[0] != topic.change_count:
+            expiries = (batch.expires_ms or _NEVER_MS for batch in self._heads(topic, consumer))
+            consumer.live_heads = topic.change_count, min(expiries, default=_NEVER_MS)
+        return consumer.live_heads[1] <= self._log_time_ms
+
+    def _has_gone_retry(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, number: int) -> bool:
+        held = consumer.in_flight.first_ready(number)
+        if held is not None and is_gone(topic, held, self._log_time_ms):
+            return True
+        first = consumer.retries[number].first if number < len(consumer.retries) else None
+        if first is None or first[0] > self._elapsed_ms:
+            return False
+        self.cost += _READ_COST
+        if next_due(store.rows, topic, consumer, number, first) != first:
+            return True  # An Expire moves `first` on. Otherwise each look would step over more deleted keys.
+        held = stored_retry(store.rows, topic, consumer, *first[1:])
+        return held is not None and is_gone(topic, held, self._log_time_ms)
+
+    def _heads(self, topic: TopicState, consumer: ConsumerState) -> Iterator[RecordBatch]:
+        """Yields the batch at each cursor. A consumer that has no cursors in a partition is given none."""
+        self.cost += len(topic.partitions) * len(topic.config.levels) // _LEVELS_PER_STEP
+        for partition in topic.partitions:
+            has_cursors = partition.number in consumer.cursors
+            cursors = consumer.cursors_of(partition) if has_cursors else [level.start() for level in partition.levels]
+            for level, cursor in zip(partition.levels, cursors, strict=True):
+                if cursor.left_count(level) and not cursor.is_behind and cursor.delivered_count >= level.trimmed_count:
+                    self.cost += 0 if cursor.known_batch(level) else _READ_COST
+                    yield next(cursor.batches(self._reader, level))
+
+    def is_turn_wasted(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, number: int) -> bool:
+        """Whether the level's next turn would begin by skipping, or find that its key may deliver nothing."""
+        index = current_index(self._state, topic, consumer)
+        if index is None or number >= len(index.rings) or not index.rings[number].count:
+            return False
+        self.cost += _READ_COST
+        queues = KeyQueues(store, topic, consumer, index)
+        entry, queue = queues.linked(index.rings[number].first, number)
+        if consumer.rates is not None and consumer.has_key_rate:
+            usage = key_usage(store.rows, topic, consumer, entry.key)
+            if entry.is_resting or not allowed_count(consumer.rates.per_key, usage, self._elapsed_ms):
+                return True
+        retries, has_fresh = entry.retry_queue(number), queue.count > 0 and queues.room(entry, queue) > 0
+        if retries is not None and not (has_fresh and entry.retried_levels >> number & 1):
+            held = first_retry(store.rows, topic, consumer, retries)
+            return held is None or is_gone(topic, held, self._log_time_ms)
+        return not has_fresh or self._is_run_gone(topic, consumer, number, queue.head)
+
+    def _is_run_gone(self, topic: TopicState, consumer: ConsumerState, number: int, runs: bytes) -> bool:
+        partition, offset, ordinal, _, base, _, stamp_ms, expires_ms = RUN.unpack_from(runs)
+        level = topic.partitions[partition].levels[number]
+        if ordinal < max(consumer.cursors[partition][number].delivered_count, level.trimmed_count):
+            return True
+        if stamp_ms <= topic.edited_ms:
+            expires_ms = level.batch_of(self._reader, base, offset).expires_ms
+        return bool(0 < expires_ms <= self._log_time_ms)

@@ -1,0 +1,57 @@
+"""Undeliverable messages: those that have expired, or were trimmed or cancelled, gaps, and keys without rate.
+
+They stay where they are until they come first in a line: a cursor's level, a priority's retries, or a ring of keys.
+Whoever finds them there skips them, and pays with the steps of `Transaction.skips`.
+
+Rules (P12):
+- Skipping takes nothing from a pull's `max`. When the steps run out, the pull leaves that line and serves the others.
+- A key spends only a share of the steps in one turn, and then goes to the end of its ring.
+- The leader's Expire skips the rest, and also what no pull has met yet (machine/delivery/skipping.py).
+- Before cluster version 10, a dropped retry counts as a delivery, and a pull ends when its steps run out.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed
+from falconq_cluster.machine.delivery.retries import StoredKey, recall
+from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
+from falconq_cluster.machine.state.key_holders import is_ranked
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+ROW_STEPS = 4
+"""Skipping a record batch is one step. Writing a row, such as that of a key whose turn was wasted, is this many."""
+DROP_STEPS = 5
+PULL_STEPS_MIN = 16
+"""Each pull has this many steps, so that the operations before it can't keep it from passing a dead key."""
+TURN_SHARE = 8
+"""A turn may use this fraction of the steps that are left."""
+
+
+def is_gone(topic: TopicState, held: InFlightMessage, log_time_ms: int) -> bool:
+    """Whether a message that waits for redelivery has expired, or was trimmed."""
+    level = topic.partitions[held.partition].levels[held.row.level]
+    return 0 < held.row.expires_ms <= log_time_ms or level.is_trimmed(held.offset)
+
+
+def drop_gone(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, steps_end: int = 0
+) -> None:
+    """Drops a message that is gone. The stored retries of its ordered key follow while they are gone too."""
+    held = recall(tx, topic, consumer, held)
+    key = held.row.order_key[:KEY_HASH_BYTES]
+    if consumer.retries and is_ranked(held.row.order_key) and len(consumer.in_flight.holders.of(key)) == 1:
+        stored = StoredKey(tx, topic, consumer, key)
+        while tx.skips.steps_left > steps_end and (each := stored.first()) and is_gone(topic, each, tx.log_time_ms):
+            drop_one(tx, topic, consumer, stored.recall(each))
+        stored.close()
+    drop_one(tx, topic, consumer, held)
+
+
+def drop_one(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> None:
+    """Drops a message in memory that is gone."""
+    if not drop_if_trimmed(tx, topic, consumer, held):
+        drop_if_expired(tx, topic, consumer, held)
+    if tx.skips_apart:
+        tx.skips.steps_left -= DROP_STEPS
