@@ -113,7 +113,7 @@ prove-fixed: $(VENV)/.installed ## The simulation with the same seeds every time
 model: $(VENV)/.installed ## The machine beside a restarting twin and a naive model, for SECONDS (default 600) with the seeds from FROM on
 	$(BIN)/python -m tests.unit.machine.mixed $(or $(FROM),1000)-$$(( $(or $(FROM),1000) + 100000 )) --complete --seconds $(or $(SECONDS),600)
 
-model-fixed: $(VENV)/.installed ## The same with the same seeds every time, in about a minute
+model-fixed: $(VENV)/.installed ## The same with the same seeds every time, in about two minutes
 	$(BIN)/python -m tests.unit.machine.mixed 1-300 --complete
 
 properties: $(VENV)/.installed ## The properties with 200 examples each, the same ones every time

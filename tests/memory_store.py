@@ -9,6 +9,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from dataclasses import dataclass
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
@@ -30,14 +31,30 @@ class _Block:
         self.generation = generation
 
 
+@dataclass(slots=True)
+class Cost:
+    """The work that a store has done. Tests bound it instead of time."""
+
+    rows: int = 0
+    """The rows that were read, written or deleted."""
+    seeks: int = 0
+    """The lookups by key, and the scans that were started."""
+
+    @property
+    def total(self) -> int:
+        return self.rows + self.seeks
+
+
 class _View:
     """Reads a list of blocks; `_lows` has the smallest key of each, which may since have been deleted."""
 
     def __init__(self, lows: list[bytes], blocks: list[_Block]) -> None:
         self._lows = lows
         self._blocks = blocks
+        self.cost = Cost()
 
     def get(self, key: bytes) -> bytes | None:
+        self.cost.seeks += 1
         number = bisect_right(self._lows, key) - 1
         if number < 0:
             return None
@@ -47,9 +64,15 @@ class _View:
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         blocks = self._range(start, stop)
+        self.cost.seeks += 1
         if reverse:
-            return chain.from_iterable(_pairs_down(block, start, stop) for block in reversed(blocks))
-        return chain.from_iterable(_pairs_up(block, start, stop) for block in blocks)
+            return self._counted(chain.from_iterable(_pairs_down(block, start, stop) for block in reversed(blocks)))
+        return self._counted(chain.from_iterable(_pairs_up(block, start, stop) for block in blocks))
+
+    def _counted(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        for pair in pairs:
+            self.cost.rows += 1
+            yield pair
 
     def scan_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         return (key for key, _value in self.scan(start, stop, reverse=reverse))
@@ -74,6 +97,7 @@ class MemoryStore(_View):
 
     def write(self, changes: Sequence[Change]) -> None:
         """Atomic because nothing can interrupt it: one thread at a time uses the store."""
+        self.cost.rows += len(changes)
         for key, value in changes:
             if value is None:
                 self._delete(key)

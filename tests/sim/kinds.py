@@ -18,6 +18,7 @@ from random import Random
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.clients.admins import TopicAdmin
 from tests.sim.clients.batches import DelayedBatches
+from tests.sim.clients.busy_queue import BusyQueue
 from tests.sim.clients.deduplication import RetryingPublishers, WindowChanges
 from tests.sim.clients.keyed_batches import KeyedBatches
 from tests.sim.clients.ordered import OrderedConsumers, StreamConsumers
@@ -123,6 +124,7 @@ KINDS: dict[str, Kind] = {
     "edits": Kind(0.5, "messages are changed and cancelled, on shared topics and on those of `retention`"),
     "delays": Kind(0.3, "delayed messages and atomic batches", DelayedBatches),
     "retention": Kind(0.3, "limits, times to live, purges and expected offsets", RetentionClients),
+    "large_state": Kind(0.1, "a work queue fills with thousands of retries and gaps, up to its limit", BusyQueue),
     "sqs": Kind(0.25, "SQS queues, with dead-letter queues and move tasks", SqsClients),
     "tokens": Kind(0.25, "access tokens are created and revoked, and quotas apply", TokenAdmin),
     "deduplication": Kind(0.3, "publishers retry with an idempotency key or a sequence number", RetryingPublishers),

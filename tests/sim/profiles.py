@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
+from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft.core import RaftTimes
 from tests.sim.world.disk_speed import DiskSpeed
@@ -45,6 +46,11 @@ class Profile:
     send_window_bytes: int = RaftTimes().send_window_bytes
     old_version: int = LATEST_VERSION
     """The latest cluster version that the nodes' first release can read."""
+
+    @property
+    def machine_limits(self) -> MachineLimits:
+        """With few keys, deleting a small topic takes several entries, and the leader can change between them."""
+        return MachineLimits() if self.has("large_state") else MachineLimits(trim_keys_max=5)
 
     def has(self, kind: str) -> bool:
         return kind in self.kinds

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Refused, Unsupported
 from falconq_cluster.machine.commands.codec import AnyOperation, Result, decode_entry, read_command
 from falconq_cluster.machine.commands.deliver import LeasedEach, LeaseEach
+from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.views.topics import Views
 from tests.memory_store import MemoryStore
 from tests.sim.clients.workload import Workload
 from tests.sim.models.invariants import Committed
-from tests.sim.world.nodes import MACHINE_LIMITS
 from tests.sim.world.time import Violation
 
 RESTART_SHARE = 0.01
@@ -29,17 +29,21 @@ RESTART_SHARE = 0.01
 
 
 def replay(
-    committed: Committed, digests: Mapping[int, bytes], workloads: Sequence[Workload], random: Random
+    committed: Committed,
+    digests: Mapping[int, bytes],
+    workloads: Sequence[Workload],
+    random: Random,
+    limits: MachineLimits,
 ) -> Counter[str]:
     """Returns how often each operation took effect. `digests` has the nodes' hashes by index. Raises: Violation."""
     store, counts = MemoryStore(), Counter[str]()
-    machine = Machine.load(store, MACHINE_LIMITS)
+    machine = Machine.load(store, limits)
     with ExitStack() as stack:
         for workload in workloads:
             stack.enter_context(workload.watching_replay())
         for index, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True), start=1):
             if random.random() < RESTART_SHARE:
-                machine = Machine.load(store, MACHINE_LIMITS)
+                machine = Machine.load(store, limits)
             applied = machine.apply(index, term, entry)
             store.write(applied.changes)
             operations = operations_of(entry) if applied.results else []

@@ -41,7 +41,13 @@ from tests.sim.shards.workload import added_shard_profile
 from tests.sim.world.cluster import RESTART_US_MAX, Host, SimCluster
 from tests.sim.world.disk import markers_in
 from tests.sim.world.loop import AsyncWorld
-from tests.sim.world.nodes import MACHINE_LIMITS, RunningNode, build_node, controlled_library, small_limits
+from tests.sim.world.nodes import (
+    RunningNode,
+    bounded_upkeep,
+    build_node,
+    controlled_library,
+    small_limits,
+)
 from tests.sim.world.store import SimStore
 from tests.sim.world.time import US_PER_MS, US_PER_S, Process, Violation
 
@@ -121,6 +127,7 @@ class Run:
             stack.enter_context(controlled_library(self.world))
             stack.enter_context(controlled_gateway(self.world))
             stack.enter_context(small_limits())
+            stack.enter_context(bounded_upkeep())
             stack.enter_context(short_expiry())
             stack.enter_context(widening_windows(lambda: self.nemesis.has_healed))
             if self.profile.has("next_release"):
@@ -242,7 +249,7 @@ class Run:
         self._expect(f"{host.name} answers a read", lambda: bool(reads) and reads[-1].state == SHOWN, within_us)
 
     def _check_end(self) -> None:
-        reference = Reference(self.invariants.committed, MACHINE_LIMITS)
+        reference = Reference(self.invariants.committed, self.profile.machine_limits)
         for host in self.cluster.hosts.values():
             node = _node(host)
             assert node is not None
@@ -254,7 +261,9 @@ class Run:
         check_kept(reference.kept, reference.machine, reference.store, self.clients.ledger.requests)
         report, workloads = self.report, list(self.workloads.values())
         random = Random(f"{report.seed}/replay")
-        report.operations += replay(self.invariants.committed, self.invariants.digests, workloads, random)
+        report.operations += replay(
+            self.invariants.committed, self.invariants.digests, workloads, random, self.profile.machine_limits
+        )
         for workload in workloads:
             workload.check(reference.machine, reference.store)
         report.totals["trimmed messages"] = reference.kept.trimmed_count

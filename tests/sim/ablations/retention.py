@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine import machine as machine_module
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.edit import EditOperation
+from falconq_cluster.machine.delivery import key_turns, skipping, undeliverable
 from falconq_cluster.machine.delivery import scheduler as scheduling
 from falconq_cluster.machine.format.keys import RecordBatch, Waiting, batch_key, batches_from, delayed_key
 from falconq_cluster.machine.format.records import read_batch
@@ -33,7 +34,15 @@ def delivers_expired_messages() -> Patches:
 
 
 def redelivers_expired_messages() -> Patches:
-    return [(scheduling, "drop_if_expired", lambda tx, topic, consumer, held: False)]
+    return [(owner, "is_gone", _is_trimmed) for owner in (scheduling, key_turns, skipping, undeliverable)]
+
+
+def _is_trimmed(topic, held, _log_time_ms):
+    return topic.partitions[held.partition].levels[held.row.level].is_trimmed(held.offset)
+
+
+def _is_expired(_topic, held, log_time_ms):
+    return 0 < held.row.expires_ms <= log_time_ms
 
 
 def ignores_one_consumer() -> Patches:
@@ -69,7 +78,8 @@ def keeps_trimmed_messages_in_flight() -> Patches:
     def unguarded(*_: object) -> bool:
         return False
 
-    return [(owner, "drop_if_trimmed", unguarded) for owner in (leasing, retention, scheduling)]
+    in_lines = [(owner, "is_gone", _is_expired) for owner in (scheduling, key_turns, skipping, undeliverable)]
+    return in_lines + [(owner, "drop_if_trimmed", unguarded) for owner in (leasing, retention, undeliverable)]
 
 
 def erases_messages_of_attempts() -> Patches:

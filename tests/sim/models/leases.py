@@ -65,6 +65,7 @@ class _InFlight:
     acquired_count: int
     is_last: bool
     """Whether this is the last delivery that the topic allows."""
+    is_released: bool = False
 
     @property
     def ready_ms(self) -> int:
@@ -74,7 +75,7 @@ class _InFlight:
     @property
     def has_failed(self) -> bool:
         """Whether a delivery of this waiting message has failed. A release is not a failure."""
-        return self.failed_count > 0 or bool(self.nonce)
+        return (self.failed_count > 0 and not self.is_released) or bool(self.nonce)
 
     def is_dead(self, now_ms: int) -> bool:
         """Returns whether the lease of its last allowed delivery has expired."""
@@ -103,6 +104,7 @@ class _Head:
     place: Place
     is_fresh: bool
     has_failed: bool = False
+    is_released: bool = False
 
 
 @dataclass(slots=True)
@@ -187,9 +189,7 @@ class QueueModel:
             case Settle(), LeaseSettled():
                 consumer = topic.consumers.get(operation.consumer, _Consumer())
                 failed = [
-                    number
-                    for number, item in enumerate(operation.items)
-                    if not _settle(topic, consumer, item, now.elapsed)
+                    number for number, item in enumerate(operation.items) if not _settle(topic, consumer, item, now)
                 ]
                 if [number for number, _, _ in result.failed] != failed:
                     raise Violation(
@@ -224,6 +224,7 @@ class QueueModel:
                         failed_count=failed_count,
                         acquired_count=before.acquired_count + 1,
                         is_last=topic.is_last(failed_count + 1),
+                        is_released=False,
                     )
                 if (held.failed_count + 1, held.acquired_count) != (found.delivery_count, found.acquired_count):
                     raise Violation(f"{message} has the wrong delivery counts in {found}; the model: {held}")
@@ -322,23 +323,23 @@ class _PullCheck:
             raise Violation(f"the pull delivered {self._count} of at most {count_max}; deliverable: {self._heads()}")
 
     def _heads(self) -> list[_Head]:
-        """Returns the next new message of each partition and level, and the next redelivery of each priority."""
+        """Returns the next new message of each partition and level, and each priority's next redeliveries."""
         lines = []
         for (partition, level), line in self._topic.lines.items():
             passed = self._consumer.passed.get((partition, level), 0)
             if passed < len(line) and level >= self._level_min and self._partition in (-1, partition):
                 offset, since_ms = line[passed]
                 lines.append(_Head(level, since_ms, (partition, offset), is_fresh=True))
-        returned: dict[int, _Head] = {}
+        returned: dict[tuple[int, bool], _Head] = {}
         for place, held in self._consumer.held.items() if self._has_returned else ():
             is_ready = held.ready_ms <= self._now.elapsed and not held.is_dead(self._now.elapsed)
             if is_ready and held.priority >= self._level_min and place not in self._taken:
                 waiting = _Head(
-                    held.priority, held.ready_ms + self._now.ahead, place, is_fresh=False, has_failed=held.has_failed
+                    held.priority, held.ready_ms + self._now.ahead, place, False, held.has_failed, held.is_released
                 )
-                first = returned.setdefault(held.priority, waiting)
+                first = returned.setdefault((held.priority, held.is_released), waiting)
                 if (waiting.since_ms, place) < (first.since_ms, first.place):
-                    returned[held.priority] = waiting
+                    returned[held.priority, held.is_released] = waiting
         return lines + list(returned.values())
 
     def _check_policy(self, given: _Head, lines: list[_Head]) -> None:
@@ -358,6 +359,8 @@ class _PullCheck:
             levels = {level for level in levels if served[level] < self._topic.share(level)}
         if given.priority != max(levels):
             raise Violation(f"{given} is delivered before level {max(levels)}, against the policy {policy}: {lines}")
+        if not given.is_released and any(line.is_released and line.priority == given.priority for line in lines):
+            raise Violation(f"{given} is delivered before a released message: {lines}")
         rivals = [line for line in lines if line.priority == given.priority and line.is_fresh is not given.is_fresh]
         is_turn_of_fresh = given.priority in self._consumer.again
         if given.is_fresh:
@@ -374,9 +377,9 @@ class _PullCheck:
         return since_ms + self._topic.limit_ms(line.priority)
 
 
-def _settle(topic: _Topic, consumer: _Consumer, item: SettleItem, now_ms: int) -> bool:
+def _settle(topic: _Topic, consumer: _Consumer, item: SettleItem, now: Moment) -> bool:
     """Applies the settlement if it names a current lease, and returns whether it does."""
-    place = (item.partition, item.offset)
+    place, now_ms = (item.partition, item.offset), now.elapsed
     held = consumer.held.get(place)
     if held is None or not item.nonce or held.nonce != item.nonce or held.until_ms <= now_ms:
         return False
@@ -386,7 +389,7 @@ def _settle(topic: _Topic, consumer: _Consumer, item: SettleItem, now_ms: int) -
         case SettleKind.EXTEND:
             consumer.held[place] = replace(held, until_ms=now_ms + item.ms)
         case SettleKind.RELEASE:
-            consumer.held[place] = replace(held, nonce=b"", until_ms=now_ms)
+            consumer.held[place] = replace(held, nonce=b"", until_ms=now_ms, is_released=now.puts_released_first)
         case SettleKind.NACK:
             failed_count = held.failed_count + 1
             wait_ms = drawn_wait_ms(topic.config.retry, failed_count, place) if item.ms < 0 else item.ms

@@ -260,7 +260,7 @@ class OrderModel:
             case SettleKind.EXTEND:
                 consumer.held[place] = replace(held, until_ms=self._now.elapsed + item.ms)
             case SettleKind.RELEASE:
-                consumer.held[place] = back
+                consumer.held[place] = replace(back, is_released=self._now.puts_released_first)
             case SettleKind.NACK:
                 failed_count = held.failed_count + 1
                 wait_ms = drawn_wait_ms(topic.config.retry, failed_count, place) if item.ms < 0 else item.ms
@@ -299,7 +299,7 @@ class OrderModel:
         if is_replaced:
             consumer.acknowledge_replaced(line, operation.acked_number)
         else:
-            consumer.open_stream(operation, self._now.elapsed)
+            consumer.open_stream(operation, self._now)
 
     # Consumer management.
 

@@ -37,6 +37,11 @@ class Waiting:
     is_fresh: bool
     size: int
     has_failed: bool = False
+    is_released: bool = False
+
+    @property
+    def rank(self) -> tuple[bool, int, Place]:
+        return not self.is_released, self.since_ms, self.place
 
 
 class Giving:
@@ -183,7 +188,7 @@ class Giving:
 
     def _again(self, held: Held) -> Waiting:
         message, since_ms = held.message, held.ready_ms + self._now.ahead
-        return Waiting(held.priority, since_ms, message.place, False, message.size, held.has_failed)
+        return Waiting(held.priority, since_ms, message.place, False, message.size, held.has_failed, held.is_released)
 
     def _deliverable(self) -> list[Waiting]:
         """Returns the messages that the machine must regard as deliverable."""
@@ -229,7 +234,7 @@ class Giving:
         self._consumer.served[given.priority] += 1
         rivals = [waiting for waiting in deliverable if waiting.priority == given.priority]
         is_turn_of_fresh = not self._is_ordered and given.priority in self._consumer.again
-        returned = min((w for w in rivals if not w.is_fresh), key=lambda w: (w.since_ms, w.place), default=None)
+        returned = min((w for w in rivals if not w.is_fresh), key=lambda w: w.rank, default=None)
         if given.is_fresh and returned is not None and not self._is_ordered:
             is_out_of_turn = not (is_turn_of_fresh and returned.has_failed)
         else:
@@ -243,7 +248,7 @@ class Giving:
                 continue  # It waits for the turn of its key.
             # A message that was blocked by ordering is queued among the redeliveries, by its time.
             slack_ms = self._slack_ms if given.is_fresh else 0
-            if (waiting.since_ms + slack_ms, waiting.place) < (given.since_ms, given.place):
+            if (not waiting.is_released, waiting.since_ms + slack_ms, waiting.place) < given.rank:
                 raise Violation(f"{given} is delivered before an earlier redelivery of its level: {deliverable}")
 
     def _with_a_share(self, levels: set[int]) -> set[int]:

@@ -18,6 +18,7 @@ from falconq_cluster.machine.operations.stream import LINE_BYTES
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState
 from falconq_cluster.machine.stored_settings import TopicConfig
+from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
 Place = tuple[int, int]
@@ -62,6 +63,7 @@ class Held:
     """The sequence number of its delivery to an event stream, or 0 if it was pulled."""
     before: tuple[bytes, int] = (b"", 0)
     """The nonce prefix and the sequence number of its delivery to a stream that has since been replaced."""
+    is_released: bool = False
 
     def is_leased(self, now_ms: int) -> bool:
         return bool(self.nonce) and self.until_ms > now_ms
@@ -78,7 +80,7 @@ class Held:
     @property
     def has_failed(self) -> bool:
         """Whether a delivery of this waiting message has failed. A release is not a failure."""
-        return self.failed_count > 0 or bool(self.nonce)
+        return (self.failed_count > 0 and not self.is_released) or bool(self.nonce)
 
     def is_ready(self, now_ms: int) -> bool:
         return self.ready_ms <= now_ms and not self.is_dead(now_ms)
@@ -150,7 +152,7 @@ class Consumer:
             if held.before[0] == line and held.before[1] <= number:
                 del self.held[place]
 
-    def open_stream(self, operation: OpenStream, now_ms: int) -> None:
+    def open_stream(self, operation: OpenStream, now: Moment) -> None:
         """Acknowledges earlier streams' deliveries up to the resume point, and releases the rest for redelivery."""
         is_alone = operation.stream is StreamKind.ALONE
         if is_alone:
@@ -164,7 +166,8 @@ class Consumer:
                 continue
             was_taken = is_alone and held.nonce[:LINE_BYTES] != operation.nonce[:LINE_BYTES]
             back = replace(held, number=0, before=(held.nonce[:LINE_BYTES], held.number) if was_taken else (b"", 0))
-            self.held[place] = replace(back, nonce=b"", until_ms=now_ms) if held.is_leased(now_ms) else back
+            released = replace(back, nonce=b"", until_ms=now.elapsed, is_released=now.puts_released_first)
+            self.held[place] = released if held.is_leased(now.elapsed) else back
 
 
 @dataclass(slots=True)

@@ -32,6 +32,7 @@ from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import REJECT
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
+from tests.costs import entry_cost_max
 from tests.memory_store import MemoryStore
 from tests.sim.clients.ordered import ORDERED_TOPICS
 from tests.sim.clients.publishers import DONE, REFUSED, TOPICS, Ledger, Request, ranges_of
@@ -80,9 +81,12 @@ class Reference:
         self.messages = self._read_messages()
 
     def _apply(self, index: int, term: int, entry: bytes) -> None:
+        before = self.store.cost.total
         applied = self.machine.apply(index, term, entry)
         self.store.write(applied.changes)
         operations = decode_command(decode_entry(entry)[2]).operations if applied.results else []
+        if (cost := self.store.cost.total - before) > entry_cost_max(operations):
+            raise Violation(f"entry {index} takes {cost} rows and seeks: {str(operations)[:300]}")
         outcomes = list(unmerged(operations, applied.results))
         operations, applied = [each for each, _ in outcomes], replace(applied, results=[each for _, each in outcomes])
         operations = [each.one_by_one() if isinstance(each, AckRanges) else each for each in operations]

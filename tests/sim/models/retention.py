@@ -21,11 +21,11 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pull, Pulled, Settle
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, RemoveSettled, TopicSet
+from falconq_cluster.machine.commands.topics import ApplyRetention, DropOverflow, Purge, Purged, RemoveSettled, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
-from falconq_cluster.machine.versions import SETTLED_GAPS_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, SETTLED_GAPS_VERSION
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
@@ -70,6 +70,12 @@ class KeepModel:
             for named in operation.levels:
                 if named.topic in self.topics:
                     self._removed(self.topics[named.topic], (named.partition, named.level), views)
+            return
+        if isinstance(operation, DropOverflow):
+            for full in (each for each in operation.topics if each.scan.topic in self.topics):
+                for named in full.settled:
+                    self._removed(self.topics[named.topic], (named.partition, named.level), views, may_drop=True)
+                self._trimmed(self.topics[full.scan.topic], views)
             return
         if isinstance(operation, ReleaseScheduled):
             for topic in self.topics.values():
@@ -168,8 +174,9 @@ class KeepModel:
     # Pulls.
 
     def _delivered(self, topic: KeptTopic, operation: Pull | LeasePull, result: Pulled | Leased, views: Views) -> None:
-        # A new consumer counts gaps as lost if they are trimmed before it passes them.
+        # Before cluster version 10, a new consumer counts gaps as lost if they are trimmed before it passes them.
         gap_count = sum(message.is_in_gap for partition in topic.partitions for message in partition)
+        gap_count = gap_count if self._now.version < JOINED_GAPS_VERSION else 0
         consumer = topic.consumers.setdefault(result.consumer, Consumer(lost_most=gap_count))
         if isinstance(operation, Pull) and isinstance(result, Pulled):
             pulled(topic, consumer, operation, result, self._now)
@@ -204,14 +211,15 @@ class KeepModel:
         if max(map(_RANKS[overflow], too_many)) > min(map(_RANKS[overflow], left)):
             raise Violation(f"{too_many} were trimmed before some of {left}, against the policy {overflow}")
 
-    def _removed(self, topic: KeptTopic, line: Place, views: Views) -> None:
+    def _removed(self, topic: KeptTopic, line: Place, views: Views, *, may_drop: bool = False) -> None:
         """Checks that only settled messages of this level were replaced by gaps, and follows split batches."""
         level, gone = views.state.topics[topic.name].partitions[line[0]].levels[line[1]], []
         for message in topic.lines[line]:
             batch = level.last_batch(self._reader, message.place[1])
             if batch is not None and not batch.is_gap and batch.base != message.base:
                 message.bases.append(batch.base)
-            if not message.is_gone and (level.is_trimmed(message.place[1]) or batch is None or batch.is_gap):
+            is_trimmed = level.is_trimmed(message.place[1])
+            if not message.is_gone and (not may_drop if is_trimmed else batch is None or batch.is_gap):
                 message.is_in_gap = True
                 gone.append(message)
         if needed := [message for message in gone if not self._is_settled(topic, message, views)]:

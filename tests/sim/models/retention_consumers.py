@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Range, SettleItem, SettleKind
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.stored_settings import STRICT, TopicConfig
+from falconq_cluster.machine.versions import SKIPPING_VERSION
 from tests.sim.models.retries import drawing_place, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
@@ -295,8 +296,10 @@ class Giving:
         count, waiting = len(self._given), self._waiting()
         if count > count_most:
             raise Violation(f"the pull delivered {count} messages, but its limit is {count_most}")
-        # Dropped redeliveries count towards the limit, and a pull skips expired messages in only so many partitions.
-        if count + self._over_count < count_least and waiting and self._expired_partitions <= count_least:
+        # Before cluster version 10, dropped redeliveries count towards the limit, and a pull skips expired messages in
+        # only so many partitions.
+        is_excused = count + self._over_count >= count_least or self._expired_partitions > count_least
+        if count < count_least and waiting and not (is_excused and self._now.version < SKIPPING_VERSION):
             raise Violation(f"the pull delivered only {count} of {count_least} messages; deliverable: {waiting}")
 
     def _waiting(self) -> list[_Head]:

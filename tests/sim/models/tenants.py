@@ -18,7 +18,7 @@ from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.consumers import ConsumerSet, Seek
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pulled, Range, Settle, SettleKind
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
-from falconq_cluster.machine.commands.topics import Purged, RemoveSettled, TopicSet
+from falconq_cluster.machine.commands.topics import DropOverflow, Purged, RemoveSettled, TopicSet
 from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.state.state import State, TopicState
@@ -89,7 +89,7 @@ class TenantModel:
                     self._applied(applied, operation, result)
                 except Violation as violation:
                     raise Violation(f"entry {applied.index}: {operation} -> {result}: {violation}") from violation
-        self._check_trimming(topic, any(isinstance(each, RemoveSettled) for each in operations))
+        self._check_trimming(topic, any(isinstance(each, RemoveSettled | DropOverflow) for each in operations))
         for name, consumer in self._consumers.items():
             self._check_counts(views, topic, name, consumer)
 

@@ -12,7 +12,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, decode_row
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION, FIRST_VERSION
+from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION, FIRST_VERSION, RELEASED_FIRST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +34,10 @@ class Moment:
     def ahead(self) -> int:
         """Log time minus elapsed time."""
         return self.log - self.elapsed
+
+    @property
+    def puts_released_first(self) -> bool:
+        return self.version >= RELEASED_FIRST_VERSION
 
     def age_of(self, stamp_ms: int) -> int:
         """Returns the age of a message for retention."""

@@ -8,34 +8,33 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from random import Random
 from unittest.mock import patch
 
 import pysyncobj.syncobj
 
 from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
+from falconq_cluster.broker.upkeep.retention import RetentionSweep
 from falconq_cluster.machine.commands.capacity import Capacity
-from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations import topics
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.ports import PeerEvents
+from tests.costs import STEP_COST_MAX
 from tests.sim.models.invariants import Position
 from tests.sim.profiles import Profile
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.disk_worker import SimDiskWorker
 from tests.sim.world.network import NodeNetwork
 from tests.sim.world.store import SimStore
-from tests.sim.world.time import Process, World
+from tests.sim.world.time import Process, Violation, World
 
 DATA_DIR = "/data"
 JOURNAL_CACHE_BYTES = 20_000
 """The cache is small, so that entries are read back from the simulated disk."""
-
-MACHINE_LIMITS = MachineLimits(trim_keys_max=5)
-"""With this limit, deleting a topic takes several entries, and the leader can change between them."""
 
 
 class RunningNode:
@@ -145,7 +144,7 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
                 send_frame_bytes=profile.send_window_bytes // 16,
             ),
             broker=BrokerLimits(capacity=_capacity(profile, host)),
-            machine=MACHINE_LIMITS,
+            machine=profile.machine_limits,
             journal_segment_bytes=profile.segment_bytes,
             journal_cache_bytes=JOURNAL_CACHE_BYTES,
             reads_version=host.reads_version,
@@ -188,4 +187,25 @@ def controlled_library(world: World) -> Iterator[None]:
 def small_limits() -> Iterator[None]:
     """Lowers the minimum of a topic's byte limit, so that a short run can reach the limit."""
     with patch.object(topics, "RETENTION_BYTES_MIN", 1):
+        yield
+
+
+@contextmanager
+def bounded_upkeep() -> Iterator[None]:
+    """Makes each step of a leader's scans fail if it reads more than the bound. The replay bounds the entries."""
+
+    def bounded(step):
+        def checked(sweep, *arguments, **options):
+            store = sweep._machine().reader
+            before = store.read_count
+            result = step(sweep, *arguments, **options)
+            if (cost := store.read_count - before) > STEP_COST_MAX:
+                raise Violation(f"{step.__qualname__} takes {cost} rows and seeks")
+            return result
+
+        return checked
+
+    with ExitStack() as stack:
+        for sweep, name in ((RetentionSweep, "_scan_topics"), (ExpirySweep, "_sweep"), (ExpirySweep, "take")):
+            stack.enter_context(patch.object(sweep, name, bounded(getattr(sweep, name))))
         yield

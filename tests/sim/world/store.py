@@ -22,6 +22,8 @@ class _Reads:
     _data: dict[bytes, bytes]
     _keys: list[bytes]
     is_retired = False
+    read_count = 0
+    """The rows that were read, and the seeks."""
 
     def check_open(self) -> None:
         """Raises StoreClosedError if the store or snapshot is retired."""
@@ -30,6 +32,7 @@ class _Reads:
 
     def get(self, key: bytes) -> bytes | None:
         self.check_open()
+        self.read_count += 1
         return self._data.get(key)
 
     def scan_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
@@ -45,7 +48,10 @@ class _Reads:
         return self._steps(pairs[::-1] if reverse else pairs)
 
     def _steps(self, found: list[Any]) -> Iterator[Any]:
-        return iter(found)
+        self.read_count += 1
+        for each in found:
+            self.read_count += 1
+            yield each
 
 
 class SimSnapshot(_Reads):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, DedupeId
@@ -9,14 +10,16 @@ from falconq_cluster.machine.commands.cluster import Form, OpenOrigin, RaiseVers
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, Result, encode_command, encode_entry
 from falconq_cluster.machine.commands.deliver import Pull, Pulled
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
+from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.pairs import read_pair
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied, Machine
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.state.references import References
+from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from tests.memory_store import MemoryStore
@@ -126,6 +129,22 @@ def problems_of(node: Node) -> list[str]:
     references = References(node.store)
     found = [problem for key, value in node.everything() for problem in references.see(key, read_pair(key, value))]
     return [*found, *references.end(), *broken(node.machine.state)]
+
+
+def stray_gaps(machine: Machine, topic: TopicState) -> list[RecordBatch]:
+    """Returns the gaps that follow another gap, although no cursor keeps the two apart."""
+    found = []
+    for partition in topic.partitions if machine.cluster.version >= JOINED_GAPS_VERSION else ():
+        cursors = [consumer.cursors_of(partition) for consumer in topic.consumers.values()]
+        for number, level in enumerate(partition.levels):
+            stops = [at.next_offset for each in cursors for at in (each[number], each[number].indexed) if at]
+            pairs = pairwise(level.batches(machine.reader, level.trimmed_base))
+            found += [
+                second
+                for first, second in pairs
+                if first.is_gap and second.is_gap and not any(first.end <= stop < second.end for stop in stops)
+            ]
+    return found
 
 
 def _given(config: TopicConfig) -> TopicSettings:

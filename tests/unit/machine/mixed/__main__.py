@@ -16,11 +16,12 @@ from typing import Annotated
 import typer
 
 from tests.sim.ablations.ablations import guard_disabled
+from tests.unit.machine.mixed.large import LargeRun
 from tests.unit.machine.mixed.moved import MovedRun
 from tests.unit.machine.mixed.run import OPERATIONS, Run, ScheduleRun, StragglerRun
 
 SHOWN_FAILURES = 3
-RUNS = {0: MovedRun, 5: StragglerRun, 7: ScheduleRun}
+RUNS = {0: MovedRun, 3: LargeRun, 5: StragglerRun, 7: ScheduleRun}
 """The special runs, by the last digit of the seed."""
 
 

@@ -5,6 +5,7 @@ fails as soon as one of these promises is broken:
 
 - Every accepted message is stored once, and a delayed one not before it is due.
 - A message leaves its topic only for a reason: retention, a purge, an edit, or a move to another topic.
+- A message is dropped for size only if the unsettled ones exceed the limit, and they count with their real sizes.
 - A consumer receives only what it is owed. It receives nothing that is leased, settled, cancelled or expired.
 - The messages of a key arrive in order, an ordered key is with one worker at a time, and no key exceeds its limit.
 - The keys of a fair topic take turns (`turns.py`).
@@ -47,11 +48,18 @@ from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
 from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, RunOutcome, RunSchedule
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
-from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed, RemoveSettled
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    DeleteTopic,
+    DropOverflow,
+    Purge,
+    PurgeWithDelayed,
+    RemoveSettled,
+)
 from falconq_cluster.machine.delivery.key_turns import TURNS_PER_PULL
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import batch_records, iter_records, read_batch_header
+from falconq_cluster.machine.format.records import batch_records, iter_records, pack_record, read_batch_header
 from falconq_cluster.machine.format.rows import Rates
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
@@ -64,6 +72,7 @@ from falconq_cluster.machine.versions import (
     FIFO_DELAYS_VERSION,
     KEY_QUEUES_VERSION,
     LONG_TURNS_VERSION,
+    OVERFLOW_VERSION,
     QUEUE_ENDS_VERSION,
     SCHEDULE_HISTORY_VERSION,
     UNGROUPED_ORDER_VERSION,
@@ -88,6 +97,7 @@ class Message:
     offset: int = -1
     stamp_ms: int = 0
     expires_ms: int = 0
+    size: int = 0
     is_cancelled: bool = False
     is_trimmed: bool = False
     is_in_gap: bool = False
@@ -121,8 +131,8 @@ class Delivery:
 @dataclass
 class Consumer:
     state: ConsumerState
-    has_key_queues: bool
-    """Whether it was created in a cluster version that keeps a key's order across partitions by log time."""
+    first_version: int
+    """The cluster version in which it was created or moved."""
     waiting: dict[Message, None]
     """The messages that it has yet to receive, in the order in which they were stored."""
     in_flight: dict[Message, Delivery] = field(default_factory=dict)
@@ -150,6 +160,10 @@ class Consumer:
 @dataclass
 class Topic:
     state: TopicState
+    first_version: int
+    """The cluster version in which it was created."""
+    counted_at: dict[int, set[Message]] = field(default_factory=dict)
+    """By log index, the messages that counted toward its limits when the leader scanned it."""
     messages: dict[tuple[int, int], Message] = field(default_factory=dict)
     """All messages that were ever stored, by position."""
     retained: dict[Message, None] = field(default_factory=dict)
@@ -205,6 +219,7 @@ class Model:
         for topic in self.topics.values():
             self._follow_pause(topic)
             self._follow_trimming(topic, operation)
+            self._check_size(topic)
             for consumer in topic.consumers.values():
                 self._follow_departures(topic, consumer, operation)
                 rates = consumer.state.rates or Rates()
@@ -253,7 +268,7 @@ class Model:
                 assert is_asked or isinstance(operation, DirectoryOperation), f"topic {name} has vanished"
                 del self.topics[name]
         for name in tx.state.topics.sorted_names:
-            topic = self.topics.get(name) or self.topics.setdefault(name, Topic(tx.state.topics[name]))
+            topic = self.topics.get(name) or self.topics.setdefault(name, Topic(tx.state.topics[name], self._version))
             self._follow_consumers(topic, operation)
 
     def _follow_jump(self, tx):
@@ -287,7 +302,7 @@ class Model:
                 if follows_deleted:
                     owed = (each for each in topic.retained if not each.is_cancelled)
                     owed = (each for each in owed if each not in topic.of_deleted_queues)
-                topic.consumers[name] = Consumer(state, self._version >= KEY_QUEUES_VERSION, dict.fromkeys(owed))
+                topic.consumers[name] = Consumer(state, self._version, dict.fromkeys(owed))
 
     # What results say.
 
@@ -511,6 +526,7 @@ class Model:
                     message_id = header.log_index, header.first_id + index
                     message = Message(message_id, record.message, record.key, partition, level)
                     message.offset, message.stamp_ms = batch.base + index, batch.stamp_ms
+                    message.size = len(pack_record(record.message, record.key, record.headers))
                     message.expires_ms, message.has_ttl = batch.expires_ms, batch.expires_ms > 0
                     self._store(topic, message, operation)
 
@@ -541,10 +557,9 @@ class Model:
         trimmed = [each for each in topic.retained if self._is_removed(topic, each)]
         assert len(trimmed) == before_count - state.retained_count
         live = [each for each in trimmed if not each.is_cancelled and not each.is_expired(self._tx.log_time_ms)]
-        if isinstance(operation, ApplyRetention):
-            early = [each for each in live if not self._has_served_its_time(topic, each)]
-            most = 0 if state.config.overflow == REJECT else state.config.retention.messages
-            assert not early or 0 < most <= before_count - len(early), f"retention has lost {early}"
+        if isinstance(operation, ApplyRetention | DropOverflow):
+            if early := [each for each in live if not self._has_served_its_time(topic, each)]:
+                self._judge_drop(topic, operation, early, set(trimmed))
         elif isinstance(operation, RemoveSettled):
             assert all(self._is_settled(topic, each) for each in live), f"some of {live} are not settled"
         elif isinstance(operation, Redrive | Expire) and state.is_dead_letters:
@@ -553,12 +568,53 @@ class Model:
             assert isinstance(operation, Purge | PurgeQueue), f"{live} have vanished"
             assert operation.topic == state.name
         for message in trimmed:
-            message.is_trimmed, message.is_in_gap = True, isinstance(operation, RemoveSettled)
+            message.is_trimmed, message.is_in_gap = True, isinstance(operation, RemoveSettled | DropOverflow)
             del topic.retained[message]
             for consumer in topic.consumers.values():
                 consumer.lost_count += message in consumer.waiting and not message.has_ttl
                 if consumer.waiting.pop(message, False) is None:
                     consumer.turns.forget()
+
+    def note_scan(self, name, index, now_ms):
+        """Remembers what counts toward the topic's limits, at the moment at which the leader decides on a drop."""
+        self.topics[name].counted_at[index] = self._counted(self.topics[name], now_ms)
+
+    def _counted(self, topic, now_ms):
+        """Returns the unsettled messages, and those that a consumer may not have skipped yet or may ask for again."""
+        attempts = (attempt for each in topic.consumers.values() for attempt in each.state.attempts)
+        replayable = {
+            each for attempt in attempts if not attempt.row.leased_until_ms for each in topic.at(attempt.row.ranges)
+        }
+        return {
+            each
+            for each in topic.retained
+            if not self._is_settled(topic, each) or each in replayable or each.is_cancelled or each.is_expired(now_ms)
+        }
+
+    def _judge_drop(self, topic, operation, dropped, trimmed):
+        """Requires that keeping one more of the dropped messages would have exceeded a limit."""
+        retention, counted = topic.state.config.retention, self._counted(topic, self._tx.log_time_ms)
+        assert topic.state.config.overflow != REJECT, f"a topic that rejects publishes has dropped {dropped}"
+        if self._version < OVERFLOW_VERSION:
+            counted = set(topic.retained)  # The entries of these versions count settled messages too.
+        elif isinstance(operation, DropOverflow):
+            (index,) = (each.scan.index for each in operation.topics if each.scan.topic == topic.state.name)
+            counted = topic.counted_at[index] & topic.retained.keys()
+        kept = counted - trimmed
+        kept_bytes = sum(each.size for each in kept) + max(each.size for each in dropped)
+        has_averages = topic.first_version < OVERFLOW_VERSION
+        is_needed = 0 < retention.messages <= len(kept) or (
+            retention.bytes and (has_averages or kept_bytes > retention.bytes)
+        )
+        assert is_needed, f"{dropped} were dropped, although only {len(kept)} other messages count toward {retention}"
+
+    def _check_size(self, topic):
+        state = topic.state
+        levels = (level for partition in state.partitions for level in partition.levels)
+        has_averages = any(each.trimmed_base < each.trimmed_to and not each.head_bytes for each in levels)
+        if topic.first_version >= OVERFLOW_VERSION and not has_averages:
+            size = sum(each.size for each in topic.retained)
+            assert state.retained_bytes == size, f"{state.name} has {size} bytes, and counts {state.retained_bytes}"
 
     def _is_removed(self, topic, message):
         level = topic.state.partitions[message.partition].levels[message.level]
@@ -666,7 +722,11 @@ class Model:
         assert message in consumer.waiting, f"{message} was delivered, but is settled, cancelled or before the start"
         del consumer.waiting[message]
         consumer.received.add(message)
-        group, is_keyed = consumer.group(message), consumer.has_key_queues and consumer.is_ordered(message)
+        # With key queues, a key keeps its order across partitions by log time.
+        group, is_keyed = (
+            consumer.group(message),
+            consumer.first_version >= KEY_QUEUES_VERSION and consumer.is_ordered(message),
+        )
         for other in consumer.waiting:
             if other.level != message.level or consumer.group(other) != group or other.is_expired(self._tx.log_time_ms):
                 continue

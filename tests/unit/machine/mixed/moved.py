@@ -17,7 +17,13 @@ from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
 from falconq_cluster.machine.commands.imports import FinishImport, ImportOperation
 from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules
-from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, EraseDeleted, RemoveSettled
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    ApplyRetentionWithGaps,
+    DropOverflow,
+    EraseDeleted,
+    RemoveSettled,
+)
 from falconq_cluster.machine.format import keys, sqs_messages
 from falconq_cluster.machine.format.pairs import KINDS, name_of
 from falconq_cluster.machine.limits import MachineLimits
@@ -34,11 +40,20 @@ from tests.unit.machine.shard_pair import CLOCK_OFFSET_MS, ShardPair
 
 OF_MOVES = get_args(ImportOperation)
 """These operations need a second shard, so only this run makes them."""
-_UPKEEP = Expire, ApplyRetention, RemoveSettled, ReleaseScheduled, EraseDeleted, RunDueSchedules, RewindSchedules
+_UPKEEP = (
+    Expire,
+    ApplyRetention,
+    RemoveSettled,
+    DropOverflow,
+    ReleaseScheduled,
+    EraseDeleted,
+    RunDueSchedules,
+    RewindSchedules,
+)
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
 _OF_SHARDS = {
     *(keys.META, keys.CLUSTER, keys.ORIGIN, keys.TOKEN, keys.DIRECTORY, keys.DIRECTORY_COPY),
-    *(keys.ARRIVAL, keys.PAUSE, keys.IMPORTS),
+    *(keys.ARRIVAL, keys.PAUSE, keys.IMPORTS, keys.CLOCK),
 }
 """These tables stay with their shard. Every other table must move, so a new one is compared without being listed."""
 MOVED_TABLES = sorted(name for prefix, (name, _) in KINDS.items() if prefix not in {*_OF_SHARDS, keys.PARKED})

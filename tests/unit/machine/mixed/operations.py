@@ -50,7 +50,7 @@ from falconq_cluster.machine.stored_settings import (
     dead_letter_topic,
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
+from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.mixed.workload import TOPICS
 
@@ -256,7 +256,7 @@ def acknowledge_and_publish(w, kind):
 def set_topic(w, kind):
     config = w.config
     scheduler = w.pick(Scheduler(), Scheduler(WEIGHTED, (("high", 2),)), Scheduler(AGED, (), (("low", 30),)))
-    retention = Retention(w.pick(0, 0, 1000), 0, w.pick(0, 0, 20, 100), acked=w.pick(True, False))
+    retention = Retention(w.pick(0, 0, 1000), w.pick(0, 0, 1500), w.pick(0, 0, 20, 100), acked=w.pick(True, False))
     given = TopicSettings(
         partitions=min(config.partitions + 1, 4) if w.seldom("added partitions") else None,
         levels=("low", "high", "urgent") if w.seldom("added levels") else None,
@@ -399,11 +399,12 @@ def apply_retention(w, kind):
     return trim_now(w.node.machine, w.some(w.state.topics.sorted_names, 3), w.node.now_ms)
 
 
-@generates(topics.RemoveSettled, weight=2, is_alone=True)
+@generates(topics.RemoveSettled, topics.DropOverflow, weight=1, is_alone=True)
 def remove_settled(w, kind):
+    """The real scan decides which of the two operations it needs."""
     if w.topic not in w.state.topics:
         return None
-    return remove_settled_now(w.node.machine, w.topic, w.node.now_ms + w.pick(0, WAIT_MS, WAIT_MS))
+    return w.scan(w.topic, w.node.now_ms + w.pick(0, WAIT_MS, WAIT_MS))
 
 
 @generates(append.ReleaseScheduled, topics.EraseDeleted, weight=2, is_alone=True)

@@ -17,6 +17,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled
 from falconq_cluster.machine.events import InFlightChanged, Scheduled
 from falconq_cluster.machine.format.pairs import name_of
 from falconq_cluster.machine.operations.sqs import moves
+from tests.costs import bounded, entry_cost_max
 from tests.unit.machine.helpers import Node
 from tests.unit.machine.mixed.model import Model
 
@@ -44,7 +45,9 @@ class Replicas:
             patch.object(moves, "lease_pull", self._followed_move(moves.lease_pull)),
         ):
             applied = self.node.command(*operations, **header)
-        _compare(applied, self.twin.apply(self.node.entries[-1]))
+        with bounded(self.twin.store, entry_cost_max(operations), operations):  # The model reads the other store too.
+            restarted = self.twin.apply(self.node.entries[-1])
+        _compare(applied, restarted)
         self._read_deliveries()
         return applied.results
 

@@ -51,22 +51,23 @@ from falconq_cluster.machine.commands.topics import (
     SetTopic,
 )
 from falconq_cluster.machine.delivery import key_index, key_queues, taken
+from falconq_cluster.machine.delivery.skipping import Fronts
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.pairs import name_of
 from falconq_cluster.machine.format.rows import RUN
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.operations import append
+from falconq_cluster.machine.operations import append, topics
 from falconq_cluster.machine.operations.cleanup import is_due
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.retention_scan import is_due as is_trimmable
-from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
+from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
-from tests.unit.machine.helpers import problems_of
+from tests.unit.machine.helpers import problems_of, stray_gaps
 from tests.unit.machine.mixed.operations import GENERATORS, NODES, settle_item, write_directory
 from tests.unit.machine.mixed.replicas import Replicas
 from tests.unit.machine.mixed.workload import Workload
@@ -89,6 +90,7 @@ SMALL_LIMITS = {
     "index_reads_max": 20,
     "index_rows_max": 2,
     "key_steps_max": 3,
+    "skip_steps_max": 6,
     "retry_moves_max": 2,
     "attempts_per_consumer_max": 3,
     "attempt_ms": 1000,
@@ -105,6 +107,7 @@ SMALL_CONSTANTS = [
     (append, "INDEX_AFTER_COUNT", 16),
     (key_index, "INDEX_BACKLOG_MIN", 8),
     (key_index, "RUNS_PER_ROW", 2),
+    (key_index, "STALE_RETRIES_MIN", 0),
     (levels, "TAIL_KEPT_COUNT", 2),
     (leases_in_flight, "_SLACK", 0),
     (timeline, "_SLACK", 0),
@@ -135,6 +138,7 @@ class Run:
     def run(self):
         """Raises AssertionError, with the seed and the last operations in a note, if a promise is broken."""
         with ExitStack() as stack:
+            stack.enter_context(patch.object(topics, "RETENTION_BYTES_MIN", 1))
             for constant in SMALL_CONSTANTS:
                 if self.workload.often("small pages"):
                     stack.enter_context(patch.object(*constant))
@@ -261,6 +265,9 @@ class Run:
         views.consumers.keys(topic, consumer, 3)
         views.next_offset(topic, consumer, 0)
         views.next_return_ms(topic, consumer)
+        if w.topic_state is not None and consumer in w.topic_state.consumers:
+            fronts = Fronts(w.state, self.node.store, self.node.now_ms, self.node.elapsed_ms)
+            fronts.need_skipping(w.topic_state, w.topic_state.consumers[consumer])
         views.leasable_count(topic, consumer, 0, self.node.elapsed_ms)
 
     # The end.
@@ -273,10 +280,12 @@ class Run:
         """Does the leader's upkeep for delays and consumers until nothing is due."""
         state = self.node.machine.state
         for _ in range(1000):
+            fronts = Fronts(state, self.node.store, self.node.now_ms, self.node.elapsed_ms)
             due = [
                 (topic, name)
                 for topic, name, consumer in self._consumers()
                 if is_due(state, state.topics[topic], consumer.state, self.node.elapsed_ms)
+                or fronts.need_skipping(state.topics[topic], consumer.state)
             ]
             if due:
                 self._apply(Expire(due, []))
@@ -296,8 +305,8 @@ class Run:
             topic.state.forget_settlements()
             for _ in range(1000):
                 self._apply(trim_now(self.node.machine, [name], self.node.now_ms))
-                self._apply(operation := remove_settled_now(self.node.machine, name, now_ms))
-                if operation.is_last and not operation.levels and not is_trimmable(self.node.machine, name, 0):
+                self._apply(operation := self.workload.scan(name, now_ms))
+                if operation == RemoveSettled([], is_last=True) and not is_trimmable(self.node.machine, name, 0):
                     break
             consumers, needed = topic.consumers.values(), {}
             replayable = [each.row.ranges for consumer in consumers for each in consumer.state.attempts]
@@ -308,6 +317,9 @@ class Run:
                 is_owed = any(message in each.waiting or message in each.in_flight for each in consumers)
                 needed[batch] = needed.get(batch) or is_owed or message in replayed or message.is_cancelled
             assert all(needed.values()), f"settled batches of {name} are left: {needed}"
+            assert not (stray := stray_gaps(self.node.machine, topic.state)), (
+                f"{name} has gaps that are not joined: {stray}"
+            )
 
     def _drain(self):
         """Lets every consumer receive and acknowledge all that it is owed."""
@@ -339,8 +351,10 @@ class Run:
     def _check_counts(self, topic, name, consumer):
         """Compares the view of a drained consumer with the model. Messages that it skips may count or not."""
         view = self.node.views.consumers.consumer(topic.state.name, name)
-        doubtful_count = sum(each.is_cancelled or each.has_ttl or each.is_in_gap for each in topic.messages.values())
-        assert sum(view.lag) <= doubtful_count
+        doubtful_count = sum(each.is_cancelled or each.has_ttl for each in topic.messages.values())
+        gap_count = sum(each.is_in_gap for each in topic.messages.values())
+        assert sum(view.lag) <= doubtful_count + gap_count
+        doubtful_count += gap_count if consumer.first_version < JOINED_GAPS_VERSION else 0
         # Messages that version 7 has blocked stay in memory after a purge or their expiry, until a pull drops them.
         left = [topic.messages[each.partition, each.offset] for each in consumer.state.in_flight if each.row.is_blocked]
         assert view.leased_count == 0
@@ -377,7 +391,9 @@ class StragglerRun(Run):
         self._apply(self._generate(Form), *map(RaiseVersion, range(2, LATEST_VERSION + 1)))
         w.topic_names, w.topic = ["orders"], "orders"
         w.consumer_names = w.consumer_names[: w.pick(1, 2)]
-        given = TopicSettings(w.pick(1, 2), retention=Retention(messages=w.pick(0, 0, 40, 10_000), acked=True))
+        given = TopicSettings(
+            w.pick(1, 2), retention=Retention(0, w.pick(0, 0, 1500), w.pick(0, 0, 40, 10_000), acked=True)
+        )
         self._apply(SetFairTopic(0, w.topic, ANY_VERSION, False, given, fairness=w.pick("none", "key")))
         others = Seek, SetConsumer, DeleteConsumer, CancelMessage, ChangeMessage, Pull, Expire, ReleaseScheduled
         self.weights = {AppendMany: 4, Append: 4, RemoveSettled: 4, ApplyRetention: 2, Settle: 1, LeasePull: 1}

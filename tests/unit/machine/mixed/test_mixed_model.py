@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.ablations import guard_disabled
+from tests.unit.machine.mixed.large import LargeRun
 from tests.unit.machine.mixed.moved import OF_MOVES, MovedRun
 from tests.unit.machine.mixed.operations import GENERATORS
 from tests.unit.machine.mixed.replicas import DivergenceError
-from tests.unit.machine.mixed.run import OPERATIONS, Run, ScheduleRun
+from tests.unit.machine.mixed.run import OPERATIONS, Run, ScheduleRun, StragglerRun
 
 SEARCHED_SEEDS = range(1, 201)
 
@@ -62,3 +66,25 @@ def test_the_model_notices_a_late_resume_that_brings_a_run_back():
         pytest.raises(AssertionError, match=r"brought a run back|took effect twice"),
     ):
         run_until_a_seed_fails(ScheduleRun)
+
+
+@pytest.mark.parametrize(
+    ("repair", "runs", "seeds", "finding"),
+    [
+        ("OVERFLOW_VERSION", StragglerRun, range(5, 300, 10), "were dropped, although only"),
+        ("EXACT_SIZES_VERSION", StragglerRun, range(5, 300, 10), "bytes, and counts"),
+        ("JOINED_GAPS_VERSION", StragglerRun, range(5, 300, 10), "gaps that are not joined"),
+        ("SINGLE_RECALL_VERSION", LargeRun, range(3, 300, 10), "exceed the bound"),
+    ],
+)
+def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, runs, seeds, finding):
+    for name, module in list(sys.modules.items()):
+        if name.startswith("falconq_cluster.") and hasattr(module, repair):
+            monkeypatch.setattr(module, repair, LATEST_VERSION + 1)
+    with pytest.raises(AssertionError, match=finding):
+        list(map(runs.run, map(runs, seeds)))
+
+
+@pytest.mark.parametrize("seed", [3, 13])
+def test_no_step_exceeds_its_bound_in_a_large_state(seed):
+    LargeRun(seed).run()

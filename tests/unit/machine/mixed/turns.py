@@ -44,6 +44,7 @@ class Turns:
             and not (topic.is_queue(consumer.name) and topic.sqs.config.dead_letter_topic)
             # With fewer steps, a key may spend its turn on skipping messages that are gone.
             and tx.limits.key_steps_max == MachineLimits().key_steps_max
+            and tx.limits.skip_steps_max == MachineLimits().skip_steps_max
         )
         if not is_fair or index.number != self._index_number:
             self.forget()

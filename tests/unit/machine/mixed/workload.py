@@ -15,6 +15,7 @@ from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC, write_headers
 from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.views.retention_scan import remove_settled_now
 
 TOPICS = "orders", "mail", "jobs.fifo", "events.fifo", "billing"
 CONSUMERS = "workers", "audit", "mirror", "index"
@@ -37,6 +38,8 @@ class Workload:
         self._turns = itertools.cycle(self.consumer_names)
         self._rates = {}
         self._serial = 0
+        self._scanned = {}
+        """By topic, the operation of its last scan."""
 
     # Randomness.
 
@@ -103,6 +106,15 @@ class Workload:
         """Turns to one of the seed's topics, or to one that the machine has created, such as a dead-letter topic."""
         self.topic = self.pick(*self.topic_names * 3, *self.state.topics.sorted_names)
 
+    def scan(self, topic, now_ms):
+        """Returns what the leader proposes for the topic's settled messages."""
+        last = self._scanned.get(topic)
+        if last is not None and all(operation != last for _, _, operation, _ in reversed(self.replicas.history)):
+            self.state.topics[topic].forget_settlements()  # An operation is lost or late only if the leader changes.
+        self.replicas.model.note_scan(topic, self.node.machine.id_index, self.node.now_ms)
+        self._scanned[topic] = remove_settled_now(self.node.machine, topic, now_ms)
+        return self._scanned[topic]
+
     # The parts of operations.
 
     def head(self):
@@ -126,7 +138,10 @@ class Workload:
         for _ in range(self.pick(1, 3, 6)):
             keys += [self.pick(*own)] * self.pick(1, 1, 3)
         headers = write_headers({TOPIC: self.pick(*self.topic_names)}) if self.seldom("forged headers") else None
-        return partition, [pack_record(b"%d" % self.serial(), key, headers) for key in keys]
+        return partition, [pack_record(self._body(), key, headers) for key in keys]
+
+    def _body(self):
+        return b"%d" % self.serial() + b" " * 150 * self.seldom("uneven sizes")
 
     def timing(self):
         """Returns the delay, time to live, due time and expiry of a publish."""
