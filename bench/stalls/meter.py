@@ -1,14 +1,16 @@
 """Runs a node, and records the long steps of its event loop: `python -m bench.stalls.meter FILE serve ...`.
 
 A timer of one millisecond stands for the heartbeat. The CPU time that the loop's thread uses between two of its calls
-is one step. While the timer is overdue, a second thread samples the loop's stack, which names the cause.
+is one step. A profiling signal samples the loop's stack meanwhile, which names the cause.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import gc
 import json
+import signal
 import sys
 import threading
 import time
@@ -39,7 +41,10 @@ class Meter:
 
     def start(self) -> None:
         gc.callbacks.append(self._time_collection)
-        threading.Thread(target=self._sample, daemon=True).start()
+        signal.signal(signal.SIGPROF, lambda _, frame: self._stacks.append(_names(frame)))
+        signal.siginterrupt(signal.SIGPROF, False)  # noqa: FBT003
+        signal.setitimer(signal.ITIMER_PROF, SAMPLE_S, SAMPLE_S)
+        atexit.register(signal.setitimer, signal.ITIMER_PROF, 0)
         self._loop.call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
@@ -61,12 +66,6 @@ class Meter:
         innermost = Counter(stack[0] for stack in stacks)
         others = [name for name, _ in innermost.most_common(2) if name not in common]
         return " < ".join(best[:3] or ["many pieces"]) + (f", with {' and '.join(others)}" if others else "")
-
-    def _sample(self) -> None:
-        while True:
-            time.sleep(SAMPLE_S)
-            if time.monotonic() - self._began_s > SAMPLE_S:
-                self._stacks.append(_names(sys._current_frames().get(self._thread)))  # noqa: SLF001
 
     def _time_collection(self, phase: str, info: dict[str, int]) -> None:
         if phase == "start":
