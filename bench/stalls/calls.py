@@ -250,6 +250,7 @@ OF_THE_NODE = (
     Call(f"{SQS}DeleteQueue", body=lambda c: {"QueueUrl": _url(f"queue-{c.number}")}),
     *map(Call, ("getLiveness", "getReadiness", "getCluster", "getBackup", "getDashboard", "getOpenapi", "getDocs")),
     Call("getStart"),
+    Call("resetClock"),
     Call("getDashboardFile", variables={"file": "main.js"}),
     Call("getQuorumCritical", refusals=(503,)),
     Call("listClusterEvents", query="max=500"),
