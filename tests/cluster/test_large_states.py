@@ -53,10 +53,14 @@ def ids(messages):
 
 
 @pytest.mark.parametrize(
-    ("limit", "consumers", "size"),
-    [({"bytes": MIB}, ["workers"], 100_000), ({"messages": 10}, ["workers", "audit"], 1)],
+    ("limit", "consumers", "batch"),
+    [
+        ({"bytes": MIB}, ["workers"], [NewMessage("x" * 100_000)]),
+        ({"messages": 1000}, ["workers", "audit"], [NewMessage(0)] * 120),
+    ],
+    ids=["bytes", "messages"],
 )
-def test_a_long_job_is_not_dropped_for_the_room_of_acknowledged_messages(client, limit, consumers, size):
+def test_a_long_job_is_not_dropped_for_the_room_of_acknowledged_messages(client, limit, consumers, batch):
     topic = f"long-job-{len(consumers)}"
     client.put_topic(topic, {"retention": {"acked": True, **limit}})
     for name in consumers:
@@ -68,12 +72,12 @@ def test_a_long_job_is_not_dropped_for_the_room_of_acknowledged_messages(client,
 
     def lane(_number):
         for _ in range(25 * SCALE):
-            client.publish(topic, "x" * size)
+            client.publish_batch(topic, batch)
             for name in consumers:
-                settle(client, topic, "ack", ids(lease_all(client, topic, 1, name)), name)
+                settle(client, topic, "ack", ids(lease_all(client, topic, len(batch), name)), name)
 
-    # With two consumers, a lane may leave one message unsettled for each of them.
-    with ThreadPoolExecutor() as pool:
+    # With two consumers, a lane may leave one batch unsettled for each of them.
+    with ThreadPoolExecutor(8) as pool:
         list(pool.map(lane, range(8 // len(consumers))))
     wait_for("only the long job is left", lambda: client.topic(topic).stored_count <= 1)
     settle(client, topic, "ack", ids([long_job]))
@@ -83,27 +87,26 @@ def test_a_long_job_is_not_dropped_for_the_room_of_acknowledged_messages(client,
 def test_a_work_queue_drops_exactly_the_excess_of_its_unsettled_messages(client):
     client.put_topic("excess", {"retention": {"acked": True, "bytes": MIB}})
     client.put_consumer("excess", "workers")
-    publish(client, "excess", [NewMessage("x" * 300_000), *map(NewMessage, range(99))])
-    publish(client, "excess", [NewMessage("y" * 400_000), NewMessage("z" * 400_000)])
+    publish(client, "excess", [NewMessage("x" * 40_000), *map(NewMessage, range(99))])
+    publish(client, "excess", [NewMessage("y" * 515_000), NewMessage("z" * 515_000)])
     wait_for("the topic fits", lambda: client.topic("excess").stored_bytes <= MIB)
     assert client.topic("excess").stored_count == 101
 
 
 @pytest.mark.parametrize("position", [0, 99])
 def test_large_jobs_count_with_their_own_size_once_their_neighbours_are_settled(client, position):
-    topic, count = f"uneven-{position}", 0
+    topic, count = f"uneven-{position}", 15
     client.put_topic(topic, {"retention": {"acked": True, "bytes": MIB}, "overflow": "reject"})
-    batch = [NewMessage("x" * 200_000 if number == position else "") for number in range(100)]
-    for count in range(1, 6):
-        client.publish_batch(topic, batch)
+    for _ in range(count):
+        client.publish_batch(topic, [NewMessage("x" * 40_000 if number == position else "") for number in range(100)])
         leased = lease_all(client, topic, 100)
         client.settle(
             topic, "workers", postpone=[Postponement(leased.pop(position).lease.id, HOUR_MS)], ack=ids(leased)
         )
-        wait_for("the small ones are removed", lambda count=count: client.topic(topic).stored_count == count)
-    assert count * 200_000 < client.topic(topic).stored_bytes < count * 201_000
+    wait_for("the small ones are removed", lambda: client.topic(topic).stored_count == count)
+    assert count * 40_000 < client.topic(topic).stored_bytes < count * 40_100
     with pytest.raises(TopicFull):
-        client.within(2).publish(topic, "x" * 200_000)
+        client.within(2).publish(topic, "x" * 500_000)
 
 
 @pytest.mark.parametrize("fairness", ["none", "key"])
