@@ -618,9 +618,9 @@ class Model:
 
     def _is_removed(self, topic, message):
         level = topic.state.partitions[message.partition].levels[message.level]
-        if level.is_trimmed(message.offset) or not level.gap_count:
-            return level.is_trimmed(message.offset)
-        return level.last_batch(self._tx.reader, message.offset).is_gap
+        if level.is_trimmed(message.offset) or message.offset < level.first_offset:
+            return True  # A trimmed gap may end before the offsets that its messages had.
+        return level.gap_count > 0 and level.last_batch(self._tx.reader, message.offset).is_gap
 
     def _has_served_its_time(self, topic, message):
         is_old = 0 < topic.state.config.retention.ms <= self._tx.log_time_ms - message.stamp_ms
