@@ -42,7 +42,7 @@ class Meter:
     def start(self) -> None:
         gc.callbacks.append(self._time_collection)
         signal.signal(signal.SIGPROF, lambda _, frame: self._stacks.append(_names(frame)))
-        signal.siginterrupt(signal.SIGPROF, False)  # noqa: FBT003
+        signal.siginterrupt(signal.SIGPROF, False)
         signal.setitimer(signal.ITIMER_PROF, SAMPLE_S, SAMPLE_S)
         atexit.register(signal.setitimer, signal.ITIMER_PROF, 0)
         self._loop.call_later(TICK_S, self._tick)

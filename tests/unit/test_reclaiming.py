@@ -12,6 +12,8 @@ from falconq_cluster.errors import StopProcess
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
+from falconq_cluster.machine.events import Erased
+from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
@@ -144,3 +146,12 @@ def test_the_store_keeps_its_records_while_a_scan_or_a_snapshot_reads_it(node):
     snapshot.close()
     node.store.drop_history(0)
     assert list(node.store.scan_keys(b"", b"\xff")) == everything
+
+
+def test_many_small_deletions_between_live_keys_start_a_compaction(node: Node, monkeypatch) -> None:
+    compacted = []
+    monkeypatch.setattr(LevelStore, "compact", lambda _store, start, stop: compacted.append((start, stop)))
+    gap, count = keys.BATCH + b"a", compaction.HOLES_MAX // 200
+    for number in range(200):
+        node.reclaiming.applied([Erased(((gap, gap + bytes((number,))),), 0, is_over=False, hole_count=count)])
+    assert compacted == [(gap, gap + bytes((199,)))]

@@ -178,7 +178,7 @@ class RetentionSweep:
             return
         if self._machine().state.deletions or self._over or self._found or self._settled or self._full:
             self._raft.request_step()
-        if self._scan_timer is None and (self._changed or self._scan or (self._is_round_busy and self._round)):
+        if self._scan_timer is None and (self._changed or self._scan or self._is_round_busy):
             self._scan_timer = self._clock.call_later(self._limits.trim_interval_ms, self._continue_scan)
         self._await_sweep()
 
@@ -212,8 +212,6 @@ class RetentionSweep:
     def _sweep(self) -> None:
         """Scans the next topics of the round; a round ends before the next one begins."""
         self._sweep_timer = None
-        if not self._round:
-            self._round.extend(self._machine().state.trimmable)
         if self._scan is None:
             self._scan_topics(is_round=True)
         self.consider()
@@ -227,6 +225,8 @@ class RetentionSweep:
             return
         if self._scan is not None and self._scan.machine is not self._machine():
             self._scan = None  # A snapshot has replaced the store that it reads.
+        if is_round and not self._round:
+            self._round.extend(self._machine().state.trimmable)
         budget, topics, self._is_round_busy = LOOKS_MAX, 0, False
         while budget > 0 and topics < TOPICS_MAX and (scan := self._scan or self._begin(is_round=is_round)):
             self._scan = scan
@@ -276,6 +276,7 @@ class RetentionSweep:
         self._proposed.clear()
         self._changed.clear()
         self._round.clear()
+        self._is_round_busy = False
         state = self._machine().state
         for name in state.trimmable:
             state.topics[name].forget_settlements()

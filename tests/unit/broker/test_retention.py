@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
+from falconq_cluster.machine.commands.deliver import AckRanges, LeasePull, LeaseRange
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, SetTopic
 from falconq_cluster.machine.format.keys import BATCH, prefix_end
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
@@ -142,3 +143,18 @@ def test_a_purge_frees_every_batch_but_the_one_that_an_attempt_needs():
     before = trims_of(cluster)
     cluster.advance(3 * LOOK_MS)
     assert trims_of(cluster) == before
+
+
+def test_the_settled_messages_of_hundreds_of_topics_are_removed_within_two_seconds():
+    cluster, names = settled("n1", leader="n1"), [f"t{number}" for number in range(400)]
+    cluster.raise_to_latest()
+    for name in names:
+        keep(cluster, Retention(acked=True), name)
+        cluster["n1"].submit(append("slow", topic=name))
+        cluster["n1"].submit(append("done", topic=name))
+        cluster["n1"].submit(LeasePull(0, name, "c", 2, 1000, 60_000, 0, bytes(16), 0))
+    cluster.advance(5 * LOOK_MS)
+    for name in names:
+        cluster["n1"].submit(AckRanges(0, name, "c", [LeaseRange(0, 1, 1, bytes(16))]))
+    cluster.advance(2000)
+    assert [name for name in names if kept(cluster["n1"], name) != ["slow"]] == []

@@ -1,9 +1,13 @@
 """Settled messages behind an unsettled one count toward no limit, and leave the store."""
 
+from contextlib import suppress
+from itertools import chain
+
 import pytest
 
 from falconq_cluster.machine.commands.append import Append, Appended
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.cluster import RaiseVersion
 from falconq_cluster.machine.commands.consumers import (
     ConsumerSettings,
     DeleteConsumer,
@@ -14,14 +18,17 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.edit import CancelMessage
-from falconq_cluster.machine.commands.topics import SetFairTopic
+from falconq_cluster.machine.commands.topics import Purge, SetFairTopic
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.cleanup import check_cost, is_due
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Retention, TopicSettings
-from falconq_cluster.machine.versions import SETTLED_GAPS_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, SETTLED_GAPS_VERSION
+from falconq_cluster.machine.views import reading
 from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
+from tests.costs import bounded
 from tests.unit.machine.helpers import append, node_of_version, problems_of
 from tests.unit.machine.mixed.run import StragglerRun
 
@@ -207,6 +214,67 @@ def test_the_sweep_visits_the_levels_of_an_idle_fair_consumer_once():
     assert check_cost(*asked) == 0
     node.publish("a")
     assert is_due(*asked, node.elapsed_ms)
+
+
+def with_alternating_gaps(count, **settings):
+    """Returns a node whose first message is unsettled, and of whose others every second one was settled later."""
+    node = work_queue(**settings)
+    for number in range(count + 1):
+        node.publish(str(number))
+    offsets = lease(node, count + 1)
+    for settled in (offsets[1::2], offsets[2::2]):
+        settle(node, settled)
+        sweep(node)
+    return node
+
+
+def test_the_gaps_of_an_earlier_version_are_joined_once_the_version_has_risen():
+    node = with_alternating_gaps(100)
+    assert len(batches(node)) == 101
+    node.result(RaiseVersion(JOINED_GAPS_VERSION))
+    node.reload()
+    sweep(node)
+    assert [(each.base, each.record_count) for each in batches(node)] == [(0, 1), (1, 100)]
+
+
+def test_a_peek_passes_a_bounded_number_of_gaps_and_continues_where_it_stopped(monkeypatch):
+    monkeypatch.setattr(reading, "SKIPPED_MAX", 20)
+    node = with_alternating_gaps(100)
+    node.publish("last")
+    views, found = node.views, []
+    for _ in range(10):
+        with bounded(node.store, 40, "a peek"), suppress(reading.ReadUnfinishedError):
+            found = views.peek("t", partition=0, offset=0, count=5)
+    assert [each.offset for each in found] == [0, 101]
+
+
+@pytest.mark.parametrize("fairness", ["none", "key"])
+@pytest.mark.parametrize(("offset", "lost_count"), [(0, 4), (3, 3), (5, 3), (12, 1)])
+def test_a_consumer_that_starts_among_gaps_loses_only_real_messages(fairness, offset, lost_count):
+    node = work_queue(JOINED_GAPS_VERSION, fairness)
+    node.publish(*"0123456789abcdefghij")
+    settle(node, set(lease(node, 20)) - {0, 5, 10, 15})
+    sweep(node)
+    node.result(SetConsumer(0, "t", "late", ConsumerSettings(Start(StartKind.OFFSET, offset))))
+    node.result(Purge(0, "t"))
+    assert sum(node.views.consumers.consumer("t", "late").lost) == lost_count
+
+
+def test_a_fair_consumer_passes_a_long_gap_in_bounded_steps():
+    node = work_queue(JOINED_GAPS_VERSION, "key")
+    node.publish("slow")
+    lease(node, 1)
+    for _ in range(20):
+        node.publish(*"x" * 1000)
+        for _ in range(3):
+            node.result(LeasePull(0, "t", "c", 400, 1 << 20, 0, 0, NONCE, 0, auto_commit=True))
+        sweep(node)
+    node.publish("last")
+    assert [each.record_count for each in batches(node)] == [1, 20_000, 1]
+    node.limits = MachineLimits(index_rows_max=2)
+    node.reload()
+    pulls = [lease(node, 1, "late") for _ in range(6)]
+    assert (pulls[:2], [*chain(*pulls)]) == ([[0], []], [0, 20_001])
 
 
 def test_workers_that_keep_a_few_messages_agree_with_the_model():
