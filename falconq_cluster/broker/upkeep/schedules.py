@@ -32,7 +32,9 @@ ScheduleName = tuple[str, str]
 WAIT_MS_MAX = 1_000
 """The next run is looked up again after this time, because clocks drift and a paused family may be served again."""
 WORK_MAX = 100
-"""An entry ends after this many computed times, which usually take 5 ms."""
+"""An entry ends after this many runs."""
+MISSED_PER_WORK = 10
+"""Counting this many missed times of a cron expression costs as much as a run."""
 STEP_MS_MAX = 10
 """It also ends after this long, because some times cost much more than others."""
 CHECK_COUNT, CHECK_EVERY_MS = 20, 1_000
@@ -122,7 +124,7 @@ class ScheduleRunner:
                 run = replace(run, part=None, refusal=code)
             for each in (*missed, run):
                 runs.append(each)
-                work += 1 + (each.missed_count if row.timing.cron else 0)
+                work += 1 + (each.missed_count // MISSED_PER_WORK if row.timing.cron else 0)
                 checks += check_count(topic, row)
                 size += 0 if each.part is None else len(each.part.records)
             if self._clock.monotonic_ms() >= until_ms:
