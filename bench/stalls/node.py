@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,9 +21,11 @@ from tests.cluster.waiting import until
 
 SEND_S = 0.03
 """After the clients' tasks have run, their requests get this long to reach the sockets of the paused node."""
-READS_CPU_S = 0.7
-"""Further reads of the same kind would only repeat the steps of the first ones."""
+READS_CPU_S, WRITES_CPU_S = 0.5, 2.0
+"""Further requests of the same kind would only repeat the steps of the first ones."""
 PATIENCE_S = 30
+REQUEST_MS = 120_000
+"""The only limit that is not the default. It lets a run finish on a busy machine."""
 EVENT_STREAM = "text/event-stream"
 STEPS = "steps.jsonl"
 OTHER_SHARD = "shard-1"
@@ -62,7 +63,7 @@ class _Process(Node):
 
 
 class MeasuredNode:
-    """One node alone, with an address for SQS, and a second one that may become its shard. Limits are the defaults."""
+    """One node alone, with an address for SQS, and a second one that may become its shard."""
 
     def __init__(self, directory: Path, session: aiohttp.ClientSession) -> None:
         http, sqs, shard, other_http, other_shard = free_ports(5)
@@ -70,6 +71,8 @@ class MeasuredNode:
         self.process = _Process("n1", directory, http, 0, settings=addresses)
         joining = {"shard": OTHER_SHARD, "shard_address": f"127.0.0.1:{other_shard}", "directory": f"127.0.0.1:{shard}"}
         self.other = _Process("n2", directory, other_http, 0, settings=dict(joining))
+        for process in (self.process, self.other):
+            process.settings["request_timeout_ms"] = REQUEST_MS
         self.url, self.sqs_url = self.process.url, f"http://127.0.0.1:{sqs}"
         self.token = ""
         self.periods: list[Period] = []
@@ -143,7 +146,7 @@ class MeasuredNode:
     async def send_together(self, requests: Sequence[Request]) -> list[Response]:
         """Pauses the node while the requests are written, so that it finds them all in one poll of its sockets.
 
-        The clients of reads leave once the node has worked on them for `READS_CPU_S`, and have no response then.
+        The clients leave once the node has worked on them for long enough, and have no response then.
         """
         self.process.pause()
         try:
@@ -152,7 +155,7 @@ class MeasuredNode:
                 await asyncio.sleep(SEND_S / 10)
         finally:
             self.process.resume()
-        until_s = self._cpu_s() + READS_CPU_S if requests[0].method == "GET" else math.inf
+        until_s = self._cpu_s() + (READS_CPU_S if requests[0].method == "GET" else WRITES_CPU_S)
         while (waiting := (await asyncio.wait(tasks, timeout=0.2))[1]) and self._cpu_s() < until_s:
             pass
         for task in waiting:

@@ -13,7 +13,6 @@ therefore releases the leases of a consumer with a rate, and the retry goes on a
 from __future__ import annotations
 
 from hashlib import blake2b
-from itertools import islice
 
 from falconq_cluster.broker.api.messages import Deliveries, PullRequest
 from falconq_cluster.broker.delivery.results import leased
@@ -23,9 +22,6 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasedRange, Range,
 from falconq_cluster.machine.delivery.consumers import lease_ms_of
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
-
-EXAMINED_MAX = 20_000
-"""A search looks at this many messages in flight, which takes about 10 ms."""
 
 
 def nonce_of(pull_id: str) -> bytes:
@@ -74,9 +70,8 @@ def _held(proposals: Proposals, request: PullRequest) -> list[InFlightMessage]:
     nonce, now_ms = nonce_of(request.pull_id), proposals.raft.elapsed_ms()
     held = [
         each
-        for each in islice(consumer.in_flight, EXAMINED_MAX)
-        if each.row.nonce == nonce
-        and each.phase is Phase.LEASED
+        for each in consumer.in_flight.with_nonce(nonce)
+        if each.phase is Phase.LEASED
         and each.row.until_ms > now_ms
         and not topic.partitions[each.partition].levels[each.row.level].is_trimmed(each.offset)
     ]

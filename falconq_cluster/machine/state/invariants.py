@@ -8,6 +8,7 @@ Rules:
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
@@ -99,6 +100,9 @@ def _broken_in_flight(in_flight: InFlight) -> Iterator[str]:
         first = in_flight.lowest(run.partition, run.lease.level)
         if first is None or first.offset > run.first_offset:
             yield f"the first message of the lease run at {run.partition}/{run.base} is in no heap"
+    for nonce, count in Counter(held.row.nonce for held in in_flight if held.row.nonce).items():
+        if [held.row.nonce for held in in_flight.with_nonce(nonce)] != [nonce] * count:
+            yield f"{count} messages have the nonce {nonce.hex()}, and its table has others"
     ready: dict[int, int] = {}
     for held in in_flight:
         if held.phase is Phase.READY:

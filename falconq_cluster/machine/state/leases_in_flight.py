@@ -118,6 +118,7 @@ class InFlight:
     """All messages in flight of one consumer."""
 
     __slots__ = (
+        "_by_nonce",
         "_dying",
         "_held",
         "_idle",
@@ -137,6 +138,8 @@ class InFlight:
     def __init__(self, total: InFlightCount) -> None:
         self._total = total
         self._held: dict[tuple[int, int], InFlightMessage] = {}
+        self._by_nonce: dict[bytes, dict[tuple[int, int], None]] = {}
+        """The places in `_held` whose rows have this nonce."""
         self._leases = Timeline()
         """Ends of leases."""
         self._returns: dict[int, Timeline] = {}
@@ -166,8 +169,7 @@ class InFlight:
     def __iter__(self) -> Iterator[InFlightMessage]:
         yield from self._held.values()
         for run in self.runs:
-            for offset in run.offsets()[1:]:
-                yield InFlightMessage(run.partition, offset, run.lease, self._leases)
+            yield from self._implied(run)
 
     @property
     def leased_count(self) -> int:
@@ -187,6 +189,16 @@ class InFlight:
 
     def has(self, partition: int, offset: int) -> bool:
         return (partition, offset) in self._held or self.runs.find(partition, offset) is not None
+
+    def with_nonce(self, nonce: bytes) -> Iterator[InFlightMessage]:
+        """Yields the messages of one pull, in no fixed order. Their leases may have ended."""
+        for partition, offset in self._by_nonce.get(nonce, ()):
+            yield self._held[partition, offset]
+            if (run := self.runs.find(partition, offset)) is not None:
+                yield from self._implied(run)
+
+    def _implied(self, run: LeaseRun) -> Iterator[InFlightMessage]:
+        return (InFlightMessage(run.partition, offset, run.lease, self._leases) for offset in run.offsets()[1:])
 
     def outside(self, partition: int, offset: int, row: InFlightRow) -> InFlightMessage:
         """Returns a stored retry, whose phase follows this consumer's time."""
@@ -295,6 +307,7 @@ class InFlight:
             self._numbered[row.number] = (partition, offset)
         if row.nonce:
             self._leases.add(row.until_ms)
+            self._by_nonce.setdefault(row.nonce, {})[partition, offset] = None
         if not row.is_blocked:
             self._enter(held)
             self._watch_idle(held)
@@ -373,6 +386,7 @@ class InFlight:
         self.runs, self._implied_count = LeaseRuns(), 0
         self.counts.clear()
         self._held.clear()
+        self._by_nonce.clear()
         self._leases.clear()
         self._returns.clear()
         self._queues.clear()
@@ -420,6 +434,10 @@ class InFlight:
         self._numbered.pop(held.row.number, None)
         if held.row.nonce:
             self._leases.remove(held.row.until_ms)
+            places = self._by_nonce[held.row.nonce]
+            del places[partition, offset]
+            if not places:
+                del self._by_nonce[held.row.nonce]
         if not held.is_held_back:
             self._leave(held)
         return held.row

@@ -186,3 +186,13 @@ def test_messages_of_one_append_and_of_the_same_entry_are_found() -> None:
     assert applied.results[3] == Redriven("t", "t.dead", 1)
     assert [message.message for message in stored(node)] == [b"1", b"4"]
     assert [message.message for message in stored(node, "t")] == [b"0", b"1", b"2", b"3", b"4", b"3"]
+
+
+def test_rejected_neighbours_share_their_seeks_in_the_store() -> None:
+    node = node_with()
+    node.result(append(*["1"] * 100))
+    node.reload()
+    assert len(lease(node, 100)) == 100
+    before = node.machine.reader.cost.seeks
+    assert settle(node, SettleKind.REJECT, *range(100)).ok_count == 100
+    assert node.machine.reader.cost.seeks - before < 20
