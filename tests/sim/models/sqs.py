@@ -15,7 +15,7 @@ from falconq_cluster.machine import machine as machine_module
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Expire
-from falconq_cluster.machine.commands.deliver import LeasedEach, LeaseEach, LeasePull
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeasedEach, LeaseEach, LeasePull
 from falconq_cluster.machine.commands.edit import RedriveFromQueue
 from falconq_cluster.machine.commands.sqs import (
     DELETE,
@@ -223,7 +223,10 @@ class SqsModel:
             queue.attempts[attempt] = offsets
         if results and not delivered and not arrivals and is_finished:
             ready = [own for own, each in queue.messages.items() if each.until_ms <= tx.elapsed_ms]
-            ready = [own for own in ready if not queue.earlier(own)]
+            # An earlier receive may have marked exhausted messages, which the leader is about to move.
+            in_flight = tx.state.topics[queue.name].consumers[SQS_CONSUMER].in_flight
+            marked = {held.offset for held in in_flight if held.row.reason and queue.messages[held.offset].may_be_dead}
+            ready = [own for own in ready if not queue.earlier(own) and own not in marked]
             expect(not ready, f"{queue.name} delivers nothing, although {ready} are visible")
 
     def _moved(self, tx, arrivals):
