@@ -99,6 +99,8 @@ SKIPPING_VERSION = 10
 """Skipping undeliverable messages has a budget of its own, and the leader's Expire does the bulk of it."""
 SINGLE_RECALL_VERSION = 10
 """The retries of an ordered key move to the store and back one by one."""
+MOVED_IDS_VERSION = 10
+"""An edited message can still be found by its id after its tombstone has become a gap."""
 RELEASED_FIRST_VERSION = 10
 """A released message goes before all failed ones."""
 

@@ -123,6 +123,28 @@ def test_expired_retries_keep_no_live_message_waiting_and_go_without_a_pull(clie
     wait_for("the leader has dropped the others", lambda: client.consumer(topic, "workers").returned == 0)
 
 
+def test_an_expired_retry_frees_its_key_although_its_delay_has_not_ended(client):
+    client.put_topic("fading")
+    client.put_consumer("fading", "workers", {"ordering": "key"})
+    client.publish("fading", "fades", partition_key="a", ttl_ms=3000)
+    client.publish("fading", "live", partition_key="a")
+    (first,) = lease_all(client, "fading", 1)
+    settle(client, "fading", "nack", [Nack(first.lease.id, delay_ms=HOUR_MS if first.message == "fades" else 0)])
+    assert [each.message for each in client.pull("fading", "workers", wait_ms=20_000)] == ["live"]
+
+
+def test_a_message_that_was_edited_twice_keeps_its_id_when_its_old_places_become_gaps(client):
+    client.put_topic("edited", {"retention": {"acked": True}})
+    publish(client, "edited", [NewMessage("long", level) for level in ("low", "high")])
+    lease_all(client, "edited", 2)
+    edited = client.publish("edited", "edited").id
+    for level in ("high", "low"):
+        client.change_message("edited", edited, priority=level)
+    wait_for("both tombstones are removed", lambda: client.topic("edited").stored_count == 3)
+    client.cancel_message("edited", edited)
+    assert not client.pull("edited", "workers")
+
+
 def test_keys_without_rate_keep_no_other_key_waiting(client):
     count = 500 * SCALE
     client.put_topic("rated")

@@ -276,6 +276,11 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [SetBatchingConsumer(0, "split", "c", ConsumerSettings(ordering=Ordering.KEY), messages_per_key=3)],
         [lease("split", "c", 3), Settle(0, "split", "c", [SettleItem(SettleKind.NACK, 0, n, NONCE) for n in range(3)])],
         [lease("split", "c", 1)],
+        [
+            AppendMany(0, "fading", [Part(0, 0, 1, records("121"), ttl_ms=10**10)], may_create=True),
+            lease("fading", "c", 1),
+        ],
+        [Settle(0, "fading", "c", [SettleItem(SettleKind.NACK, 0, 0, NONCE, 60_000)])],
         [SetClockBack(0, 1)],
         [ReleaseScheduled()],
     ]

@@ -177,7 +177,7 @@ class RemoveSettled(Operation, frozen=True, tag=120):
 
 
 class FullTopic(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A topic with `retention.acked` that exceeds its size, with all of its messages that were settled at a scan."""
+    """A topic with `retention.acked` that exceeds its size, with the settled messages that a scan has found."""
 
     scan: RetentionScan
     """This has only `acked`."""
@@ -186,6 +186,8 @@ class FullTopic(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """This is the version of the topic's settings."""
     appended: tuple[int, int]
     """The number and the size of all messages that the topic had received when the scan began."""
+    unseen: tuple[int, int]
+    """The same for the levels that the scan had no time to finish. Any of their messages may be settled."""
 
 
 class DropOverflow(Operation, frozen=True, tag=130):

@@ -150,7 +150,11 @@ class KeyTurns:
                 self._queues.move_to_front(found[position - 1][0].key, *found[position])
             entry, queue = found[position]
             is_new_first = bool(queue.count) and RUN.unpack_from(queue.head)[_STAMP] == self._stamp_ms(entry, queue)
-        self._turn(level, self._room.count_left, is_alone=False, is_new_first=is_new_first)
+        if (
+            not self._turn(level, self._room.count_left, is_alone=False, is_new_first=is_new_first)
+            and self._skips_apart
+        ):
+            self._skips.steps_left -= AGES_MAX  # The search for the oldest message was wasted too.
 
     def close(self) -> None:
         """Moves the cursors past what the turns have taken."""

@@ -1,10 +1,11 @@
 """Stored retries: a message that waits for redelivery leaves memory, until an operation needs it again.
 
 A consumer holds in memory only what workers have, and what is about to go to one. Once a delivery has failed or was
-postponed, the message's row moves to the store, where it has up to three keys:
+postponed, the message's row moves to the store, where it has up to four keys:
 
 - its *row*, by position, which receipts, retention and views look up;
 - its *due key*, by priority and the time from which it is ready, which pulls read in order;
+- its *expiry key*, if it has a time to live, so that the leader drops it at that time, however long its delay is;
 - a *tally* for its key, if the key is ordered or has a limit, which keeps new messages of that key waiting.
 
 `recall` brings a message back into memory, so delivery, settlement and dead letters know only one kind of message.
@@ -92,6 +93,17 @@ def first_due(tx: Transaction, topic: TopicState, consumer: ConsumerState, prior
     return stored_retry(tx.key_store.rows, topic, consumer, *found[1:])
 
 
+def first_expired(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> InFlightMessage | None:
+    """Returns the stored retry that has expired first, due or not, and leaves it in the store."""
+    if consumer.first_expiry is None or consumer.first_expiry[0] > tx.log_time_ms:
+        return None
+    rows, start = tx.key_store.rows, keys.retry_expiry_key(topic.number, consumer.number, consumer.first_expiry)
+    key = rows.first_key(start, keys.retry_expiry_key(topic.number, consumer.number + 1))
+    found = consumer.first_expiry = None if key is None else keys.read_retry_expiry_key(key)
+    tx.consumer_changed(topic, consumer)
+    return None if found is None or found[0] > tx.log_time_ms else stored_retry(rows, topic, consumer, *found[1:])
+
+
 def next_due(
     rows: BufferedRows, topic: TopicState, consumer: ConsumerState, priority: int, least: DueRetry
 ) -> DueRetry | None:
@@ -127,6 +139,10 @@ def _store(tx: Transaction, topic: TopicState, consumer: ConsumerState, group: S
             consumer.in_flight.drop(*place)
             tx.delete(keys.lease_key(*names, *place))
         rows.add(keys.retry_key(*names, held.partition, held.row.level, held.offset), encode_row(held.row))
+        if held.row.expires_ms and tx.skips_apart:
+            expiring = held.row.expires_ms, *place
+            rows.add(keys.retry_expiry_key(*names, expiring), b"")
+            consumer.first_expiry = min(consumer.first_expiry or expiring, expiring)
         _count(tx, topic, consumer, held, 1)
     if order_key := group[0].row.order_key:
         key = order_key[:KEY_HASH_BYTES]
@@ -186,6 +202,9 @@ class StoredKey:
 
 def _bring_back(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> InFlightMessage:
     tx.key_store.rows.delete(keys.retry_key(topic.number, consumer.number, held.partition, held.row.level, held.offset))
+    if held.row.expires_ms and tx.skips_apart:
+        expiring = held.row.expires_ms, held.partition, held.offset
+        tx.key_store.rows.delete(keys.retry_expiry_key(topic.number, consumer.number, expiring))
     _count(tx, topic, consumer, held, -1)
     add_in_flight(tx, topic, consumer, (held.partition, held.offset), held.row)
     recalled = consumer.in_flight.get(held.partition, held.offset)

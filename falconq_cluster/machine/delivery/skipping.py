@@ -12,7 +12,7 @@ from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.key_turns import KeyTurns, first_retry
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
 from falconq_cluster.machine.delivery.rates import allowed_count, key_usage
-from falconq_cluster.machine.delivery.retries import first_due, next_due
+from falconq_cluster.machine.delivery.retries import first_due, first_expired, next_due
 from falconq_cluster.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.machine.delivery.undeliverable import drop_gone, is_gone
 from falconq_cluster.machine.events import InFlightChanged
@@ -47,6 +47,9 @@ def skip_undeliverable(tx: Transaction, topic: TopicState, consumer: ConsumerSta
         for number in levels:
             for partition in topic.partitions:
                 Queue(tx, topic, consumer, room, partition, number, consumer.cursors_of(partition)[number]).skip()
+    # Retries that are not due stand in no line, but they keep their keys locked and their room taken.
+    while skips.steps_left > 0 and (held := first_expired(tx, topic, consumer)) is not None:
+        drop_gone(tx, topic, consumer, held)
     if skips.steps_left < steps_before:
         tx.events.append(InFlightChanged(topic.name, consumer.name))
     is_done = skips.steps_left > 0
@@ -93,6 +96,8 @@ class Fronts:
     def need_skipping(self, topic: TopicState, consumer: ConsumerState) -> bool:
         if self._state.cluster.version < SKIPPING_VERSION or self._state.is_paused(topic.name):
             return False
+        if consumer.first_expiry is not None and consumer.first_expiry[0] <= self._log_time_ms:
+            return True
         levels, store = range(len(topic.config.levels)), KeyStore(self._reader)
         if consumer.unsettled_count and any(self._has_gone_retry(store, topic, consumer, each) for each in levels):
             return True

@@ -30,6 +30,7 @@
     3b topic number, consumer number, key hash                   what a key has used of its delivery rate
     3c topic number, consumer number, time, key hash             timer after which that row may be deleted
     3d topic number, index number, time, key hash                timer after which a key may deliver again
+    3e topic number, consumer number, expiry, position           expiry key of a stored retry with a time to live
     40 due time, topic number, log index, first number, count    due scheduled messages: topic name, size
     41 topic number, log index, first number, count, due time    scheduled messages
     42 topic number, log index, first number, count              position of messages that entered with existing ids
@@ -83,6 +84,7 @@ ERRORS = b"\x3a"
 KEY_USAGE = b"\x3b"
 USAGE_TIMER = b"\x3c"
 REST_TIMER = b"\x3d"
+RETRY_EXPIRY = b"\x3e"
 DUE = b"\x40"
 DELAYED = b"\x41"
 PLACED = b"\x42"
@@ -112,6 +114,7 @@ OF_TOPICS = (
     KEY_SIZE,
     *OF_RETRIES,
     *OF_RATES,
+    RETRY_EXPIRY,
     DELAYED,
     PLACED,
     DEAD_LETTERED,
@@ -126,7 +129,19 @@ OF_TOPICS = (
 Not DUE: those keys are deleted when they are due, even if the topic is gone.
 """
 
-OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN, TAKEN, KEY_QUEUE, KEY_PAGE, KEY_SIZE, *OF_RETRIES, *OF_RATES)
+OF_CONSUMERS = (
+    CURSOR,
+    ATTEMPT,
+    LEASE,
+    LEASE_RUN,
+    TAKEN,
+    KEY_QUEUE,
+    KEY_PAGE,
+    KEY_SIZE,
+    *OF_RETRIES,
+    *OF_RATES,
+    RETRY_EXPIRY,
+)
 """Every prefix that the numbers of a topic and of a consumer follow: the keys that outlive a consumer's deletion.
 
 A consumer's key queues have a number of their own, so that they can be erased without it.
@@ -157,10 +172,13 @@ NUMBER_MAX = (1 << 32) - 2
 """Highest number of a message within its log index; one below the maximum, so that number + 1 fits a key too."""
 INDEX_MAX = OFFSET_MAX = (1 << 64) - 1
 _RETRY = struct.Struct(">QQIBQ")
+_RETRY_EXPIRY = struct.Struct(">QQQIQ")
 _RETRY_DUE = struct.Struct(">QQHQIQ")
 
 DueRetry = tuple[int, int, int]
 """(elapsed time from which it is ready, partition, offset) of a stored retry."""
+ExpiringRetry = tuple[int, int, int]
+"""(log time at which it expires, partition, offset) of a stored retry."""
 Timer = tuple[int, bytes]
 """The elapsed time and the key hash of a timer."""
 
@@ -377,6 +395,15 @@ def with_due_time(key: bytes, ready_ms: int) -> bytes:
     """Returns the due key of the same retry at another time."""
     topic, consumer, priority, _, partition, offset = _RETRY_DUE.unpack_from(key, 1)
     return retry_due_key(topic, consumer, priority, (ready_ms, partition, offset))
+
+
+def retry_expiry_key(topic: int, consumer: int, expiring: ExpiringRetry = (0, 0, 0)) -> bytes:
+    return RETRY_EXPIRY + _RETRY_EXPIRY.pack(topic, consumer, *expiring)
+
+
+def read_retry_expiry_key(key: bytes) -> ExpiringRetry:
+    *_, expires_ms, partition, offset = _RETRY_EXPIRY.unpack_from(key, 1)
+    return expires_ms, partition, offset
 
 
 def retry_tally_key(topic: int, consumer: int, key: bytes) -> bytes:

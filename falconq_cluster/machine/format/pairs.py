@@ -49,6 +49,7 @@ KINDS: dict[bytes, tuple[str, type[rows.Row] | None]] = {
     keys.KEY_USAGE: ("usage of a key's rate", rows.UsageRow),
     keys.USAGE_TIMER: ("timer of a key's usage", None),
     keys.REST_TIMER: ("timer of a resting key", None),
+    keys.RETRY_EXPIRY: ("expiry key of a retry", None),
     keys.DUE: ("due time", None),
     keys.DELAYED: ("scheduled messages", rows.DelayedRow),
     keys.PLACED: ("position of messages", rows.PlacedRow),

@@ -22,7 +22,7 @@ from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.directory import CopyState, Entry
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, ScheduleOwner, Span, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.format.keys import DueRetry, Timer
+from falconq_cluster.machine.format.keys import DueRetry, ExpiringRetry, Timer
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
 from falconq_cluster.machine.versions import FIRST_VERSION
 
@@ -473,7 +473,7 @@ class ScheduleRow(Row, frozen=True):
 
 
 class ConsumerRow(Row, frozen=True):
-    later_count: ClassVar[int] = 6
+    later_count: ClassVar[int] = 7
     number: int
     created_ms: int
     last_partition: int
@@ -504,6 +504,8 @@ class ConsumerRow(Row, frozen=True):
     open_turns: tuple[tuple[int, int], ...] = ()
     """Each (level, count) says how many messages are left of a key's turn that the end of a large pull cut short."""
     rates: Rates | None = None
+    first_expiry: ExpiringRetry | None = None
+    """No expiry key of its stored retries is below this one. It is None if there is none."""
 
 
 class CursorPosition(Row, frozen=True):

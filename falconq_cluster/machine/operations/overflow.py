@@ -1,8 +1,9 @@
 """Overflow of a topic with `retention.acked`: messages are dropped for size only if the unsettled ones exceed it.
 
 The topic's counters include settled messages that are not removed yet, and how many depends on the leader's upkeep.
-So one operation removes all that a scan found settled, and then leaves out whatever has arrived since that scan began.
-What remains was unsettled at one moment, and only its excess is dropped (P15).
+So one operation removes all that a scan found settled, and then leaves out whatever has arrived since that scan began,
+and the levels that it had no room to finish. What remains was unsettled at one moment, and only its excess is
+dropped (P15).
 """
 
 from __future__ import annotations
@@ -28,11 +29,12 @@ def drop_overflow(tx: Transaction, operation: DropOverflow) -> None:
             continue
         consumers_left -= len(topic.consumers)
         levels_left -= len(topic.partitions) * len(topic.config.levels)
-        left_count, left_bytes = Trimming(tx, topic, trimmed).drop_acked(full.scan)
+        left = Trimming(tx, topic, trimmed).drop_acked(full.scan)
         are_whole = [remove_level(tx, topic, named, budget, removed) for named in full.settled]
         if all(are_whole):
-            new_count, new_bytes = (now - then for now, then in zip(topic.appended, full.appended, strict=True))
-            Trimming(tx, topic, dropped).trim_to_size(left_count + new_count, left_bytes + new_bytes)
+            parts = zip(topic.appended, full.appended, left, full.unseen, strict=True)
+            spared = (now - then + untrimmed + unseen for now, then, untrimmed, unseen in parts)
+            Trimming(tx, topic, dropped).trim_to_size(*spared)
         tx.state.watch(topic)
     count = trimmed.trimmed_count + dropped.trimmed_count + removed.count
     size = trimmed.trimmed_bytes + dropped.trimmed_bytes + removed.size_bytes

@@ -14,7 +14,7 @@ from falconq_cluster.machine.format.rows import PlacedRow
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import EXACT_SIZES_VERSION
+from falconq_cluster.machine.versions import EXACT_SIZES_VERSION, MOVED_IDS_VERSION
 
 
 class Piece(NamedTuple):
@@ -36,7 +36,8 @@ def take_apart(
     level = topic.partitions[place[0]].levels[place[1]]
     header, records = read_batch(value)
     tx.delete(keys.batch_key(level.prefix, batch))
-    if batch.log_index:
+    # The ids of a tombstone may name the live copy that an edit has made of its message.
+    if batch.log_index and not (batch.is_cancelled and tx.state.cluster.version >= MOVED_IDS_VERSION):
         tx.delete(keys.placed_key(topic.number, batch))
     counted_bytes = batch.size - level.trimmed_size(batch)
     if level.trimmed_to > batch.base:

@@ -88,7 +88,8 @@ class ConsumerState:
     failed_count: int = 0
     open_turns: dict[int, int] = field(default_factory=dict)
     rates: Rates | None = None
-    """These nine are as in `rows.ConsumerRow`."""
+    first_expiry: keys.ExpiringRetry | None = None
+    """These ten are as in `rows.ConsumerRow`."""
     idle_count: int = field(default=-1, compare=False)
     """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
 
@@ -135,6 +136,7 @@ class ConsumerState:
             failed_count=self.failed_count,
             open_turns=tuple(sorted(self.open_turns.items())),
             rates=self.rates,
+            first_expiry=self.first_expiry,
         )
 
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
@@ -441,6 +443,7 @@ def add_consumer(state: State, topic: TopicState, name: str, row: ConsumerRow) -
     consumer.messages_per_key, consumer.key_index = row.messages_per_key, row.key_index
     consumer.retries, consumer.failed_count = list(row.retries), row.failed_count
     consumer.open_turns, consumer.rates = dict(row.open_turns), row.rates
+    consumer.first_expiry = row.first_expiry
     topic.retry_count += consumer.retry_count
     topic.consumers[name] = consumer
     return consumer

@@ -57,7 +57,7 @@ class RetentionScanner:
         self.is_over = False
         """Whether the topic exceeds a limit of age or size that an ApplyRetention enforces."""
         self.is_full = False
-        """Whether it exceeds its size, and the scan has found all its settled messages for a DropOverflow."""
+        """Whether it exceeds its size with its settled messages, so that a DropOverflow is due."""
         self._version, self._appended = topic.version, (0, 0)
         self.is_done = False
         self._index, self._limits = machine.id_index, machine.limits
@@ -104,7 +104,7 @@ class RetentionScanner:
     def full_topic(self) -> FullTopic:
         """The results for a DropOverflow, if `is_full` is set."""
         scan = keeping.RetentionScan(self.topic.name, self.topic.number, self._index, self._sorted_acked(), [], [])
-        return FullTopic(scan, self.settled.found, self._version, self._appended)
+        return FullTopic(scan, self.settled.found, self._version, self._appended, self.settled.unseen)
 
     def _sorted_acked(self) -> list[tuple[int, int, int]]:
         """A command may end before the last level, so those with the most to trim go first."""
@@ -147,7 +147,7 @@ class RetentionScanner:
         if self._finds_settled and consumers and removes_settled(state, topic):
             yield from self.settled.run(self._acked, is_urgent=is_too_large)
             if drops_by_scan(state, topic):
-                self.is_full = is_too_large and not self.settled.has_more
+                self.is_full = is_too_large
             elif is_too_large and (self.settled.has_more or self.settled.found or self._acked):
                 self.is_over = False  # Before cluster version 10, a command would count the settled messages.
 

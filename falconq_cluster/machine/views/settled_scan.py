@@ -31,8 +31,8 @@ _NOTES_MAX = 5_000
 """The settlements of a level that one scan takes. Sorting them takes about a millisecond."""
 _CHUNK_COUNT = 1_000
 """The number of messages that are checked for one consumer in one step. A single batch may have more."""
-_CHUNKS_MAX = 50
-"""A scan ends after this many chunks, so that what it has found does not wait long."""
+_COST_MAX = 50_000
+"""A scan ends when its chunks have cost this much, so that what it has found does not wait long."""
 _BATCH_COST, _SEEK_COST = 4, 40
 _PIECE_KEYS = 4
 _NEVER_MS = 1 << 62
@@ -108,7 +108,9 @@ class SettledScan:
     """Whether the scan has left settlements that are due for a look."""
     budget: Budget = field(init=False)
     """What a command would have left after removing `found`."""
-    _chunks_left: int = _CHUNKS_MAX
+    unseen: tuple[int, int] = 0, 0
+    """The number and the size of all messages in the levels that have such settlements."""
+    _cost_left: int = _COST_MAX
 
     def __post_init__(self) -> None:
         self.budget = Budget.of(self.machine.limits)
@@ -128,35 +130,35 @@ class SettledScan:
                     settlements.recent.clear()
                 continue
             if settlements is None or settlements.term != self.machine.applied_term:
-                settlements = level.settlements = self._begin(partition, number)
+                whole = [(level.trimmed_base, partition.next_offset)]
+                settlements = level.settlements = Settlements(self.machine.applied_term, whole)
             if settlements.recent or settlements.unvisited:
                 yield from self._see_level(partition, number, settlements, (least, due_ms))
 
-    def _begin(self, partition: PartitionState, number: int) -> Settlements:
-        """Starts a record. Nothing is settled beyond a consumer's cursor, unless it has taken messages out of turn."""
+    def _passed_to(self, partition: PartitionState, number: int) -> int:
+        """Returns an offset from which nothing is settled: that of the slowest cursor without taken messages."""
         end = partition.next_offset
         for consumer in self.consumers:
             cursors = consumer.cursors.get(partition.number, [])
             if number >= len(cursors):
-                end = 0
-            elif not cursors[number].taken_count:
+                return 0
+            if not cursors[number].taken_count:
                 end = min(end, cursors[number].next_offset)
-        return Settlements(self.machine.applied_term, [(partition.levels[number].trimmed_base, end)])
+        return end
 
     def _see_level(
         self, partition: PartitionState, number: int, settlements: Settlements, bounds: tuple[int, int]
     ) -> Iterator[int]:
         """`bounds` are the lowest offset and the latest time of the settlements that need a look."""
         level, (least, due_ms), budget = partition.levels[number], bounds, self.budget
-        if budget.is_spent or self._chunks_left < 1:
-            self.has_more = True
-            return
-        spans, noted_count = self._take_spans(settlements, least, due_ms)
-        yield 1 + noted_count // 2
+        # The slowest consumer notes the messages beyond its cursor again when it settles them.
+        spans, noted_count = self._take_spans(settlements, (least, self._passed_to(partition, number)), due_ms)
+        is_partial = noted_count >= _NOTES_MAX and bool(settlements.recent)
+        yield 1 + noted_count // 2 + len(self.consumers) // 8
         naming, seen_to = _Naming(budget), -1
-        while spans and not budget.is_spent and self._chunks_left > 0:
-            self._chunks_left -= 1
+        while spans and not budget.is_spent and self._cost_left > 0:
             chunk, cost = self._next_chunk(level, spans, least)
+            self._cost_left -= cost + sum(each.settled.bit_length() for each in chunk)
             yield cost
             messages = [each for each in chunk if not each.batch.is_gap]
             for consumer in self.consumers:
@@ -172,23 +174,25 @@ class SettledScan:
                     if not naming.add_gap(each):
                         spans.append((each.batch.base, each.batch.base + 1))
         settlements.unvisited = sorted(spans)
-        self.has_more = self.has_more or bool(spans)
+        if spans or is_partial:
+            self.has_more = True
+            self.unseen = self.unseen[0] + level.retained_count, self.unseen[1] + level.retained_bytes
         if naming.batches:
             budget.enter_level(self.topic)
             names = self.topic.name, self.topic.number, self.index
             self.found.append(SettledBatches(*names, partition.number, number, naming.batches))
 
-    def _take_spans(self, settlements: Settlements, least: int, due_ms: int) -> tuple[list[_Span], int]:
+    def _take_spans(self, settlements: Settlements, within: _Span, due_ms: int) -> tuple[list[_Span], int]:
         """Returns the spans to look at, the last one first, and the number of settlements that this has taken."""
         noted, recent, count = settlements.unvisited, settlements.recent, len(settlements.unvisited)
-        while recent and (recent[0][0] <= due_ms or recent[0][2] <= least):
-            if count >= _NOTES_MAX:
-                self.has_more = True
-                break
+        least, end = within
+        while recent and count < _NOTES_MAX and (recent[0][0] <= due_ms or recent[0][2] <= least):
             noted.append(recent.popleft()[1:])
             count += 1
         spans: list[_Span] = []
-        for start, stop in sorted(span for span in noted if span[1] > max(least, span[0])):
+        for start, stop in sorted(
+            (first, last) for first, noted_end in noted if (last := min(noted_end, end)) > max(least, first)
+        ):
             if spans and start <= spans[-1][1] + NEAR_COUNT:
                 spans[-1] = spans[-1][0], max(spans[-1][1], stop)
             else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Any
 
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, DedupeId
@@ -132,13 +132,16 @@ def problems_of(node: Node) -> list[str]:
 
 
 def stray_gaps(machine: Machine, topic: TopicState) -> list[RecordBatch]:
-    """Returns the gaps that follow another gap, although no cursor keeps the two apart."""
+    """Returns the gaps that follow another gap, although no cursor keeps the two apart or has yet to reach them."""
     found = []
     for partition in topic.partitions if machine.cluster.version >= JOINED_GAPS_VERSION else ():
         cursors = [consumer.cursors_of(partition) for consumer in topic.consumers.values()]
         for number, level in enumerate(partition.levels):
             stops = [at.next_offset for each in cursors for at in (each[number], each[number].indexed) if at]
-            pairs = pairwise(level.batches(machine.reader, level.trimmed_base))
+            end = min((each[number].next_offset for each in cursors if not each[number].taken_count), default=1 << 62)
+            pairs = pairwise(
+                takewhile(lambda batch, end=end: batch.base < end, level.batches(machine.reader, level.trimmed_base))
+            )
             found += [
                 second
                 for first, second in pairs

@@ -24,12 +24,12 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.cleanup import check_cost, is_due
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Retention, TopicSettings
-from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, SETTLED_GAPS_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, OVERFLOW_VERSION, SETTLED_GAPS_VERSION
 from falconq_cluster.machine.views import reading
 from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.costs import bounded
-from tests.unit.machine.helpers import append, node_of_version, problems_of
+from tests.unit.machine.helpers import append, node_of_version, problems_of, pull
 from tests.unit.machine.mixed.run import StragglerRun
 
 NONCE = bytes(16)
@@ -275,6 +275,21 @@ def test_a_fair_consumer_passes_a_long_gap_in_bounded_steps():
     node.reload()
     pulls = [lease(node, 1, "late") for _ in range(6)]
     assert (pulls[:2], [*chain(*pulls)]) == ([[0], []], [0, 20_001])
+
+
+def test_a_limit_holds_although_one_consumer_settles_in_hundreds_of_levels_beside_an_idle_one():
+    node = work_queue(OVERFLOW_VERSION, partitions=200, overflow=DROP_OLDEST, messages=990)
+    node.result(SetConsumer(0, "t", "idle", ConsumerSettings()))
+    for partition in range(200):
+        node.publish(*"abcde", partition=partition)
+    node.result(remove_settled_now(node.machine, "t", node.now_ms))
+    for partition in range(200):
+        node.publish("f", partition=partition)
+        node.result(pull(2, partition=partition))
+    for _ in range(3):
+        node.result(pull(1000))
+        node.result(remove_settled_now(node.machine, "t", node.now_ms))
+    assert node.views.topic("t").retained_count == 990
 
 
 def test_workers_that_keep_a_few_messages_agree_with_the_model():

@@ -63,7 +63,7 @@ from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
-from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION, MOVED_IDS_VERSION
 from falconq_cluster.machine.views.retention_scan import is_due as is_trimmable
 from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
@@ -317,6 +317,9 @@ class Run:
                 is_owed = any(message in each.waiting or message in each.in_flight for each in consumers)
                 needed[batch] = needed.get(batch) or is_owed or message in replayed or message.is_cancelled
             assert all(needed.values()), f"settled batches of {name} are left: {needed}"
+            for message in topic.retained if topic.first_version >= MOVED_IDS_VERSION else ():
+                found = [each.offset for each in self.node.views.messages.locate(name, *message.id) if each]
+                assert message.is_cancelled or found == [message.offset], f"{message} is not found by its id"
             assert not (stray := stray_gaps(self.node.machine, topic.state)), (
                 f"{name} has gaps that are not joined: {stray}"
             )
