@@ -28,6 +28,8 @@ class Rows(msgspec.Struct, frozen=True):
     is_caught_up: bool
     sent_bytes: int
     total_bytes: int
+    now_ms: int = 0
+    """The source's log time when it made the page, which a quiet source has not stored. Release 0.3.0 sends none."""
 
 
 @dataclass(slots=True)
@@ -53,6 +55,8 @@ class Exports:
         local.check_available()
         if target_version < local.state.cluster.version:
             raise refused(f"{local.name} has a later cluster version than the target; upgrade the target first")
+        if local.state.clock.shift is not None:
+            raise refused(f"{local.name} is still moving its delayed messages after a reset of its clock")
         if attempt not in self._running and not sequence:
             self._begin(families, attempt, target)
         running = self._running.get(attempt)
@@ -65,7 +69,8 @@ class Exports:
             page, finish = export.next_page(local.raft.elapsed_ms())
             if export.is_caught_up:
                 self._check(families)  # The families may have been linked to others, or moved, since the first page.
-            running.last = Rows(page, finish, export.is_caught_up, export.sent_bytes, export.total_bytes())
+            sizes = export.sent_bytes, export.total_bytes()
+            running.last = Rows(page, finish, export.is_caught_up, *sizes, local.raft.log_time_ms())
         return running.last
 
     def _begin(self, families: tuple[str, ...], attempt: bytes, target: int) -> None:

@@ -39,6 +39,9 @@ LOOK_MS = 100
 BACKOFF_MS, BACKOFF_MS_MAX = 250, 30_000
 AHEAD_MS_MAX = 60_000
 """A page raises the target's log time to the source's, so a source whose clock is further ahead is refused."""
+BEHIND_MS_MAX = 3_600_000
+"""A target whose clock is further ahead is refused too, because delays and times to live would end early there."""
+_SET_CLOCKS = "correct the machines' clocks, and run 'falconq cluster reset-clock --shard' for the shard that is ahead"
 BUSY_WAIT_MS = 2000
 """A page waits at most this long for a busy store, so that the copy ends although others keep the store busy."""
 ATTEMPT_BYTES = 16
@@ -171,7 +174,12 @@ class Importer:
             call = GetRows(
                 families=families, attempt=attempt, sequence=sequence, target=target, version=version, position=position
             )
-            return await _retried(lambda: pool.call(call, Rows, STEP_MS), once=not sequence)
+            rows = await _retried(lambda: pool.call(call, Rows, STEP_MS), once=not sequence)
+            if rows.now_ms and (behind_ms := local.raft.log_time_ms() - rows.now_ms) > BEHIND_MS_MAX:
+                raise refused(
+                    f"the clock of {local.name} is {behind_ms // 1000} s ahead of the source's; {_SET_CLOCKS}"
+                )
+            return rows
 
         rows = await fetch(0)
         while rows.finish is None:
@@ -210,7 +218,7 @@ class Importer:
         if not local.raft.is_leader:
             raise refused("another member leads now")
         if (ahead_ms := operation.log_time_ms - local.raft.log_time_ms()) > AHEAD_MS_MAX:
-            raise refused(f"the source's clock is {ahead_ms // 1000} s ahead of that of {local.name}; set the clocks")
+            raise refused(f"the source's clock is {ahead_ms // 1000} s ahead of that of {local.name}; {_SET_CLOCKS}")
         await _retried(lambda: local.propose(operation, local.clock.monotonic_ms() + STEP_MS))
 
     async def _end(self, fences: tuple[Home, ...], *, is_complete: bool) -> None:

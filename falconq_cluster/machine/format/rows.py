@@ -241,7 +241,7 @@ class QueueRow(Row, frozen=True):
 
 
 class TopicRow(Row, frozen=True):
-    later_count: ClassVar[int] = 8
+    later_count: ClassVar[int] = 9
     number: int
     created_ms: int
     config: TopicConfig
@@ -267,6 +267,8 @@ class TopicRow(Row, frozen=True):
     """The end of each partition when the topic's last SQS queue was deleted. The next queue starts there."""
     first_number: int = 0
     """The number that it had in the shard that created it, which SQS receipts name. It is 0 if it has never moved."""
+    redrive_index: int = 0
+    """Dead letters with a lower index in their id predate the redrive, even after a reset of the clock."""
 
 
 class DeletionRow(Row, frozen=True):

@@ -35,6 +35,17 @@ def note_jump(tx: Transaction, last: MetaRow) -> None:
         _store(tx, replace(clock, jumps=jumps[-JUMPS_MAX:]))
 
 
+def adopt_jumps(tx: Transaction, source: ClockRow) -> None:
+    """Adds the jumps of a shard whose messages arrive here. A period that both have jumped over counts once."""
+    jumps: list[tuple[int, int]] = []
+    for start_ms, end_ms in sorted((*tx.state.clock.jumps, *source.jumps)):
+        if jumps and start_ms <= jumps[-1][1]:
+            jumps[-1] = jumps[-1][0], max(jumps[-1][1], end_ms)
+        else:
+            jumps.append((start_ms, end_ms))
+    _store(tx, replace(tx.state.clock, jumps=tuple(jumps[-JUMPS_MAX:])))
+
+
 def note_future_stamp(tx: Transaction) -> None:
     """Notes that messages have come from a shard whose clock was set back."""
     if tx.state.cluster.version >= CLOCK_STEPS_VERSION and tx.state.clock.set_back_ms != tx.log_time_ms:

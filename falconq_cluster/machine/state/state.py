@@ -190,7 +190,8 @@ class TopicState:
     edited_ms: int = 0
     queue_ends: tuple[int, ...] = ()
     first_number: int = 0
-    """These eleven are as in `rows.TopicRow`."""
+    redrive_index: int = 0
+    """These twelve are as in `rows.TopicRow`."""
     sqs: QueueRow | None = None
     """If this is set, the topic has the consumer `SQS_CONSUMER`."""
     retained_count: int = 0
@@ -263,6 +264,7 @@ class TopicState:
             self.sqs,
             self.queue_ends,
             self.first_number,
+            self.redrive_index,
         )
 
     def configure(self, config: TopicConfig, version: int) -> None:
@@ -419,7 +421,7 @@ def add_topic(state: State, name: str, row: TopicRow) -> TopicState:
     topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
     topic.quotas, topic.purged_to, topic.queue_ends = row.quotas, row.purged_to, row.queue_ends
     topic.tombstone_count, topic.fairness, topic.edited_ms = row.tombstone_count, row.fairness, row.edited_ms
-    topic.first_number = row.first_number
+    topic.first_number, topic.redrive_index = row.first_number, row.redrive_index
     state.set_queue(topic, row.sqs)
     state.topics[name] = topic
     return topic

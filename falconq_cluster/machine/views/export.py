@@ -73,6 +73,8 @@ class Export:
                 break
         else:
             self.is_caught_up = True
+            if self.machine.state.clock.jumps:  # The messages' ages must leave them out in the target too.
+                rows.append((keys.CLOCK, encode_row(self.machine.state.clock)))
         head = NO_DEADLINE, self._families, self._attempt
         page = ImportRows(*head, self.page_count, self.machine.log_time_ms, elapsed_ms, rows)
         self.page_count += 1

@@ -20,6 +20,7 @@ from tests.unit.machine.edits import cancel, change
 from tests.unit.machine.helpers import START_MS, append, node_of_version, problems_of
 from tests.unit.machine.keyed import Worker, catch_up, keyed_node, put, set_topic
 from tests.unit.machine.retention import kept, refused, topic, trim
+from tests.unit.machine.shard_pair import ShardPair
 
 DAY_MS = 86_400_000
 YEAR_MS = 365 * DAY_MS
@@ -164,3 +165,30 @@ def test_dead_letters_with_stamps_in_the_future_are_redriven():
     set_back(node)
     node.command(Redrive(0, "t", 10))
     assert worker.pull() == ["a1"]
+
+
+def test_a_slow_redrive_goes_on_when_log_time_passes_the_stamps_from_before_a_step_back():
+    node = keyed_node()
+    node.step(5000)
+    node.command(put(*(f"a{number}" for number in range(10))))
+    worker = Worker(node)
+    worker.settle(SettleKind.REJECT, *worker.pull(10))
+    node.command(Expire([("t", "c")], []))
+    set_back(node, 5000)
+    assert node.result(Redrive(0, "t", 10, rate=1)).count == 10
+    for _ in range(10):
+        node.now_ms += 1000
+        node.command(Expire([], [name for name, each in node.machine.state.topics.items() if each.redrive_left]))
+    assert len(worker.pull(10)) == 10
+
+
+def test_a_move_to_a_shard_that_knows_nothing_of_a_jump_removes_no_message():
+    pair = ShardPair(["t"])
+    topic(pair.home, Retention(ms=DAY_MS))
+    pair.home.publish("old")
+    pair.home.step(20 * DAY_MS)
+    pair.other.now_ms += 20 * DAY_MS
+    pair.home.publish("new")
+    pair.move()
+    assert kept_after(pair.home, DAY_MS - 1) == ["old", "new"]
+    assert kept_after(pair.home, 1) == []

@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.edit import RedriveMessage
 from falconq_cluster.machine.delivery.rates import wait_ms
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import Record, pack_record
+from falconq_cluster.machine.format.records import Record, pack_record, read_batch_header
 from falconq_cluster.machine.format.rows import RedriveRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     CONSUMER,
@@ -41,7 +41,7 @@ from falconq_cluster.machine.state.levels import Cursor, LevelState
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION, LEGACY_DATA_VERSION
+from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION, CLOCK_STEPS_VERSION, LEGACY_DATA_VERSION
 
 RATE_MAX = 10_000
 """Messages a second: about what redrives without a rate reach."""
@@ -79,6 +79,7 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
     if count or dead_topic.redrive_left:
         dead_topic.redrive_left, dead_topic.redrive_to = count, topic.name
         dead_topic.redrive = RedriveRow(tx.log_time_ms, operation.rate, _ONE, tx.elapsed_ms)
+        dead_topic.redrive_index = tx.id_index if tx.state.cluster.version >= CLOCK_STEPS_VERSION else 0
         redrive_on(tx, dead_topic)
         if dead_topic.redrive_left:
             tx.events.append(LeftUndone((), (name,)))
@@ -155,7 +156,7 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
         moved_to = _legacy_cursor(tx, dead_topic, *place).next_offset
         while level.retained_count:
             batch = trimming.first_batch(place, level)
-            if tx.state.clock.published_ms(batch.stamp_ms, tx.log_time_ms) > dead_topic.redrive.until_ms:
+            if _is_after_redrive(tx, dead_topic, level, batch):
                 break
             offset = max(level.trimmed_to, batch.base)
             is_gone = offset < moved_to or batch.is_cancelled or batch.is_expired(tx.log_time_ms)
@@ -176,6 +177,16 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
             count += 1
     mover.close()
     return count, False
+
+
+def _is_after_redrive(tx: Transaction, dead_topic: TopicState, level: LevelState, batch: keys.RecordBatch) -> bool:
+    """Whether the batch's messages died after the redrive began, so that they stay."""
+    if tx.state.clock.published_ms(batch.stamp_ms, tx.log_time_ms) <= dead_topic.redrive.until_ms:
+        return False
+    if not tx.state.clock.set_back_ms:
+        return True
+    index = batch.entered_index or read_batch_header(tx.stored(keys.batch_key(level.prefix, batch))).log_index
+    return index >= dead_topic.redrive_index
 
 
 def _legacy_cursor(tx: Transaction, dead_topic: TopicState, partition: int, level: int) -> Cursor:

@@ -31,8 +31,8 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic
 from falconq_cluster.machine.events import DirectoryChanged, KeysExpired, Scheduled, TopicChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Waiting
-from falconq_cluster.machine.format.rows import ArrivalRow, DeletionRow, Staging, TopicRow, decode_row
-from falconq_cluster.machine.operations.clock import SHIFTING, note_future_stamp
+from falconq_cluster.machine.format.rows import ArrivalRow, ClockRow, DeletionRow, Staging, TopicRow, decode_row
+from falconq_cluster.machine.operations.clock import SHIFTING, adopt_jumps, note_future_stamp
 from falconq_cluster.machine.operations.homes import topics_of
 from falconq_cluster.machine.operations.imports.pauses import follow_fence, pause
 from falconq_cluster.machine.operations.imports.translation import translated_pair, translated_topic
@@ -132,6 +132,9 @@ def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
     tx.log_time_ms = max(tx.log_time_ms, operation.log_time_ms)
     numbers = dict(staging.numbers)
     for key, value in operation.rows:
+        if key == keys.CLOCK:
+            adopt_jumps(tx, decode_row(value or b"", ClockRow))
+            continue
         waiting = keys.read_due_key(key) if key.startswith(keys.DUE) else None
         of_source = keys.read_topic_number(key) if waiting is None else waiting.topic
         if of_source not in numbers:
