@@ -24,7 +24,8 @@ from falconq_cluster.machine.state.ordering_keys import OrderingKeys
 from falconq_cluster.machine.state.timeline import Timeline
 
 _SLACK = 64
-"""A heap is rebuilt when it has more entries than twice the messages in flight, plus this."""
+"""A heap is rebuilt when it has more entries than up to twice the messages in flight, plus this. The heaps grow
+together, so each has its own factor: otherwise one entry would rebuild them all."""
 
 _Entry = tuple[int, int, int]
 """(time, partition, offset)."""
@@ -473,7 +474,7 @@ class InFlight:
         """Add it to the heap of its priority, or to that of dying messages."""
         heap = self._heap(held)
         heappush(heap, held.entry)
-        if len(heap) > 2 * len(self._held) + _SLACK:
+        if len(heap) > 7 * len(self._held) // 4 + _SLACK:
             heap[:] = [other.entry for other in self._held.values() if self._is_in(other, heap)]
             heapify(heap)
         if not held.may_die:
@@ -500,7 +501,7 @@ class InFlight:
     def _add_place(self, partition: int, level: int, offset: int) -> None:
         offsets = self._places.setdefault((partition, level), [])
         heappush(offsets, offset)
-        if len(offsets) > 2 * len(self._held) + _SLACK:
+        if len(offsets) > 3 * len(self._held) // 2 + _SLACK:
             there = (h.offset for h in self._held.values() if (h.partition, h.row.level) == (partition, level))
             offsets[:] = [*there, offset]
             heapify(offsets)
