@@ -11,7 +11,8 @@ import pytest
 
 from chaos.cluster.pods import CLOCK_POSITION, build_shim
 from falconq_cluster.client import AsyncClient
-from tests.cluster.waiting import until
+from tests.cluster.sharded import sharded
+from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 HOUR_S, YEAR_S = 3600, 365 * 86_400
 HOUR_MS = 1000 * HOUR_S
@@ -110,6 +111,38 @@ async def test_a_node_that_started_a_year_ahead_keeps_its_messages_and_is_set_ba
             return [each["message"] for each in await cluster.read_all(node, "jobs")] == ["before", "ahead", "delayed"]
 
         await until("the delayed message has entered", are_all_there)
+
+
+async def test_a_family_does_not_move_into_a_shard_whose_clock_is_far_ahead(tmp_path, http, shim):
+    with sharded(tmp_path, http) as shards:
+        await shards.form(1, 1)
+        await shards.place(jobs="shard-0")
+        target, clocks = shards["shard-1"], Clocks(shards["shard-1"], shim)
+        target.kill_all()
+        clocks.set(YEAR_S)
+        await clocks.start()
+        async with AsyncClient(shards.node().url, timeout_s=DEADLINE_SECONDS) as client:
+            await client.publish("f1", "ahead")
+            await client.publish("jobs", "for a day", ttl_ms=24 * HOUR_MS)
+            await shards.run("shard", "move", "jobs", "shard-1", "--no-wait")
+
+            async def error():
+                return next((move.error for move in await client.moves("shard-1")), None)
+
+            assert "reset-clock" in await until("the move is refused", error)
+            clocks.set(0)
+
+            async def has_noticed():
+                return (await client.cluster(shard="shard-1")).log_time_ahead_ms > HOUR_MS
+
+            await until("the shard has read its corrected clock", has_noticed)
+            await shards.run("cluster", "reset-clock", "--shard", "shard-1", "--yes")
+
+            async def has_moved():
+                return (await client.home("jobs")).shard == "shard-1"
+
+            await until("the family has moved", has_moved)
+            assert [each.message for each in await client.pull("jobs", "c")] == ["for a day"]
 
 
 @pytest.mark.parametrize("stop", ["terminate", "kill"])
