@@ -9,9 +9,10 @@ tests/unit/test_help.py lists the names of Typer that may be used.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, TypeVar, get_args
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -111,7 +112,9 @@ def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
     sections: dict[str, list[tuple[str, str]]] = {}
     for name, each in getattr(command, "commands", {}).items():
         sections.setdefault(_panel(each, "Commands"), []).append((name, each.help.partition("\n")[0]))
-    annotations = get_type_hints(command.callback) if command.callback else {}
+    # From Python 3.14 on, a wrapper does not get the annotations that were assigned to the wrapped function.
+    parameters = inspect.signature(command.callback, eval_str=True).parameters.values() if command.callback else ()
+    annotations = {each.name: each.annotation for each in parameters}
     for each in _visible(command, ctx):
         if each.param_type_name == "argument":
             sections.setdefault("Arguments", []).append((_name(each), _description(each)))

@@ -7,7 +7,7 @@ import asyncio
 from falconq_cluster.client import AsyncClient, NewMessage
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
-LEASED, PULLED, WORKERS = 20_000, 400, 100
+LEASED, PULLED, WORKERS = 20_000, 400, 300
 
 
 async def test_retried_pulls_find_their_leases_behind_twenty_thousand_others(make_cluster, http):
