@@ -106,7 +106,7 @@ spec:
             severity: warning
           annotations:
             summary: Log time is {{ $value }} s off the clock of {{ $labels.instance }}.
-            description: Timestamps, delays, times to live and schedules run by log time, which follows the clocks of a majority. If one node differs, its clock is wrong, and log time is not affected. If log time is ahead on all nodes, a majority's clocks were wrong.
+            description: Timestamps, delays, times to live and schedules run by log time, which follows the clocks of a majority. If one node differs, only its own clock is wrong. If log time is ahead on all nodes, a majority's clocks were wrong.
             runbook: Check time synchronisation on all nodes (chronyc tracking, timedatectl). Once the clocks are right, log time steps forward by itself, but comes back by only 3 s a minute. If it is far ahead, run falconq cluster reset-clock.
         - alert: FalconQLagGrows
           expr: >-
