@@ -147,6 +147,7 @@ async def test_every_command_on_the_page_works_as_it_stands(browser: Browser) ->
             status, _error = await process.communicate()
             # Without access control there are no tokens: none is created, revoked or found.
             is_refused = "/v1/tokens/" in command or (" -X " in command and "/v1/tokens" in command)
+            is_refused &= not command.endswith("/schedules'")  # Schedules outlive their token.
             # This cluster has one shard, and no address for others.
             is_of_shards = "/v1/shards" in command or "/v1/families" in command
             is_refused |= is_of_shards and (" -X " in command or "/shard-1" in command)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from enum import Enum
-from heapq import heapify, heappop, heappush, heapreplace
+from heapq import heapify, heappop, heappush
 from operator import attrgetter
 
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
@@ -233,14 +233,14 @@ class InFlight:
         """Returns the next message that belongs in the store at this time, which may be after the last `advance`."""
         heap = self._idle
         while heap and heap[0][0] <= now_ms:
-            held = self._held.get(heap[0][1:])
-            at_ms = None if held is None else self.idle_from(held)
-            if at_ms is None:
+            entry = heappop(heap)
+            while heap and heap[0] == entry:  # An ordered key's first message is added for each change of the key.
                 heappop(heap)
-            elif at_ms == heap[0][0]:
-                return held
-            else:
-                heapreplace(heap, (at_ms, heap[0][1], heap[0][2]))
+            held = self._held.get(entry[1:])
+            if held is not None and (at_ms := self.idle_from(held)) is not None:
+                heappush(heap, (at_ms, held.partition, held.offset))
+                if at_ms == entry[0]:
+                    return held
         return None
 
     def _watch_idle(self, held: InFlightMessage) -> None:
