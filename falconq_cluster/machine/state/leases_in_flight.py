@@ -247,7 +247,9 @@ class InFlight:
         heap = self._idle
         heappush(heap, (held.row.until_ms if held.row.nonce else 0, held.partition, held.offset))
         if len(heap) > 2 * len(self._held) + _SLACK:
-            heap[:] = [(each.idle_ms or 0, each.partition, each.offset) for each in self._held.values()]
+            # A message that is held back is added when it becomes the first of its key.
+            watched = (each for each in self._held.values() if not each.is_held_back or each.row.is_blocked)
+            heap[:] = [(each.row.until_ms if each.row.nonce else 0, each.partition, each.offset) for each in watched]
             heapify(heap)
 
     def numbered(self) -> list[InFlightMessage]:
