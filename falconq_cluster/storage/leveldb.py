@@ -81,6 +81,12 @@ class _LevelReader:
         self._source = source
         self._on_trouble = on_trouble
         self._iterators: WeakSet[Any] = WeakSet()
+        self._empty: dict[bytes, tuple[bytes, bytes | None]] = {}
+        """By first byte, the start of the last scan that found nothing and the next key after it, until a write.
+
+        LevelDB steps over deleted keys up to the next live one, even far beyond the end of a scan. Without this, each
+        of many small scans would step over the same deleted keys.
+        """
 
     def _translated(self, error: Exception) -> Exception:
         """The error to raise for one of the library's; damage and failed reads also go to `on_trouble`."""
@@ -98,16 +104,20 @@ class _LevelReader:
         return value
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        if start >= stop:
+        if self._is_known_empty(start, stop):
             return iter(())
         pairs = self._iterator(start, stop, reverse=reverse)
         return self._to_the_end(pairs, start, takewhile(lambda pair: pair[0] >= start, pairs) if reverse else pairs)
 
     def scan_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
-        if start >= stop:
+        if self._is_known_empty(start, stop):
             return iter(())
         found = self._iterator(start, stop, reverse=reverse, include_value=False)
         return self._to_the_end(found, start, takewhile(lambda key: key >= start, found) if reverse else found)
+
+    def _is_known_empty(self, start: bytes, stop: bytes) -> bool:
+        known = self._empty.get(start[:1])
+        return start >= stop or (known is not None and known[0] <= start and (known[1] is None or stop <= known[1]))
 
     def _iterator(self, start: bytes, stop: bytes, *, reverse: bool, include_value: bool = True) -> Any:
         """The library's iterator. A reversed one gets no start: with one, it misses a single key equal to the start."""
@@ -132,6 +142,7 @@ class _LevelReader:
             if first is None:
                 raw = self._source.raw_iterator(verify_checksums=True)
                 raw.seek(start)
+                self._empty[start[:1]] = start, raw.key() if raw.valid() else None
                 raw.close()
                 return
             yield first
@@ -143,6 +154,7 @@ class _LevelReader:
     def retire(self) -> None:
         """End all reads and close their iterators: LevelDB must have none left when it is closed."""
         self._source = _Retired(self._path)
+        self._empty.clear()
         for iterator in list(self._iterators):
             iterator.close()
         self._iterators.clear()
@@ -235,6 +247,7 @@ class LevelStore(_LevelReader):
         if self._is_compacting:
             changes = [*changes, (_MARKER + next(self._marker_numbers).to_bytes(8, "big"), None)]
         self._write(self._source, changes)
+        self._empty.clear()
 
     def _write(self, database: Any, changes: Sequence[Change]) -> None:
         try:

@@ -11,6 +11,7 @@ from functools import partial
 from tempfile import TemporaryDirectory
 from threading import Event
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -414,3 +415,15 @@ def test_flush_syncs_the_table_then_the_directory_and_the_manifest(tmp_path: Pat
     manifest = next(at for at, line in enumerate(syncs) if "MANIFEST-" in line)
     assert table < directory < manifest
     assert not [line for line in syncs if "= -1" in line]
+
+
+def test_empty_scans_step_over_the_deleted_keys_behind_them_once(tmp_path: Path) -> None:
+    store = LevelStore.open(str(tmp_path / "store"))
+    store.write([*((b"b%d" % number, None) for number in range(100)), (b"c", b"1")])
+    with patch.object(store, "_iterator", wraps=store._iterator) as seeks:
+        assert not [key for number in range(9) for key in store.scan_keys(b"a%d" % number, b"a%d" % (number + 1))]
+    assert seeks.call_count == 1
+    assert list(store.scan(b"a5", b"c0")) == [(b"c", b"1")]
+    store.write([(b"a7", b"2")])
+    assert list(store.scan(b"a7", b"a8")) == [(b"a7", b"2")]
+    store.close()
