@@ -51,7 +51,7 @@ def repeats_taken_messages() -> Patches:
         assert calls[self] < 10_000, "a pull never ends"
         return take(self, *arguments)
 
-    return [(Queue, "_untaken_count", lambda self, count: count), (Queue, "take", bounded)]
+    return [(Queue, "_untaken_count", lambda self, batch, offset: batch.end - offset), (Queue, "take", bounded)]
 
 
 def edits_taken_messages() -> Patches:
