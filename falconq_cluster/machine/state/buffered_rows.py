@@ -11,7 +11,7 @@ from falconq_cluster.storage.store import Change, Reader
 class BufferedRows:
     """Reads rows by key or in key order, and collects their changes."""
 
-    __slots__ = ("_added", "_changed", "_new", "_reader")
+    __slots__ = ("_added", "_changed", "_new", "_reader", "_scans")
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
@@ -20,6 +20,11 @@ class BufferedRows:
         """The keys that have a value in `_changed`, in order."""
         self._new: set[bytes] = set()
         """The keys that the store does not have, so that deleting them writes nothing."""
+        self._scans: dict[bytes, tuple[bytes, bytes | None, Iterator[bytes]]] = {}
+        """By its stop, the last scan: its start, the key that it has reached, and the keys after that one.
+
+        An entry asks for hundreds of successive keys, and a new scan costs far more than a step of an open one.
+        """
 
     def get(self, key: bytes) -> bytes | None:
         return self._changed[key] if key in self._changed else self._reader.get(key)
@@ -46,8 +51,20 @@ class BufferedRows:
         """Returns the first key with start <= key < stop. The store steps over deleted keys, so keep `start` close."""
         position = bisect_left(self._added, start)
         added = self._added[position] if position < len(self._added) and self._added[position] < stop else None
-        stored = (key for key in self._reader.scan_keys(start, added or stop) if key not in self._changed)
-        return next(stored, added)
+        stored = self._first_stored(start, stop)
+        return stored if added is None or (stored is not None and stored < added) else added
+
+    def _first_stored(self, start: bytes, stop: bytes) -> bytes | None:
+        """Returns the first key of the store in this range that the entry has not changed."""
+        begun, key, rest = self._scans.get(stop) or (stop, None, iter(()))
+        while key in self._changed:
+            key = next(rest, None)
+        if start < begun or (key is not None and key < start):
+            begun, rest = start, self._reader.scan_keys(start, stop)
+            key = next((each for each in rest if each not in self._changed), None)
+        self._scans[stop] = begun, key, rest
+        return key
 
     def changes(self) -> Iterator[Change]:
+        self._scans.clear()
         return iter(self._changed.items())
