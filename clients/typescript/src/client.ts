@@ -38,8 +38,6 @@ import { Worker } from "./worker/worker.js";
 export type { ClientOptions };
 
 type Schemas = components["schemas"];
-/** The `id` of a publish can be passed as it is. If it is null, the call throws a `TypeError`. */
-type JobId = Published["id"];
 
 /** The number of ids that one request can name. */
 const IDS_MAX = 400;
@@ -145,7 +143,7 @@ export class Client {
   }
 
   /** Returns the present state of the job whose publish has returned this id. Unlike `wait`, it returns a failed job. */
-  async job<R = unknown>(topic: string, id: JobId, { consumer, ...call }: JobOptions = {}): Promise<JobInfo<R>> {
+  async job<R = unknown>(topic: string, id: string, { consumer, ...call }: JobOptions = {}): Promise<JobInfo<R>> {
     return await lookUp(this.#jobReader(topic, id, consumer), undefined, call);
   }
 
@@ -155,9 +153,9 @@ export class Client {
    * It throws `JobFailed` if the job has ended in another way, `JobUnknown` if its outcome is not kept, and
    * `WaitTimeout` at most a second after `timeoutMs`, which may be `Infinity`.
    */
-  async wait<R = unknown>(topic: string, id: JobId, options: JobOptions = {}): Promise<JobInfo<R>> {
+  async wait<R = unknown>(topic: string, id: string, options: JobOptions = {}): Promise<JobInfo<R>> {
     const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = options;
-    return await waitFor(this.#jobReader(topic, id, consumer), jobName(topic, jobId(id)), timeoutMs, signal);
+    return await waitFor(this.#jobReader(topic, id, consumer), jobName(topic, id), timeoutMs, signal);
   }
 
   /** Yields the consumer's jobs that have a status. `timeoutMs` applies to each page. */
@@ -262,7 +260,7 @@ export class Client {
     }
   }
 
-  #jobReader(topic: string, id: JobId, consumer: string | undefined): ReadJob {
+  #jobReader(topic: string, id: string, consumer: string | undefined): ReadJob {
     const path = `${topicPath(topic)}/messages/${jobId(id)}`;
     return (waitMs, call) => this.#read(topic, { ...call, waitMs, path: path + query({ consumer, waitMs, ...FRESH }) });
   }

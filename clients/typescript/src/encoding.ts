@@ -11,9 +11,9 @@ export function segment(name: string): string {
 }
 
 /** Returns a job's id. A number is refused, because 52.10 would name the job 52.1. */
-export function jobId(id: string | null): string {
+export function jobId(id: string): string {
   if (typeof id === "string" && MESSAGE_ID.test(id)) return id;
-  const shown = typeof id === "string" || id === null ? JSON.stringify(id) : `a value of type ${typeof id}`;
+  const shown = typeof id === "string" ? JSON.stringify(id) : `a value of type ${typeof id}`;
   throw new TypeError(`${shown} is not the id of a job; use the string that its publish returned, such as "52.0"`);
 }
 
