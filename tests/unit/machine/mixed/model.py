@@ -649,7 +649,9 @@ class Model:
         elif isinstance(operation, RemoveSettled):
             assert all(self._is_settled(topic, each) for each in live), f"some of {live} are not settled"
         elif isinstance(operation, Redrive | Expire) and state.is_dead_letters:
-            self._moving.update(each.body for each in live)
+            # A redrive also takes what a step back of the clock has revived.
+            moved = (each for each in trimmed if not (each.is_cancelled or 0 < each.expires_ms <= self._tx.log_time_ms))
+            self._moving.update(each.body for each in moved)
         else:
             assert isinstance(operation, Purge | PurgeQueue), f"{live} have vanished"
             assert operation.topic == state.name
