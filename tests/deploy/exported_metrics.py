@@ -22,6 +22,7 @@ def exported() -> set[str]:
     metrics.consumer_is_rate_limited.add("t", "c", value=1)
     metrics.consumer_long_job.add("t", "c", value=1)
     metrics.schedule_skipped.add("t", "s", value=1)
+    metrics.moves.add("failed", value=1)
     metrics.schedule_runs("refused").inc()
     metrics.consumer_lag.add("t", "c", "low", value=1)
     metrics.consumer_oldest_age.add("t", "c", "low", value=1)
