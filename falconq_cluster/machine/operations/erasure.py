@@ -40,6 +40,7 @@ class _Taken:
     seeks_left: int
     size_bytes: int = 0
     ranges: list[tuple[bytes, bytes]] = field(default_factory=list)
+    delayed_keys: set[bytes] = field(default_factory=set)
 
     @property
     def is_full(self) -> bool:
@@ -89,7 +90,10 @@ def _trim_deletion(tx: Transaction, number: int, deletion: DeletionRow, taken: _
                 taken.keys_left -= len(tx.job_pages) - pages_before
             if waiting is not None:
                 tx.delete(keys.due_key(waiting))
-                tx.state.delays.removed(waiting.record_count)
+                # After a move, two purges of a topic cover the same keys, and the store shows them to both.
+                if key not in taken.delayed_keys:
+                    taken.delayed_keys.add(key)
+                    tx.state.delays.removed(waiting.record_count)
                 taken.keys_left -= 1
             elif key.startswith(keys.BATCH):
                 taken.size_bytes += keys.read_batch_key(key).size
