@@ -103,6 +103,8 @@ MOVED_IDS_VERSION = 10
 """An edited message can still be found by its id after its tombstone has become a gap."""
 RELEASED_FIRST_VERSION = 10
 """A released message goes before all failed ones."""
+RESUMED_TURNS_VERSION = 10
+"""A pull that has no room leaves a key's begun turn as it is."""
 RECORDED_MOVES_VERSION = 10
 """The directory records the moves of families, and a copy's topics are loaded by several entries."""
 PURGE_REPAIR_VERSION = 10

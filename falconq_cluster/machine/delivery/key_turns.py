@@ -35,7 +35,7 @@ from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import LONG_TURNS_VERSION, UNGROUPED_ORDER_VERSION
+from falconq_cluster.machine.versions import LONG_TURNS_VERSION, RESUMED_TURNS_VERSION, UNGROUPED_ORDER_VERSION
 
 TURNS_PER_PULL = 10
 """A large pull has about this many turns, because each reads and writes rows of its own, whatever it delivers."""
@@ -208,6 +208,8 @@ class KeyTurns:
         if entry.is_throttled or (not keeps_turn and (count or not room.is_full)):
             self._open_turns.pop(level, 0)
             queues.end_turn(entry, queue)
+        elif open_count and not count and self._tx.state.cluster.version >= RESUMED_TURNS_VERSION:
+            self._open_turns[level] = open_count  # Otherwise the key would begin its turn again.
         if not count:
             skips.steps_left -= ROW_STEPS
             if skips.steps_left < 1 and not self._skips_apart:

@@ -8,8 +8,9 @@ import pytest
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.cluster import RaiseVersion
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, DeleteConsumer, Ordering, SetConsumer
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, DeleteConsumer, Expire, Ordering, SetConsumer
 from falconq_cluster.machine.commands.deliver import LeaseEach, SettleKind
+from falconq_cluster.machine.commands.edit import CancelMessage
 from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.limits import MachineLimits
@@ -77,6 +78,16 @@ def test_deliveries_of_a_hundred_waiting_keys_differ_by_at_most_one_turn(count, 
         waiting = [counts[key] for key, backlog in backlogs.items() if counts[key] < backlog]
         assert max(waiting, default=0) - min(waiting, default=0) <= turn_count
     assert counts == backlogs
+
+
+def test_a_begun_turn_goes_on_where_it_was_after_the_leader_has_looked_for_messages_to_skip():
+    node = keyed_node("key")
+    index = node.command(put(*names("a", 9), *names("b", 9))).index
+    worker = Worker(node)
+    assert worker.pull(30, bytes_max=1) == ["a1"]
+    node.result(CancelMessage(0, "t", index, 1, 0, 1))
+    node.command(Expire([("t", "c")], []))
+    assert worker.pull(30)[:5] == ["a3", "a4", "b1", "b2", "b3"]
 
 
 def test_neighbours_that_turns_deliver_apart_share_a_lease_run_and_are_settled_alone():

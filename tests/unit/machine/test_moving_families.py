@@ -216,3 +216,19 @@ def test_delayed_messages_that_the_purge_mark_of_a_seed_has_hidden_are_delivered
     pair.home.reload()
     assert counted == pair.home.machine.state.topics["t"].delayed_count == 2
     assert (release(0), release(900), problems_of(pair.home)) == (["1"], ["2"], [])
+
+
+def test_delayed_messages_that_two_purges_cover_after_a_move_leave_the_count_once():
+    def delay(count):
+        for _ in range(count):
+            pair.home.result(AppendMany(0, "t", [Part(0, 0, 1, pack_record(b"1"), delay_ms=100)], may_create=True))
+
+    pair = ShardPair(["t"])
+    for _ in range(2):
+        delay(2)
+        pair.home.result(PurgeWithDelayed(0, "t"))
+    delay(3)
+    pair.move()
+    while pair.home.machine.state.deletions:
+        pair.home.command(EraseDeleted())
+    assert (pair.home.machine.state.delays.count, problems_of(pair.home)) == (3, [])

@@ -701,7 +701,7 @@ class Model:
             (index,) = (each.scan.index for each in operation.topics if each.scan.topic == topic.state.name)
             counted = topic.counted_at[index] & topic.retained.keys()
         kept = counted - trimmed
-        kept_bytes = sum(each.size for each in kept) + max(each.size for each in dropped)
+        kept_bytes = sum(each.size for each in kept) + max(each.size for each in {*dropped, *counted & trimmed})
         has_averages = topic.first_version < OVERFLOW_VERSION
         is_needed = 0 < retention.messages <= len(kept) or (
             retention.bytes and (has_averages or kept_bytes > retention.bytes)
