@@ -36,7 +36,7 @@ class Search:
         if message.log_index > self._engine.raft.applied_index + views.state.imports.id_shift:
             return None  # This node has not applied the publish yet.
         if views.messages.keep_ms(views.state.topics[topic], message.log_index, message.number):
-            return next(views.messages.locate(topic, message.log_index, message.number), None)
+            return await self._search(topic, message, deadline_ms)  # This takes one read, and does not wait.
         if self._count >= self._engine.limits.searches_max:
             text = f"{self._count} requests already search for a message by its id; retry a little later"
             raise FalconQError("overloaded", text)
@@ -48,12 +48,14 @@ class Search:
             self._count -= 1
 
     async def _search(self, topic: str, message: MessageId, deadline_ms: int) -> MessagePosition | None:
+        wanted = message.log_index, message.number
         while True:
             views = self._engine.views()
             known_config(views, topic)
-            for position in views.messages.locate(topic, message.log_index, message.number):
-                if position is not None:
-                    return position
+            locator = views.locator(topic, [wanted])
+            for _ in locator.steps():
+                if locator.found:
+                    return locator.found[wanted]
                 await self._service.rest(0)
                 if self._engine.clock.monotonic_ms() >= deadline_ms:
                     text = f"message {message} was not found before the deadline; retry a little later"
@@ -61,4 +63,4 @@ class Search:
                 if not self._engine.views().is_same_as(views):
                     break  # A snapshot replaced the state that was searched.
             else:
-                return None
+                return locator.found.get(wanted)

@@ -1,4 +1,4 @@
-"""Finds the positions of many messages of one topic by their ids.
+"""Finds the positions of messages of one topic by their ids.
 
 Batches entered a level in the order of their ids. So one bisection of each level serves all ids: each probe divides
 them between its two sides, and a stretch that is short for its ids is read through. A search for each id would repeat
@@ -80,9 +80,10 @@ class Locator:
                 entered = (batch.entered_index, batch.entered_id) if batch.log_index else None
                 log_index, first_id = entered or (header.log_index, header.first_id)
                 start = bisect_left(ids, (log_index, first_id))
-                # A gap stands for the messages of several entries, so it says nothing about later ids.
-                end = start if batch.is_gap else bisect_left(ids, (log_index, first_id + batch.record_count))
-                for each in () if entered or batch.is_cancelled else ids[start:end]:
+                # A gap says nothing about later ids, and a batch that entered late has used up none of its entry's.
+                id_count = 0 if batch.is_gap or entered else batch.record_count
+                end = bisect_left(ids, (log_index, first_id + id_count))
+                for each in () if batch.is_cancelled else ids[start:end]:
                     if not level.is_trimmed(offset := batch.base + each[1] - first_id):
                         self._missing.discard(each)
                         self.found[each] = MessagePosition(partition.number, number, offset)

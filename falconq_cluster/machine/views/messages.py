@@ -1,9 +1,6 @@
-"""Views of single messages: search by id, and delivery state per consumer.
+"""Views of single messages, with their delivery state for each consumer. locating.py finds their positions.
 
-Rules:
-- An answer describes the applied index and is valid only until the next `apply`.
-- A search runs in steps of one level and partition, so other work can run in between.
-- Batches entered a level in the order of their ids, so a message is found by bisection.
+An answer describes the applied index, and is valid only until the next `apply`.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ from falconq_cluster.machine.format.records import as_json, iter_records, read_b
 from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row
 from falconq_cluster.machine.operations.delayed.waiting import find_waiting
 from falconq_cluster.machine.operations.splitting import find_placed
-from falconq_cluster.machine.state.levels import LevelState, PartitionState
+from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition, MessageStates
 from falconq_cluster.machine.views.reading import DeliveredMessage, read_messages
@@ -54,31 +51,6 @@ class MessageViews:
         self._state = state
         self._reader = reader
         self._ahead_ms = ahead_ms
-
-    def locate(self, topic: str, log_index: int, number: int) -> Iterator[MessagePosition | None]:
-        """Search the message "<log_index>.<number>": yields None for each step, then its position if it is found.
-
-        The state may change between two steps, so operations and `explain` check the position again.
-        """
-        found = self._state.topics.get(topic)
-        if found is None or not (0 <= log_index <= keys.INDEX_MAX and 0 <= number <= keys.NUMBER_MAX):
-            return
-        if (run := kept_run(self._reader, found, log_index, number)) is not None:
-            if not run.removal:
-                yield MessagePosition(run.partition, run.level, run.offset)
-            return
-        position = self.known(found, log_index, number)
-        for partition in found.partitions if position is None else ():
-            for level in range(len(partition.levels)):
-                yield None
-                position = self._in_level(partition, level, log_index, number)
-                if position is not None:
-                    yield position
-                    return
-        # It may have moved to a level that the search had already passed.
-        position = position or self.known(found, log_index, number)
-        if position is not None:
-            yield position
 
     def keep_ms(self, topic: TopicState, log_index: int, number: int) -> int:
         """Returns for how long the message's outcome is kept, or 0. A kept message is located without a search."""
@@ -173,38 +145,6 @@ class MessageViews:
 
     def _last_key(self, start: bytes, stop: bytes) -> bytes | None:
         return next(iter(self._reader.scan_keys(start, stop, reverse=True)), None)
-
-    def _in_level(self, partition: PartitionState, number: int, log_index: int, message: int) -> MessagePosition | None:
-        """Bisects the level for the last batch that begins at or before the id."""
-        level = partition.levels[number]
-        low, high = level.erased_to, partition.next_offset
-        found: tuple[RecordBatch, int] | None = None
-        while low < high:
-            middle = (low + high) >> 1
-            key = self._last_key(keys.batches_from(level.prefix, low), keys.batches_from(level.prefix, middle + 1))
-            if key is None:
-                low = middle + 1
-                continue
-            batch = keys.read_batch_key(key)
-            index, first_id = self._entered(key, batch)
-            if (index, first_id) <= (log_index, message):
-                low = batch.end
-                found = (batch, first_id) if index == log_index else None
-            else:
-                high = batch.base
-        if found is None or found[0].log_index or found[0].is_cancelled:
-            return None
-        position = message - found[1]
-        if position >= found[0].record_count or level.is_trimmed(found[0].base + position):
-            return None
-        return MessagePosition(partition.number, number, found[0].base + position)
-
-    def _entered(self, key: bytes, batch: RecordBatch) -> tuple[int, int]:
-        """The first id that the batch got on entering its level, or would have got."""
-        if batch.log_index:
-            return batch.entered_index, batch.entered_id
-        header = read_batch_header(self._get(key))
-        return header.log_index, header.first_id
 
     def _batch_at(self, topic: TopicState, position: MessagePosition) -> tuple[RecordBatch, bytes] | None:
         level = _level(topic, position)

@@ -19,6 +19,7 @@ from tests.sim.clients.publishers import Request
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS
+from tests.unit.machine.edits import position_of
 
 EDITS_DELAYED, EDITS_STORED, CANCELS, RETRIES_AFTER_SUCCESS = 0.6, 0.2, 0.4, 0.2
 """The probabilities that a delayed or a stored message is edited, that the edit cancels, and that it is retried."""
@@ -68,8 +69,8 @@ class Editors:
         def look() -> None:
             node = host.node
             assert isinstance(node, RunningNode)
-            steps = node.node.engine.views().messages.locate(topic, log_index, number)
-            found.extend((place.partition, place.offset) for place in steps if place is not None)
+            if (place := position_of(node.node.engine.views(), topic, log_index, number)) is not None:
+                found.append((place.partition, place.offset))
 
         self._cluster.read_as(host, look)
         return found[0] if found else (-1, -1)

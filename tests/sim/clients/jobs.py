@@ -47,6 +47,7 @@ from tests.sim.models.outcomes import CONSUMERS, DEAD_TOPIC, TOPIC, Answer, Job,
 from tests.sim.replay import unmerged
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import US_PER_MS
+from tests.unit.machine.edits import position_of
 
 KEEPS_MS = 1500, 3_600_000
 LEASE_MS = 1000
@@ -147,7 +148,7 @@ class Jobs(Workload):
         if random.random() < 0.3:
             return RedriveToFailed(0, TOPIC, 3)
         letter = tuple(map(int, state.dead_letter[1].split(".")))
-        at = next(filter(None, views.messages.locate(DEAD_TOPIC, *letter)))
+        at = position_of(views, DEAD_TOPIC, *letter)
         return RedriveMessageToFailed(0, TOPIC, *letter, at.partition, at.offset)
 
     # Workers.

@@ -29,6 +29,7 @@ from tests.sim.models.retention_consumers import Position, is_forgotten
 from tests.sim.models.retention_topics import KeptTopic
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
+from tests.unit.machine.edits import position_of
 
 LATE_MS = 3000
 """The allowed lateness. The leader looks for due and outdated messages about once a second."""
@@ -65,9 +66,8 @@ def _check_messages(views: Views, topic: KeptTopic) -> None:
             check_same(known, message)
     for message_id in sorted(topic.cancelled):
         log_index, number_of = map(int, message_id.split("."))
-        positions = [position for position in views.messages.locate(topic.name, log_index, number_of) if position]
-        if positions:
-            raise Violation(f"{message_id} of {topic.name} was cancelled, but is still at {positions}")
+        if (position := position_of(views, topic.name, log_index, number_of)) is not None:
+            raise Violation(f"{message_id} of {topic.name} was cancelled, but is still at {position}")
 
 
 def _check_limits(model: KeepModel, topic: KeptTopic, now: Moment) -> None:

@@ -16,6 +16,7 @@ from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
+from falconq_cluster.machine.views import locating
 from tests.unit.broker.loopback import pull
 from tests.unit.broker.service_rig import Rig
 
@@ -185,25 +186,35 @@ async def test_what_is_not_there_is_refused_with_what_it_is():
     assert await rig.code_of(rig.changing(id_of(published), due_ms=1 << 60)) == "bad_request"
 
 
-async def test_a_search_lets_others_work_and_its_answer_is_of_one_index():
+@pytest.fixture
+def far_away(monkeypatch):
+    """Provides a function that publishes a message whose search takes forty steps."""
+    monkeypatch.setattr(locating, "STEP_COST", 1)
+
+    async def publish(rig):
+        rig.add_topic("t", TopicConfig(40))
+        return [await rig.publish(partition=number) for number in range(40)][-1]
+
+    return publish
+
+
+async def test_a_search_lets_others_work_and_its_answer_is_of_one_index(far_away):
     rig = MessageRig("n1")
-    rig.add_topic("t", TopicConfig(40))
-    published = await rig.publish(partition=39)
+    published = await far_away(rig)
     task = asyncio.ensure_future(rig.explaining(id_of(published)))
     for _ in range(5):
         await asyncio.sleep(0)
     assert not task.done()
-    assert await rig.run(rig.services["n1"].pull(consume("c"))) is not None
+    assert await rig.run(rig.services["n1"].pull(consume("c", 40))) is not None
     assert not task.done()
     shown = await rig.until_done(as_coroutine(task))
     assert [(each.consumer, each.state) for each in shown.consumers] == [("c", "acked")]
     assert shown.index == rig.cluster["n1"].engine.raft.applied_index > published.index
 
 
-async def test_a_search_goes_on_in_the_state_that_a_snapshot_brought():
+async def test_a_search_goes_on_in_the_state_that_a_snapshot_brought(far_away):
     rig = MessageRig("n1")
-    rig.add_topic("t", TopicConfig(40))
-    message = id_of(await rig.publish(partition=39))
+    message = id_of(await far_away(rig))
     task = asyncio.ensure_future(rig.explaining(message))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -214,10 +225,9 @@ async def test_a_search_goes_on_in_the_state_that_a_snapshot_brought():
     assert (await rig.until_done(as_coroutine(task))).state == "ready"
 
 
-async def test_a_search_that_has_no_time_left_is_given_up():
+async def test_a_search_that_has_no_time_left_is_given_up(far_away):
     rig = MessageRig("n1")
-    rig.add_topic("t", TopicConfig(40))
-    message = id_of(await rig.publish(partition=39))
+    message = id_of(await far_away(rig))
     task = asyncio.ensure_future(rig.explaining(message))
     await asyncio.sleep(0)
     rig.cluster.advance(5_000)
@@ -225,10 +235,9 @@ async def test_a_search_that_has_no_time_left_is_given_up():
     assert (await rig.explain(message)).state == "ready"
 
 
-async def test_how_many_look_for_messages_is_bounded_and_one_who_leaves_makes_room():
+async def test_how_many_look_for_messages_is_bounded_and_one_who_leaves_makes_room(far_away):
     rig = MessageRig("n1", limits=BrokerLimits(searches_max=2))
-    rig.add_topic("t", TopicConfig(40))
-    message = id_of(await rig.publish(partition=39))
+    message = id_of(await far_away(rig))
     one, two = (asyncio.ensure_future(rig.explaining(message)) for _ in range(2))
     await asyncio.sleep(0)
     assert await rig.code_of(rig.explaining(message)) == "overloaded"

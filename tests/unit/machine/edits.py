@@ -16,12 +16,17 @@ def split_id(message_id: str) -> tuple[int, int]:
     return int(log_index), int(number)
 
 
+def position_of(views, topic: str, log_index: int, number: int) -> MessagePosition | None:
+    """Runs a search to its end."""
+    if topic not in views.state.topics:
+        return None
+    locator = views.locator(topic, [(log_index, number)])
+    list(locator.steps())
+    return locator.found.get((log_index, number))
+
+
 def locate(node: Node, message_id: str, topic: str = "t") -> MessagePosition | None:
-    found = None
-    for found in node.views.messages.locate(topic, *split_id(message_id)):
-        if found is not None:
-            return found
-    return None
+    return position_of(node.views, topic, *split_id(message_id))
 
 
 def explain(node: Node, message_id: str, topic: str = "t", consumer: str | None = None) -> MessageView | None:

@@ -29,6 +29,7 @@ from falconq_cluster.machine.views import reading
 from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.costs import bounded
+from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import append, node_of_version, problems_of, pull
 from tests.unit.machine.mixed.run import StragglerRun
 
@@ -136,8 +137,8 @@ def test_messages_around_a_gap_are_found_by_their_ids():
     node.publish("10", level=1)
     last = node.machine.applied_index
     sweep(node)
-    found = [[each.offset for each in node.views.messages.locate("t", index, 0) if each] for index in [*ids, last]]
-    assert found == [[n] if n in (0, 7, 10) else [] for n in range(11)]
+    found = [position_of(node.views, "t", index, 0) for index in [*ids, last]]
+    assert [each and each.offset for each in found] == [n if n in (0, 7, 10) else None for n in range(11)]
     assert node.result(CancelMessage(0, "t", ids[3], 0, 0, 3)).code == "message_not_found"
 
 

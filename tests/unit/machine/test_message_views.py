@@ -8,6 +8,7 @@ from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.stored_settings import WEIGHTED, Retry, Scheduler, TopicConfig
+from falconq_cluster.machine.views import locating
 from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition
 from tests.unit.machine.edits import cancel, change, explain, locate, split_id
 from tests.unit.machine.helpers import Node, node_at_once
@@ -162,11 +163,15 @@ def test_what_is_trimmed_cancelled_or_elsewhere_is_not_there():
     )
 
 
-def test_a_search_finds_what_changed_its_place_while_it_went_on():
+def test_a_search_finds_what_changed_its_place_while_it_went_on(monkeypatch):
+    monkeypatch.setattr(locating, "STEP_COST", 1)
     node = Node()
     node.add_topic("t", TopicConfig(2))
     ids = published(node, *"abc")
-    search = node.views.messages.locate("t", *split_id(ids[1]))
-    assert next(search) is None
+    locator = node.views.locator("t", [split_id(ids[1])])
+    steps = locator.steps()
+    next(steps)
+    assert not locator.found
     change(node, ids[1], level=1)
-    assert [place for place in search if place is not None] == [MessagePosition(0, 1, 3)]
+    list(steps)
+    assert list(locator.found.values()) == [MessagePosition(0, 1, 3)]

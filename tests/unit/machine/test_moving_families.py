@@ -20,6 +20,7 @@ from falconq_cluster.machine.operations.imports.imports import has_imported
 from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.machine.views import export
 from falconq_cluster.shards.directory import changes
+from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import problems_of
 from tests.unit.machine.shard_pair import ShardPair
 
@@ -85,8 +86,8 @@ def test_ids_and_times_go_on_rising_in_a_shard_that_is_behind():
     stamps = [(int(each.id.partition(".")[0]), each.timestamp_ms) for each in messages]
     assert stamps[-1][0] > stamps[-2][0]
     assert stamps[-1][1] >= stamps[-2][1]
-    found = [[at.offset for at in pair.home.views.messages.locate("t", index, 0) if at] for index, _ in stamps]
-    assert found == [[offset] for offset in range(31)]
+    found = [position_of(pair.home.views, "t", index, 0).offset for index, _ in stamps]
+    assert found == list(range(31))
 
 
 @pytest.mark.rule("P23")

@@ -38,6 +38,7 @@ from falconq_cluster.machine.state.job_references import TABLES as JOB_TABLES
 from falconq_cluster.machine.stored_settings import Quotas, Retention, Retry, TopicConfig
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, remove_settled_now, retention_command
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
+from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import node_of_version, problems_of
 from tests.unit.machine.leasing import lease_pull, places
 
@@ -77,7 +78,7 @@ class Jobs:
         return self.node.views.jobs(self.node.elapsed_ms, self.node.now_ms)
 
     def position(self, job, topic="t"):
-        return next(filter(None, self.node.views.messages.locate(topic, *job)), None)
+        return position_of(self.node.views, topic, *job)
 
     def state(self, job, consumer=None):
         view = self.views.follow("t", *job, self.position(job), consumer)

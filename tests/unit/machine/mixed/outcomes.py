@@ -16,6 +16,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID, read_headers
 from falconq_cluster.machine.versions import JOBS_VERSION
+from tests.unit.machine.edits import position_of
 
 
 @dataclass(eq=False)
@@ -149,7 +150,7 @@ class Outcomes:
             if not self._exists(job) or not (job.keep_ms or job.topic.first_version >= JOBS_VERSION):
                 continue
             topic = job.topic.state.name
-            position = next(filter(None, node.views.messages.locate(topic, *job.message.id)), None)
+            position = position_of(node.views, topic, *job.message.id)
             view = views.follow(topic, *job.message.id, position)
             states = {} if view is None else {state.consumer: state for state in view.consumers}
             for name in {*job.topic.consumers, *job.ends}:

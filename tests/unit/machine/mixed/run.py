@@ -75,6 +75,7 @@ from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.retention_scan import is_due as is_trimmable
 from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
+from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import problems_of, stray_gaps
 from tests.unit.machine.mixed.operations import GENERATORS, NODES, settle_item, write_directory
 from tests.unit.machine.mixed.replicas import Replicas
@@ -344,8 +345,9 @@ class Run:
                 )
             assert all(needed.values()), f"settled batches of {name} are left: {needed}"
             for message in topic.retained if topic.first_version >= MOVED_IDS_VERSION else ():
-                found = [each.offset for each in self.node.views.messages.locate(name, *message.id) if each]
-                assert message.is_cancelled or found == [message.offset], f"{message} is not found by its id"
+                found = position_of(self.node.views, name, *message.id)
+                is_found = found is not None and found.offset == message.offset
+                assert message.is_cancelled or is_found, f"{message} is not found by its id"
             assert not (stray := stray_gaps(self.node.machine, topic.state)), (
                 f"{name} has gaps that are not joined: {stray}"
             )
