@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import statistics
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -14,10 +15,11 @@ from bench.compare import running
 from bench.falconq import MESSAGES, FalconQ
 from bench.load import post
 from bench.servers import BATCH, BATCH_CONNECTIONS, CONNECTIONS, TAKEN, Load, texts
-from falconq_cluster.client import Client
+from falconq_cluster.client import Client, NewMessage
 
 KEPT = {"keepOutcomeMs": 86_400_000}
 WORKERS = "workers"
+JOB_BATCHES = 10
 MEMORY_STEPS, MEMORY_STEP_COUNT = 5, 200_000
 Fields = Mapping[str, int]
 
@@ -35,11 +37,26 @@ def _batches(nodes: FalconQ, fields: Fields, seconds: float) -> Load:
     return replace(done, count=BATCH * done.count)
 
 
+def _jobs(nodes: FalconQ, fields: Fields, seconds: float) -> Load:
+    """Publishes and handles jobs with the Python client. Each kept job stores a result."""
+    batch = [NewMessage(text, keep_outcome_ms=fields.get("keepOutcomeMs")) for text in texts(BATCH)]
+    count, began = 0, time.monotonic()
+    with Client(nodes.url) as client:
+        worker = client.worker("jobs", WORKERS)
+        worker.handler(lambda job: f"https://files.example/{job.id}.csv")
+        while time.monotonic() - began < seconds:
+            for _ in range(JOB_BATCHES):
+                client.publish_batch("jobs", batch)
+            count += worker.drain()
+    return Load(count=count, seconds=time.monotonic() - began, p50_ms=0, p99_ms=0)
+
+
 WORKS: dict[str, Callable[[FalconQ, Fields, float], Load]] = {
     "single publishes": _singles,
     f"batches of {BATCH}": _batches,
     "pull one and acknowledge": lambda nodes, _, seconds: nodes.pull(1, 32, seconds),
     f"pull {TAKEN} and acknowledge": lambda nodes, _, seconds: nodes.pull(TAKEN, 8, seconds),
+    "the Python client: publish, handle, and store a result": _jobs,
 }
 
 

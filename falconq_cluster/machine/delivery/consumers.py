@@ -7,11 +7,11 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Start, StartKind
-from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.commands.deliver import LeaseRange, Range
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.outcomes import note_acked
 from falconq_cluster.machine.delivery.retry_rows import make_next_due
@@ -131,8 +131,30 @@ def acknowledge(
     partition, offset, row = held.partition, held.offset, held.row
     # A stream may acknowledge a message that was purged meanwhile, and callers were already told of that outcome.
     if topic.outcomes.message_count and not topic.partitions[partition].levels[row.level].is_trimmed(offset):
-        note_acked(tx, topic, consumer.name, (partition, offset, 1), row.acquired_count, result)
+        note_acked(tx, topic, consumer.name, (partition, offset, 1), row.acquired_count, (result,))
     drop_in_flight(tx, topic, consumer, held)
+
+
+def acknowledge_members(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, leases: LeaseRange, results: Sequence[bytes] = ()
+) -> int:
+    """Acknowledges the first of these leases at the cost of one, as far as one lease run holds them. Returns how many.
+
+    `results` is empty, or has one for each lease. The caller reports `InFlightChanged`.
+    """
+    partition, offset = leases.partition, leases.offset
+    run = consumer.in_flight.runs.find(partition, offset)
+    if run is None or run.lease.nonce != leases.nonce or run.lease.until_ms <= tx.elapsed_ms:
+        return 0
+    lease, count = run.lease, min(run.count_from(offset), leases.count)
+    if topic.partitions[partition].levels[lease.level].is_trimmed(offset):
+        return 0
+    consumer.in_flight.drop_from_run(run, offset, count)
+    tx.run_changed(topic, consumer, run)
+    topic.note_settled(partition, lease.level, lease.batch_offset, offset + count, tx.elapsed_ms)
+    if topic.outcomes.message_count:
+        note_acked(tx, topic, consumer.name, (partition, offset, count), lease.acquired_count, results)
+    return count
 
 
 def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> None:

@@ -16,7 +16,8 @@ Rules (P12, P25):
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 
 from msgspec.structs import replace
 
@@ -66,16 +67,19 @@ def note_acked(
     consumer: str,
     messages: tuple[int, int, int],
     deliveries: int,
-    result: bytes = b"",
+    results: Sequence[bytes] = (),
 ) -> None:
-    """`messages` are a partition, an offset and a count. Only a single message has a result."""
+    """`messages` are a partition, an offset and a count. `results` is empty, or has one for each, which may be b""."""
     for run, skipped, count in runs_at(tx, topic, *messages):
-        ending, number = Ending.ACKED, run.number + skipped
-        if result:
-            kept = Kept(tx.elapsed_ms + run.keep_ms, KeptKind.RESULT, run.log_index, number, consumer)
-            ending = Ending.WITH_RESULT if _store_result(tx, topic, kept, result) else Ending.OVER_QUOTA
-        end = End(0, ending, deliveries, tx.log_time_ms, tx.elapsed_ms + run.keep_ms)
-        note_end(tx, topic, consumer, (run.log_index, number, count), end)
+        number, until_ms, start = run.number + skipped, tx.elapsed_ms + run.keep_ms, run.offset + skipped - messages[1]
+        endings = [(Ending.ACKED, count)]
+        if any(own := results[start : start + count]):
+            stored = _store_results(tx, topic, Kept(until_ms, KeptKind.RESULT, run.log_index, number, consumer), own)
+            endings = [(ending, len(list(same))) for ending, same in groupby(stored)]
+        for ending, same_count in endings:
+            end = End(0, ending, deliveries, tx.log_time_ms, until_ms)
+            note_end(tx, topic, consumer, (run.log_index, number, same_count), end)
+            number += same_count
 
 
 def note_end(tx: Transaction, topic: TopicState, consumer: str, ids: tuple[int, int, int], end: End) -> None:
@@ -143,12 +147,7 @@ def runs_at(
 def set_timer(tx: Transaction, topic: TopicState, kept: Kept, value: bytes = b"") -> None:
     """Writes a key that the leader deletes at its time (machine/operations/forgetting.py)."""
     tx.key_store.rows.put(keys.kept_key(topic.number, kept), value)
-    tx.timer_counts[topic.name] = tx.timer_counts.get(topic.name, 0) + 1
-    if not 0 < topic.outcomes.next_ms <= kept.until_ms:
-        topic.outcomes = replace(topic.outcomes, next_ms=kept.until_ms)
-        tx.topic_changed(topic)
-        if tx.state.topics.get(topic.name) is topic:
-            tx.state.watch(topic)
+    _note_timers(tx, topic, kept.until_ms, 1)
 
 
 def add_totals(tx: Transaction, topic: TopicState, message_count: int, size_bytes: int) -> None:
@@ -162,15 +161,36 @@ def announce(tx: Transaction, topic: TopicState, log_index: int, page: int) -> N
     tx.job_pages.announced[JobsChanged(topic.name, log_index, page)] = None
 
 
-def _store_result(tx: Transaction, topic: TopicState, kept: Kept, result: bytes) -> bool:
-    """Returns False if the topic's quota has no room for the result."""
-    replaced = tx.key_store.rows.get(keys.kept_key(topic.number, kept))  # Only a seek in the same ms leads to one.
-    size = len(result) + OUTCOME_BYTES if replaced is None else len(result) - len(replaced)
-    if 0 < topic.quotas.stored_bytes < topic.stored_bytes + size:
-        return False
-    set_timer(tx, topic, kept, result)
-    add_totals(tx, topic, 0, size)
-    return True
+def _store_results(tx: Transaction, topic: TopicState, first: Kept, results: Sequence[bytes]) -> list[Ending]:
+    """Stores the results of successive ids as far as the topic's quota has room, and returns the ending of each."""
+    rows, quota, used_bytes = tx.key_store.rows, topic.quotas.stored_bytes, topic.stored_bytes
+    endings, added_bytes = [], 0
+    for number, result in enumerate(results, first.number):
+        if not result:
+            endings.append(Ending.ACKED)
+            continue
+        key = keys.kept_key(topic.number, Kept(first.until_ms, first.kind, first.log_index, number, first.consumer))
+        replaced = rows.get(key)  # Only a seek in the same millisecond leads to one.
+        size = len(result) + OUTCOME_BYTES if replaced is None else len(result) - len(replaced)
+        if 0 < quota < used_bytes + added_bytes + size:
+            endings.append(Ending.OVER_QUOTA)
+            continue
+        rows.put(key, result)
+        added_bytes += size
+        endings.append(Ending.WITH_RESULT)
+    if stored_count := endings.count(Ending.WITH_RESULT):
+        _note_timers(tx, topic, first.until_ms, stored_count)
+        add_totals(tx, topic, 0, added_bytes)
+    return endings
+
+
+def _note_timers(tx: Transaction, topic: TopicState, until_ms: int, count: int) -> None:
+    tx.timer_counts[topic.name] = tx.timer_counts.get(topic.name, 0) + count
+    if not 0 < topic.outcomes.next_ms <= until_ms:
+        topic.outcomes = replace(topic.outcomes, next_ms=until_ms)
+        tx.topic_changed(topic)
+        if tx.state.topics.get(topic.name) is topic:
+            tx.state.watch(topic)
 
 
 def _forget_later(tx: Transaction, topic: TopicState, row: JobsRow) -> None:

@@ -127,6 +127,31 @@ def test_a_result_outlives_its_message_for_as_long_as_its_publisher_asked():
     jobs.assert_all_is_forgotten_later()
 
 
+def test_successive_acknowledgements_store_what_they_would_store_one_by_one():
+    results = [b"" if number % 7 == 0 else b"1" * (1 + number % 3 * 100) for number in range(150)]
+
+    def outcomes(size):
+        jobs = Jobs()
+        ids = jobs.publish(100) + jobs.publish(10, keep_ms=0) + jobs.publish(40)
+        jobs.topic.quotas = Quotas(stored_bytes=jobs.topic.stored_bytes + 12_000)
+        items = [SettleItem(SettleKind.ACK, *position, bytes(16)) for position in jobs.pull()]
+        # The nack comes first, so the acknowledgement of its message fails.
+        items, details = [SettleItem(SettleKind.NACK, 0, 20, bytes(16), -1), *items], [b"", *results]
+        failed_count = 0
+        for start in range(0, len(items), size):
+            settle = SettleWithDetails(0, "t", "c", items[start : start + size], details[start : start + size])
+            failed_count += len(jobs.node.result(settle).failed)
+        found = [(state.status, *jobs.views.result(state)) for state in map(jobs.state, ids)]
+        totals = jobs.topic.outcomes
+        jobs.assert_all_is_forgotten_later()
+        return found, failed_count, totals
+
+    found, failed_count, _ = together = outcomes(400)
+    assert together == outcomes(1)
+    assert (found[1], found[20][0], failed_count) == (("acked", results[1], ""), "retrying", 1)
+    assert "quota" in found[-1][2]
+
+
 def test_a_result_that_does_not_fit_into_the_quota_is_left_out_and_the_job_is_acknowledged():
     jobs = Jobs()
     jobs.topic.quotas = Quotas(stored_bytes=1000)

@@ -7,12 +7,11 @@ Rules:
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.delivery.outcomes import note_acked
+from falconq_cluster.machine.commands.deliver import AckRanges, LeaseRange, LeaseSettled, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.delivery.consumers import acknowledge_members
 from falconq_cluster.machine.events import InFlightChanged
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.operations.preamble import refused_early
-from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
@@ -43,23 +42,10 @@ def _ack_members(tx: Transaction, topic: TopicState, operation: AckRanges) -> li
     for wanted in operation.ranges:
         offset, end = wanted.offset, wanted.offset + wanted.count
         while offset < end:
-            run, count = consumer.in_flight.runs.find(wanted.partition, offset), 1
-            if run is not None and _is_held(tx, topic, run, offset, wanted.nonce):
-                count = min(run.count_from(offset), end - offset)
-                consumer.in_flight.drop_from_run(run, offset, count)
-                tx.run_changed(topic, consumer, run)
-                lease = run.lease
-                topic.note_settled(run.partition, lease.level, lease.batch_offset, offset + count, tx.elapsed_ms)
-                if topic.outcomes.message_count:
-                    note_acked(tx, topic, consumer.name, (run.partition, offset, count), lease.acquired_count)
-            else:
+            rest = LeaseRange(wanted.partition, offset, end - offset, wanted.nonce)
+            if not (count := acknowledge_members(tx, topic, consumer, rest)):
                 others.append((position, SettleItem(SettleKind.ACK, wanted.partition, offset, wanted.nonce)))
+                count = 1
             offset += count
             position += count
     return others
-
-
-def _is_held(tx: Transaction, topic: TopicState, run: LeaseRun, offset: int, nonce: bytes) -> bool:
-    """Whether this nonce may still settle the run's members from this offset on."""
-    level = topic.partitions[run.partition].levels[run.lease.level]
-    return run.lease.nonce == nonce and run.lease.until_ms > tx.elapsed_ms and not level.is_trimmed(offset)

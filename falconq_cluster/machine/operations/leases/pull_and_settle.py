@@ -25,6 +25,7 @@ from falconq_cluster.machine.commands.deliver import (
     LeaseEach,
     LeasePull,
     LeasePullExisting,
+    LeaseRange,
     LeaseSettled,
     Range,
     Settle,
@@ -35,6 +36,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.delivery.consumers import (
     acknowledge,
+    acknowledge_members,
     add_in_flight,
     create_pulled,
     drop_if_trimmed,
@@ -176,7 +178,14 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     advance(tx, topic, consumer)
     dead_lettering = DeadLettering(tx, topic, consumer)
     failed: list[tuple[int, str, str]] = []
+    ack_counts = _successive_ack_counts(operation.items) if isinstance(operation, SettleWithDetails) else None
+    acked_to = 0
     for position, item in enumerate(operation.items):
+        if ack_counts and position >= acked_to and (count := ack_counts[position]) > 1:
+            leases, results = LeaseRange(item.partition, item.offset, count, item.nonce), details[position:]
+            acked_to = position + acknowledge_members(tx, topic, consumer, leases, results)
+        if position < acked_to:
+            continue
         held = consumer.in_flight.get(item.partition, item.offset)
         if held is None or held.phase is not Phase.LEASED or held.row.nonce != item.nonce:
             failed.append((position, "lease_lost", _LOST))
@@ -199,6 +208,18 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     if len(failed) < len(operation.items):
         tx.events.append(InFlightChanged(topic.name, consumer.name))
     return LeaseSettled(len(operation.items) - len(failed), failed)
+
+
+def _successive_ack_counts(items: Sequence[SettleItem]) -> list[int]:
+    """Returns for each item how many plain acks of successive offsets and one pull begin with it."""
+    counts, following = [0] * (len(items) + 1), None
+    for position in reversed(range(len(items))):
+        item = items[position]
+        if item.kind is SettleKind.ACK and not item.reason and item.priority == -1:
+            is_continued = following == (item.partition, item.offset + 1, item.nonce)
+            counts[position] = 1 + (counts[position + 1] if is_continued else 0)
+        following = item.partition, item.offset, item.nonce
+    return counts
 
 
 def _refusal(
