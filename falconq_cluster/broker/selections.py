@@ -34,6 +34,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessageToFailed,
 )
 from falconq_cluster.machine.commands.topics import Purge, Purged
+from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC, read_headers
 from falconq_cluster.machine.operations.leases.job_actions import WRONG_STATE
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.stored_settings import dead_letter_topic
@@ -60,10 +61,10 @@ class Selections:
     ) -> None:
         self._engine, self._waits, self._confirm_read = engine, waits, confirm_read
 
-    async def retry(self, selection: Selection, consumer: str) -> ActionResult:
+    async def retry(self, selection: Selection, consumer: str, status: str | None) -> ActionResult:
         """Ends the wait of retrying and delayed jobs, and redrives dead ones to this consumer."""
         action = await self._begin(selection)
-        states = await action.states(consumer)
+        states = await action.states(consumer, status)
         held: dict[MessageId, MessagePosition] = {}
         edits: dict[MessageId, EditOperation] = {}
         letters: dict[str, dict[MessageId, MessageId]] = {}
@@ -80,16 +81,20 @@ class Selections:
                 current = _id_of(state.id)
                 edits[job] = ChangeMessage(NO_DEADLINE, selection.topic, current.log_index, current.number, delay_ms=0)
         for holder, ids in letters.items():
-            edits |= await action.redrives(holder, ids, RedriveMessageToFailed)
+            if (refusal := self._why_unreachable(selection.topic, holder)) is None:
+                edits |= await action.redrives(holder, ids, RedriveMessageToFailed)
+            else:
+                for job in ids:
+                    action.fail(job, WRONG_STATE, refusal)
         await action.act_on_held(RetryJobs(NO_DEADLINE, selection.topic, action.topic_number, consumer, []), held)
         await action.edit(edits)
         return action.result("the job's dead letter is no longer retained")
 
-    async def give_up(self, selection: Selection, consumer: str, reason: str) -> ActionResult:
+    async def give_up(self, selection: Selection, consumer: str, status: str | None, reason: str) -> ActionResult:
         """Makes dead letters of running and retrying jobs."""
         action = await self._begin(selection)
         held: dict[MessageId, MessagePosition] = {}
-        for job, state in (await action.states(consumer)).items():
+        for job, state in (await action.states(consumer, status)).items():
             if state.position is None or state.status in ("dead", "expired"):
                 action.fail(job, WRONG_STATE, f"the job has ended, and its status is {state.status}")
             elif not state.deliveries:
@@ -113,10 +118,10 @@ class Selections:
         return action.result(f"topic {selection.topic!r} has no dead letter with this id")
 
     async def delete(self, selection: Selection) -> ActionResult:
-        """Deletes dead letters from the dead-letter topic."""
+        """Deletes dead letters from the dead-letter topic, except those of other topics that share it."""
         action = await self._begin(selection)
         if (holder := self._holder(selection.topic)) is not None:
-            found = await action.locate(holder, {each: each for each in action.ids})
+            found = await action.own_letters(holder)
             await action.edit(
                 {
                     job: CancelMessage(NO_DEADLINE, holder, job.log_index, job.number, at.partition, at.offset)
@@ -154,6 +159,16 @@ class Selections:
     async def _begin(self, selection: Selection) -> _Action:
         await self._confirm_read(selection.deadline_ms)
         return _Action(self._engine, self._waits, selection)
+
+    def _why_unreachable(self, topic: str, holder: str) -> str | None:
+        """Explains why a dead letter in `holder` can't be redriven, if the topic's dead letters now go elsewhere."""
+        state = self._engine.views().state
+        queue, found = dead_letter_queue_of(state, topic), state.topics.get(holder)
+        if found is None or found is queue or holder == self._holder(topic):
+            return None
+        setting = "deadLetterTopic" if found.is_dead_letters else "RedrivePolicy"
+        text = f"the job's dead letter is in {holder!r}, which the topic's {setting} no longer names"
+        return f"{text}; to retry the job, name it there again"
 
     def _holder(self, topic: str) -> str | None:
         """Returns the topic's dead-letter topic if it exists. An ordinary topic may have its name."""
@@ -211,8 +226,30 @@ class _Action:
             self.fail(job, OVERLOADED, "the id was not found before the deadline; send it again, with fewer others")
         return found
 
-    async def states(self, consumer: str) -> dict[MessageId, JobState]:
-        """Returns the states of the jobs that are known. Raises: consumer_not_found."""
+    async def own_letters(self, holder: str) -> _Positions:
+        """Returns the positions of the dead letters, except for those that another topic can delete."""
+        own: dict[MessageId, MessagePosition] = {}
+        found = await self.locate(holder, {each: each for each in self.ids})
+        for number, (letter, at) in enumerate(found.items(), start=1):
+            views = self._engine.views()
+            dead_topic = views.state.topics.get(holder)
+            is_stored = dead_topic is not None and at.offset >= 0 and at.partition < len(dead_topic.partitions)
+            message = views.message_at(holder, at.partition, at.offset) if is_stored else None
+            origin = views.state.topics.get(read_headers(message.headers).get(TOPIC, "")) if message else None
+            if (
+                origin
+                and origin.name != self._selection.topic
+                and dead_letter_topic(origin.name, origin.config) == holder
+            ):
+                self.fail(letter, WRONG_STATE, f"the dead letter is one of topic {origin.name!r}; delete it there")
+            else:
+                own[letter] = at
+            if not number % STEP_JOBS:
+                await self._waits.rest(0)
+        return own
+
+    async def states(self, consumer: str, status: str | None) -> dict[MessageId, JobState]:
+        """Returns the states of the jobs that are known and have this status, if any. Raises: consumer_not_found."""
         topic, raft = self._selection.topic, self._engine.raft
         known_consumer(self._engine.views(), topic, consumer)
         positions = await self.locate(topic, {each: each for each in self.ids})
@@ -222,6 +259,8 @@ class _Action:
             view = views.follow(topic, job.log_index, job.number, positions.get(job), consumer)
             if view is None:
                 self.fail(job, "message_not_found", "the job never existed, or has ended and is no longer known")
+            elif status not in (None, view.together.status):
+                self.fail(job, WRONG_STATE, f"the job's status is {view.together.status}, not {status}")
             else:
                 states[job] = view.together
             if not number % STEP_JOBS:

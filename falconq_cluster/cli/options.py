@@ -12,11 +12,21 @@ from falconq_cluster.config.units import SECOND_MS, parse_duration_ms, parse_siz
 STANDARD_STREAM = Path("-")
 """This file name stands for stdin or stdout."""
 
+
+def _not_empty(text: str | None) -> str | None:
+    if text == "":
+        raise typer.BadParameter("it is empty, and would match everything")
+    return text
+
+
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 KeyFilter = Annotated[str | None, typer.Option("--key", help="Only those with this partition key.")]
 ErrorFilter = Annotated[
-    str | None, typer.Option("--error", metavar="TEXT", help="Only those whose error or reason contains this text.")
+    str | None,
+    typer.Option(
+        "--error", metavar="TEXT", callback=_not_empty, help="Only those whose error or reason contains this text."
+    ),
 ]
 ShardName = Annotated[
     str | None, typer.Option("--shard", metavar="NAME", help="The shard, if the cluster has several.")

@@ -218,7 +218,7 @@ class ReportedError(Answer, frozen=True):
     at: str
     """When it was last reported."""
     count: int
-    """How often it was reported since it came into the list."""
+    """How often it was reported at least. The count starts anew whenever the error returns to the list."""
     job_id: str | None = None
     """The id of the job for which it was last reported, if that is known."""
 

@@ -181,7 +181,7 @@ class ListedJob(_Progress, frozen=True, kw_only=True):
     """A job in a consumer's list. `Client.job` has its traceback too."""
 
     id: str
-    """The id that the publish has returned."""
+    """The id that the publish has returned, or the job's `current_id` after a redrive."""
     priority: str | None = None
     """The name of its priority, or None if the message is gone."""
     partition_key: str | None = None

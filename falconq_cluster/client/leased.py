@@ -1,7 +1,7 @@
 """Pulled messages, which settle their own leases through the client that pulled them.
 
 Rules:
-- Each method sends one request. `Client.settle` settles up to 400 leases in one.
+- Each method sends one request, and a second if a result is refused. `Client.settle` settles up to 400 leases in one.
 - A method that returns has taken effect. It raises `LeaseLost` if the lease has ended or was settled before.
 """
 

@@ -118,7 +118,7 @@ class _Consumer:
     used_ms: int = 0
     failures_in_a_row: int = 0
     failed_ms: int = 0
-    """The failures since the last acknowledgement, and the monotonic time of the latest."""
+    """The failures since the last acknowledgement, as far as samples tell, and the monotonic time of the latest."""
     at_rate_share: float | None = None
     """The moving average of `is_at_rate`, or None while it has no rates or no backlog."""
     cleared_ms: int = 0
@@ -374,8 +374,10 @@ class Sampler:
         flow = self._record(shown, Flow(published, max(delivered, 0), max(settled - dead_lettered, 0), change, failed))
         if flow.acked or consumer.number != state.number:
             consumer.failures_in_a_row = 0
-        if failed and not flow.acked:
-            consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + failed, self._times[-1]
+        if failed > flow.acked:
+            # The order within a sample is unknown, so beside successes only the jobs that are still failed count.
+            count = min(failed, held - in_flight + dead_lettered) if flow.acked else failed
+            consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + count, self._times[-1]
         if state.name == SQS_CONSUMER and is_dead_letter_queue(self._machine().state, topic):
             shown.pulled_ms = self._pulls.get(shown.name, shown.pulled_ms)  # A redrive is no worker.
         else:

@@ -12,9 +12,9 @@ from msgspec.structs import force_setattr
 
 from falconq_cluster.client import Job, Lease, Message, NewMessage
 from falconq_cluster.client.calls.messages import encode_message
-from falconq_cluster.client.calls.queues import encode_result
 from falconq_cluster.client.job_info import result_decoder
 from falconq_cluster.client.reading import messages_reader
+from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
 from falconq_cluster.client.typed.encoding import BINARY, own_decoder
 from falconq_cluster.client.typed.records import is_record
 from falconq_cluster.client.values import Key, rfc3339
@@ -62,9 +62,12 @@ def make_job(
     return job
 
 
-def as_result(value: Any, result_type: Any = None) -> Any:
+def as_result(value: Any, result_type: Any = None, *, bytes_max: int = STORED_BYTES_MAX) -> Any:
     """Returns what a handler has returned in the form in which `Client.wait` gives it, without any node.
 
-    Raises: TypeError or ValueError if a worker could not send the value, or if it does not fit the `result_type`.
+    `bytes_max` stands for the nodes' setting `result_bytes_max`.
+    Raises: TypeError or ValueError if the value would not be stored, or if it does not fit the `result_type`.
     """
-    return result_decoder(result_type)(bytes(encode_result(value)))
+    data = bytes(encode_result(value))
+    check_storable(data, bytes_max)
+    return result_decoder(result_type)(data)

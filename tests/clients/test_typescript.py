@@ -947,6 +947,37 @@ def test_a_result_that_cannot_be_stored_costs_no_job_its_acknowledgement(script,
     script(text)
 
 
+def test_settle_acknowledges_jobs_whatever_their_results(script, client, topic):
+    text = """
+    const deep = JSON.parse("[".repeat(62) + "]".repeat(62));
+    const refused = [deep, "x".repeat(3_000_000), new Map(), "x".repeat(1_048_570)];
+    const results = [...refused, ...Array(20).fill("y".repeat(60_000))];
+    const published = await client.publishBatch(topic, [...results, 0].map((_, message) => ({ message, ...KEEP })));
+    const [last, ...leases] = (await client.pull(topic, "c", { max: 400 })).map(({ lease }) => lease.id);
+    const complete = results.map((result, index) => ({ id: leases[index], result }));
+    const invalid = { complete: [{ id: leases[0], result: 1 }], nack: [{ id: last, delayMs: -1 }] };
+    await assert.rejects(client.settle(topic, "c", invalid), { code: "bad_request" });
+    assert.deepEqual(await client.settle(topic, "c", { complete, ack: [last] }), { ok: published.length, failed: [] });
+    for (const [index, { id }] of published.slice(1).entries()) {
+      const { hasResult, resultError } = await client.wait(topic, id);
+      assert.deepEqual([index, hasResult, !resultError], [index, index >= refused.length, index >= refused.length]);
+    }
+    """
+    script(text)
+
+
+def test_an_action_with_a_status_leaves_a_job_that_has_another(script, client, topic):
+    text = """
+    const { id } = await client.publish(topic, 1);
+    await client.pull(topic, "c");
+    assert.equal((await client.giveUpJobs(topic, "c", [id], { status: "retrying" })).count, 0);
+    assert.equal((await client.giveUpJobs(topic, "c", [id], { status: "running" })).count, 1);
+    assert.equal((await client.retryJobs(topic, "c", [id], { status: "retrying" })).count, 0);
+    await assert.rejects(all(client.deadLetters(topic, { error: "" })), { code: "bad_request" });
+    """
+    script(text)
+
+
 def test_many_large_results_are_sent_in_requests_that_a_node_accepts(script, client, topic):
     text = """
     const messages = Array.from({ length: 60 }, (_, message) => ({ message, ...KEEP }));

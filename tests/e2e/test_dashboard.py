@@ -139,10 +139,16 @@ async def test_the_overview_has_totals_of_all_topics_the_worst_first_and_a_histo
     assert await page.locator(".chart polyline").count() == 4, "the history is there when the page opens"
     for name, value in (("Dead letters", "52"), ("Backlog", "9,028"), ("Delayed", "30"), ("Stored", "9,132")):
         await expect(tile(page, name)).to_have_text(value)
-    await expect(page.locator(".legend dt")).to_have_text(["Published", "Delivered", "Acknowledged", "Waiting"])
+    await expect(page.locator(".legend dt")).to_have_text(["Published", "Delivered", "Acknowledged", "Backlog"])
     worst = page.locator("section[aria-label^=Consumers] tbody tr")
+
     # The two that have rejected jobs come before the large backlog only for as long as they count as failing.
-    assert set((await worst.locator("th a:first-child").all_inner_texts())[:3]) == {"webhooks", LONG, "orders"}
+    async def has_the_order_of_the_node() -> bool:
+        topics = [each["topic"] for each in (await shop.call("GET", "cluster/consumers?max=6"))["consumers"]]
+        assert set(topics[:3]) == {"webhooks", LONG, "orders"}
+        return await worst.locator("th a:first-child").all_inner_texts() == topics
+
+    await until("the page shows the consumers in the order of the node", has_the_order_of_the_node)
     await expect(worst.filter(has_text="webhooks")).to_contain_text(re.compile("senderNo workers8,960.*never"))
     last_pull = worst.filter(has_text="billing").locator("[data-label='Last pull']")
     await expect(last_pull).to_have_text(re.compile("just now|ago"))
@@ -355,6 +361,26 @@ async def test_delayed_jobs_are_hastened_or_cancelled_and_failures_are_reported(
     await expect(page.locator("dialog li small")).to_have_text(ids[3])
     pulled = await shop.call("POST", f"topics/{scratch}/consumers/worker/pull", {"max": 10})
     assert [each["message"] for each in pulled["deliveries"]] == [0, 1]
+
+
+async def test_retries_are_not_called_waiting_and_a_job_given_up_meanwhile_stays_dead(
+    page: Page, shop: Shop, scratch: str
+) -> None:
+    await shop.publish(scratch, 2)
+    path = f"topics/{scratch}/consumers/worker"
+    pulled = (await shop.call("POST", f"{path}/pull", {"max": 2}))["deliveries"]
+    await shop.call("POST", f"{path}/ack", {"nack": [{"id": each["lease"]["id"], "delayMs": 10**7} for each in pulled]})
+    await opened(page, shop.url, f"#/{path}")
+    await expect(tile(page, "Backlog")).to_have_text("2")
+    await expect(tile(page, "Caught up")).to_have_text("not yet")
+    await tile(page, "Backlog").click()
+    await expect(names(page)).to_have_text([each["id"] for each in pulled])
+    await page.get_by_label("This page").check()
+    await shop.call("POST", f"{path}/jobs/give-up", {"ids": [pulled[0]["id"]]})
+    await act(page, "Retry now")
+    await expect(page.locator("dialog h2")).to_have_text("Retried 1 of 2 jobs")
+    await expect(page.locator("dialog li small")).to_have_text(pulled[0]["id"])
+    assert (await shop.call("GET", f"topics/{scratch}/messages/{pulled[0]['id']}"))["status"] == "dead"
 
 
 async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, shop: Shop, scratch: str) -> None:

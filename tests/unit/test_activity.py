@@ -236,6 +236,22 @@ async def test_retries_that_are_not_due_are_no_fault_of_the_workers(node: Watche
     assert await verdict(node) == ("stalled", ["behind"], 3, 1)
 
 
+@pytest.mark.parametrize("has_recovered", [False, True])
+async def test_one_success_does_not_hide_the_failures_of_the_same_second(node: Watched, *, has_recovered: bool) -> None:
+    upgrade(node)
+    node.put("t", 21)
+    pass_time(node, 3)
+    node.work("t", 1)
+    if has_recovered:
+        for _ in range(2):
+            fail(node, take(node, 20), 0)
+        node.work("t", 20)
+    else:
+        fail(node, take(node, 20), HOUR_MS)
+    pass_time(node, 90)
+    assert await verdict(node) == (("keeping_up", [], 0, 0) if has_recovered else ("failing", ["failing"], 20, 0))
+
+
 async def test_a_backlog_behind_a_failing_key_needs_attention_only_while_it_grows(node: Watched) -> None:
     upgrade(node)
     node.put("t", 5)

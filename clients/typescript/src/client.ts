@@ -6,6 +6,7 @@ import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome }
 import { jobName, lookUp, type ReadJob, waitFor } from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
 import { isProblem } from "./responses.js";
+import { settleInParts } from "./settling.js";
 import { type Call, type ClientOptions, type Reply, Transport } from "./transport.js";
 import type {
   BatchOptions,
@@ -25,6 +26,7 @@ import type {
   PublishOptions,
   PullOptions,
   RedriveOptions,
+  RetryOptions,
   RunScheduleOptions,
   Schedule,
   ScheduleOptions,
@@ -114,9 +116,15 @@ export class Client {
    * Settles or extends up to 400 leases. Each succeeds or fails alone, and those that failed are in `failed`.
    *
    * If a response is lost, its retry reports `lease_lost` for the leases that the first request has settled.
+   * Results that don't fit into one request are sent in several, and one that is refused becomes a `resultError`.
    */
   async settle(topic: string, consumer: string, settlement: Settlement, options: CallOptions = {}): Promise<Settled> {
-    return await this.#settle(settlement, { ...options, path: `${consumerPath(topic, consumer)}/ack` });
+    const call = { ...options, path: `${consumerPath(topic, consumer)}/ack` };
+    const deadline = performance.now() + (options.timeoutMs ?? this.#transport.timeoutMs);
+    const timeLeft = () => ({ timeoutMs: Math.max(Math.ceil(deadline - performance.now()), 1) });
+    return await settleInParts(settlement, (part, isWhole) =>
+      this.#settle(part, isWhole ? call : { ...call, ...timeLeft() }),
+    );
   }
 
   /** Returns a worker that calls the handler for each message once it is `run`. */
@@ -168,7 +176,7 @@ export class Client {
     topic: string,
     consumer: string,
     ids: readonly string[],
-    options: CallOptions = {},
+    options: RetryOptions = {},
   ): Promise<Changed> {
     return await this.#change(`${consumerPath(topic, consumer)}/jobs/retry`, ids, options);
   }

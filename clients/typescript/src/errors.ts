@@ -113,3 +113,9 @@ export function isTransient(error: unknown): error is FalconQError {
   if (error instanceof UnknownOutcome) return !(error.cause instanceof ProxyError);
   return error instanceof FalconQError && error.retryable;
 }
+
+/** Whether a node or a proxy has refused the body, for example for its size, its depth or a firewall's rule. */
+export function isAboutContent(error: unknown): error is FalconQError {
+  if (!(error instanceof FalconQError)) return false;
+  return error.status === 400 || error.status === 413 || (error.status === 403 && error instanceof ProxyError);
+}

@@ -83,7 +83,12 @@ export interface DeadLetterFilter extends CallOptions {
   error?: string;
 }
 
-export interface GiveUpOptions extends CallOptions {
+export interface RetryOptions extends CallOptions {
+  /** The status by which the jobs were listed. Those that have another by now are left as they are. */
+  status?: JobFilter["status"];
+}
+
+export interface GiveUpOptions extends RetryOptions {
   /** The reason that the dead letters show. */
   reason?: string;
 }

@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
-from falconq_cluster.cli.message_input import read_argument
+from falconq_cluster.cli.message_input import NotJsonError, read_argument
 from falconq_cluster.cli.options import AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_REFUSED, EXIT_USAGE, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
@@ -161,7 +161,7 @@ def ack(
         raise stop("pass only one of --nack, --reject, --release, --extend and --result", EXIT_USAGE)
     with connection.explained():
         ids = leases if leases and leases != ["-"] else list(_leases_of_stdin())
-        value = None if result is None else read_argument(result, is_text=False)
+        value = None if result is None else _read_result(result)
     items: list[Any]
     if result is not None:
         verb, group, items = "acknowledged", "complete", [Completion(each, value) for each in ids]
@@ -184,6 +184,21 @@ def ack(
     if failed:
         share = f"{len(failed)} of {counted(len(ids), 'lease')}"
         raise stop(f"{share} could not be {verb}: {failed[0].detail}", EXIT_REFUSED)
+
+
+def _read_result(argument: str) -> object:
+    """Warns of a result that is likely to be dropped, because the response to an acknowledgement does not say so."""
+    from falconq_cluster.client.results import check_storable, encode_result
+
+    try:
+        value = read_argument(argument, is_text=False)
+    except NotJsonError as error:
+        raise ValueError(f"{error.mistake}; write it as a JSON string to store it as text") from error
+    try:
+        check_storable(bytes(encode_result(value)))
+    except ValueError as error:
+        warn(f"unless the cluster's limits were raised, no result is stored: {error}")
+    return value
 
 
 class _Lease(msgspec.Struct):

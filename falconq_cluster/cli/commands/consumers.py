@@ -81,7 +81,7 @@ def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, 
     if errors:
         echo("")
         rows = [(each["at"], each["count"], each["error"], each.get("jobId")) for each in errors]
-        table(("last reported", "count", "error", "last job"), rows)
+        table(("last reported", "count, at least", "error", "last job"), rows)
 
 
 @app.command("keys")

@@ -71,6 +71,8 @@ def list_dead_letters(
     with connection.client() as client:
         letters = _oldest_first(client, topic, min(PAGE, count), _filters(consumer, key, error))
         found = list(islice(letters, count))
+    if others := sorted({each.origin.topic for each in found if each.origin} - {topic}):
+        warn(f"the list includes dead letters of {', '.join(others)}, which are stored in the same place")
     if as_json:
         for each in found:
             print_json(each)
@@ -243,11 +245,7 @@ def delete(
             confirm(f"Delete all dead letters of topic {topic}?", yes=yes)
             changed = client.purge_dead_letters(topic)
         else:
-            ids = (
-                _ids_of(client, topic, wanted)
-                if wanted
-                else [e.id for e in _oldest_first(client, topic, PAGE, filters)]
-            )
+            ids = _ids_of(client, topic, wanted) if wanted else _own_ids(client, topic, filters)
             if ids:
                 confirm(f"Delete {counted(len(ids), 'dead letter')} of topic {topic}?", yes=yes)
             changed = client.delete_dead_letters(topic, ids)
@@ -260,19 +258,39 @@ def _filters(consumer: str | None, key: str | None, error: str | None) -> dict[s
     return {name: value for name, value in given.items() if value is not None}
 
 
+def _own_ids(client: Client, topic: str, filters: dict[str, Any]) -> list[str]:
+    """Leaves out the dead letters of other topics that share the dead-letter topic."""
+    letters = _oldest_first(client, topic, PAGE, filters)
+    return [each.id for each in letters if each.origin is None or each.origin.topic == topic]
+
+
 def _ids_of(client: Client, topic: str, wanted: list[str]) -> list[str]:
     """Replaces each original id by those of its dead letters. The others stay, so that a node reports wrong ones."""
     found: dict[str, list[str]] = {each: [] for each in wanted}
     for letter in _oldest_first(client, topic, PAGE):
         for name in found.keys() & {letter.id, letter.origin and letter.origin.id}:
             found[name].append(letter.id)
+    for name, ids in found.items():
+        if name not in ids:
+            ids.extend(_followed(client, topic, name))
     return list(dict.fromkeys(each for name, ids in found.items() for each in ids or [name]))
+
+
+def _followed(client: Client, topic: str, job_id: str) -> list[str]:
+    """Returns the ids of a job's dead letters. After a redrive, these no longer name the id of its publish."""
+    from falconq_cluster.client.errors import BadRequest, MessageNotFound, UnknownField
+
+    with suppress(BadRequest, MessageNotFound, UnknownField):
+        return [each.dead_letter.id for each in client.job(topic, job_id).consumers if each.dead_letter]
+    return []
 
 
 def _find(client: Client, topic: str, wanted: str | None) -> DeadLetter:
     """Returns the dead letter with this id or original id, or the oldest one. Ends the command if there is none."""
     letters = _oldest_first(client, topic, PAGE if wanted else 1)
     found = next((each for each in letters if wanted in (None, each.id, each.origin and each.origin.id)), None)
+    if found is None and wanted and (ids := _followed(client, topic, wanted)):
+        found = next((each for each in _oldest_first(client, topic, PAGE) if each.id in ids), None)
     if found is None:
         missing = f"no dead letter {wanted}; 'falconq dlq list {topic}' shows the ids" if wanted else "no dead letters"
         raise stop(f"topic {topic} has {missing}", EXIT_REFUSED)

@@ -115,7 +115,7 @@ def retry(
     _check_selection(ids, status, key, error)
     with connection.client() as client:
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Retry", yes=yes)
-        changed = client.retry_jobs(topic, consumer, ids)
+        changed = client.retry_jobs(topic, consumer, ids, status=status)
     show(changed, as_json=as_json, text=f"retried {counted(changed.count, 'job')}")
     stop_if_failed(changed.failed, "retried")
 
@@ -144,7 +144,7 @@ def give_up(
     _check_selection(ids, status, key, error)
     with connection.client() as client:
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Give up", yes=yes)
-        changed = client.give_up_jobs(topic, consumer, ids, reason=reason)
+        changed = client.give_up_jobs(topic, consumer, ids, reason=reason, status=status)
     show(changed, as_json=as_json, text=f"gave up {counted(changed.count, 'job')}")
     stop_if_failed(changed.failed, "given up")
 

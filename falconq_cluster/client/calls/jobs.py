@@ -80,14 +80,23 @@ def job_page(
     return Call("GET", target, _read_page)
 
 
-def retry_jobs(topic: str, consumer: str, ids: Iterable[str]) -> list[Call[Changed]]:
-    """Has retrying, delayed and dead jobs delivered now. A dead job returns to this consumer alone."""
-    return changes(path("v1", "topics", topic, "consumers", consumer, "jobs", "retry"), ids)
+def retry_jobs(topic: str, consumer: str, ids: Iterable[str], *, status: str | None = None) -> list[Call[Changed]]:
+    """Has retrying, delayed and dead jobs delivered now. A dead job returns to this consumer alone.
+
+    With the `status` by which the jobs were listed, those that have another by now are left as they are.
+    """
+    return changes(path("v1", "topics", topic, "consumers", consumer, "jobs", "retry"), ids, status=status)
 
 
-def give_up_jobs(topic: str, consumer: str, ids: Iterable[str], *, reason: str | None = None) -> list[Call[Changed]]:
-    """Makes jobs dead letters of this consumer, with this reason, instead of retrying them."""
-    return changes(path("v1", "topics", topic, "consumers", consumer, "jobs", "give-up"), ids, reason=reason)
+def give_up_jobs(
+    topic: str, consumer: str, ids: Iterable[str], *, reason: str | None = None, status: str | None = None
+) -> list[Call[Changed]]:
+    """Makes jobs dead letters of this consumer, with this reason, instead of retrying them.
+
+    With the `status` by which the jobs were listed, those that have another by now are left as they are.
+    """
+    target = path("v1", "topics", topic, "consumers", consumer, "jobs", "give-up")
+    return changes(target, ids, reason=reason, status=status)
 
 
 def workers(topic: str, consumer: str) -> Call[list[ConnectedWorker]]:

@@ -11,10 +11,10 @@ from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client.answers import Answer, Batch, Message, Settled
 from falconq_cluster.client.calls.building import JSON, body, listed, new_key, path, reads, reads_messages
-from falconq_cluster.client.connections.exchange import Call, Reply
-from falconq_cluster.client.errors import CLASSES, ProblemError
+from falconq_cluster.client.connections.exchange import Call, Division, Reply
+from falconq_cluster.client.errors import CLASSES, BadRequest, BodyTooLarge, ProblemError
+from falconq_cluster.client.results import encode_result
 from falconq_cluster.client.tracebacks import TRACEBACK_BYTES_MAX, describe, traceback_of
-from falconq_cluster.client.typed.encoding import checked, encode_json
 from falconq_cluster.client.values import Duration, milliseconds
 
 OK = 200
@@ -25,8 +25,10 @@ _PULL_RETRY = {"Pull-Retry": "true"}
 """It asks for the leases of a try whose response was lost. Nodes before 0.3.0 ignore it."""
 ERROR_BYTES_MAX = 500
 """Nodes keep this much of an error."""
-RESULT_BYTES_MAX = 3 * 1024 * 1024
-"""No setting lets a node take a larger request."""
+_ENTRY_FIELD = re.compile(r"(ack|nack|reject|extend|release|postpone|complete)\[")
+"""A refusal that names such a field is about a mistake in an entry. Those of results name no entry."""
+Groups = Mapping[str, Sequence[Any]]
+"""The entries of a settlement, by their action."""
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f]")
 """Each takes six bytes in JSON, so a full request of them would exceed a node's limit."""
 
@@ -121,14 +123,6 @@ class Extend(msgspec.Struct, frozen=True, rename="camel"):
 
 class _Deliveries(Answer, frozen=True):
     deliveries: list[Message]
-
-
-def encode_result(value: Any) -> msgspec.Raw:
-    """Raises: TypeError or ValueError if JSON can't hold the value, or no node would take it."""
-    data = encode_json(checked(value, is_message=True))
-    if len(data) > RESULT_BYTES_MAX:
-        raise ValueError(f"it has {len(data)} bytes, which is too large; store it elsewhere, and return its address")
-    return msgspec.Raw(data)
 
 
 def _error_text(text: str | None) -> str | None:
@@ -248,8 +242,9 @@ def settle(
     """Settles or extends up to 400 leases. `complete` acknowledges messages with their results.
 
     Each lease succeeds or fails alone. Those that failed are unchanged, and are listed in the result's `failed`.
+    Results that don't fit into one request are sent in several, and one that is refused becomes a `result_error`.
     """
-    groups: Mapping[str, Sequence[object]] = {
+    groups: Groups = {
         "ack": listed(ack, "ack"),
         "nack": listed(nack, "nack"),
         "reject": listed(reject, "reject"),
@@ -258,6 +253,13 @@ def settle(
         "postpone": listed(postpone, "postpone"),
         "complete": listed(complete, "complete"),
     }
+    return _settlement(topic, consumer, groups)
+
+
+def _settlement(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
+    def divide(refusal: ProblemError) -> Division[Settled]:
+        return Division([_settlement(topic, consumer, part) for part in after_refusal(groups, refusal)], _joined)
+
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "ack"),
@@ -267,7 +269,33 @@ def settle(
         result_codes=LEASE_LOST,
         brief_body=_without_tracebacks(groups),
         older_body=_older_body(groups),
+        divide=divide,
     )
+
+
+def after_refusal(groups: Groups, refusal: Exception) -> list[Groups]:
+    """Returns what to send in place of a settlement that was refused for its results or tracebacks, or else nothing.
+
+    Halving it finds the one at fault. That lease is then settled without it, so that its job does not run again.
+    """
+    if not isinstance(refusal, BodyTooLarge | BadRequest) or _ENTRY_FIELD.match(str(refusal.details.get("field"))):
+        return []
+    names = sorted(groups, key=lambda name: name != "complete")  # A node processes these first.
+    entries = [(name, each) for name in names for each in groups[name]]
+    has_details = any(getattr(each, "size", 0) or getattr(each, "traceback", None) for _, each in entries)
+    if not has_details or len(entries) > LEASES_MAX:
+        return []
+    if middle := len(entries) // 2:
+        halves = entries[:middle], entries[middle:]
+        return [{name: [each for its, each in half if its == name] for name in names} for half in halves]
+    [(name, entry)] = entries
+    if name == "complete":
+        return [{name: [Completion(entry.id, result_error=f"the result was refused: {refusal.message}")]}]
+    return [{name: _without([entry], "traceback")}]
+
+
+def _joined(parts: Sequence[Settled]) -> Settled:
+    return Settled(sum(part.ok for part in parts), [each for part in parts for each in part.failed])
 
 
 def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[None]:
@@ -275,6 +303,11 @@ def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[No
     target = path("v1", "topics", topic, "consumers", consumer, "ack")
     # A retry finds the lease gone if the first request has settled it. An extension leaves the lease in place.
     ambiguous = frozenset() if action == "extend" else LEASE_LOST
+
+    def divide(refusal: ProblemError) -> Division[None]:
+        parts = after_refusal({action: [entry]}, refusal)
+        return Division([settle_one(topic, consumer, action, *part[action]) for part in parts], lambda _: None)
+
     return Call(
         "POST",
         target,
@@ -285,14 +318,15 @@ def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[No
         ambiguous_codes=ambiguous,
         brief_body=_without_tracebacks({action: [entry]}),
         older_body=_older_body({action: [entry]}),
+        divide=divide,
     )
 
 
-def _encode_groups(groups: Mapping[str, Sequence[object]]) -> bytes:
+def _encode_groups(groups: Groups) -> bytes:
     return msgspec.json.encode({name: group for name, group in groups.items() if group})
 
 
-def _without_tracebacks(groups: Mapping[str, Sequence[Any]]) -> bytes | None:
+def _without_tracebacks(groups: Groups) -> bytes | None:
     """Nodes before 0.4.0 know no tracebacks."""
     failures = {name: groups.get(name, ()) for name in ("nack", "reject")}
     if not any(getattr(each, "traceback", None) for group in failures.values() for each in group):
@@ -306,7 +340,7 @@ def _without(entries: Sequence[Any], *names: str) -> list[Any]:
     return [replace(each, **cleared) if isinstance(each, Nack | Reject) else each for each in entries]
 
 
-def _older_body(groups: Mapping[str, Sequence[Any]]) -> bytes | None:
+def _older_body(groups: Groups) -> bytes | None:
     """Nodes before 0.3.0 know no errors, and the closest they have to a postponement is a nack with a delay."""
     nacks, postponements = groups.get("nack", ()), groups.get("postpone", ())
     if not postponements and not any(getattr(each, "error", None) for each in nacks):

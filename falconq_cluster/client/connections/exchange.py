@@ -11,7 +11,7 @@ Rules:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from email.utils import mktime_tz, parsedate_tz
 from http import HTTPStatus
@@ -112,6 +112,16 @@ class Call(Generic[T]):
     """Further headers to send once a request may have taken effect."""
     on_part: Callable[[], None] | None = None
     """The asynchronous transport calls this whenever a part of the response arrives."""
+    divide: Callable[[ProblemError], Division[T]] | None = None
+    """Returns what to send instead after a refusal."""
+
+
+@dataclass(frozen=True, slots=True)
+class Division(Generic[T]):
+    """The calls that replace a refused one, and the function that joins their results. Without calls, it has failed."""
+
+    calls: Sequence[Call[T]]
+    join: Callable[[Sequence[T]], T]
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +159,28 @@ def exchange(
     call: Call[T], configured: Nodes, homes: Homes | None = None, *, timeout_s: float, seeks_leader: bool = True
 ) -> Steps[T]:
     """Yields steps for the transport, receives their outcomes, and returns the result. Raises: ProblemError."""
+    deadline = configured.now() + timeout_s
+    try:
+        return (yield from _retried(call, configured, homes, timeout_s=timeout_s, seeks_leader=seeks_leader))
+    except ProblemError as refusal:
+        if call.divide is None or not (division := call.divide(refusal)).calls:
+            raise
+    results: list[T] = []
+    for part in division.calls:
+        try:
+            results.append(
+                (yield from exchange(part, configured, homes, timeout_s=max(deadline - configured.now(), 0)))
+            )
+        except ProblemError as error:
+            if not results:
+                raise
+            raise UnknownOutcome(f"a part of {_named(call)} was done, and the next failed: {error.message}") from error
+    return division.join(results)
+
+
+def _retried(
+    call: Call[T], configured: Nodes, homes: Homes | None, *, timeout_s: float, seeks_leader: bool
+) -> Steps[T]:
     if call.is_traced and (trace := trace_headers()):
         call = replace(call, headers={**trace, **call.headers})
     deadline = configured.now() + timeout_s + call.wait_s

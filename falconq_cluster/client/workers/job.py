@@ -90,7 +90,11 @@ class Job(Message, Generic[Body], frozen=True):
             raise TypeError(f"job {self.id} is a copy, which no worker knows; call set_result on the original")
         vars(self)["result"] = result
         if self.keeps_outcome:  # Encoding it now keeps later changes of the value out.
-            vars(self)["completion"] = Completion(self.lease.id, result)
+            try:
+                completion = Completion(self.lease.id, result)
+            except SystemExit:  # It would fail the delivery, although the work is done.
+                completion = Completion(self.lease.id, result_error="encoding the result has raised SystemExit")
+            vars(self)["completion"] = completion
 
     @property
     def result(self) -> Any:

@@ -14,12 +14,13 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from falconq_cluster.client.answers import FailedLease, Message, Settled
 from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, settle
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ProblemError, UnknownOutcome
+from falconq_cluster.client.errors import ProblemError, UnknownOutcome
 from falconq_cluster.client.workers.outcomes import Outcomes
 
 log = logging.getLogger("falconq.client")
@@ -224,11 +225,12 @@ class Leases:
             postpone=taken.postpone,
             complete=taken.complete,
         )
-        return LeaseRequest(source, call, taken)
+        # The parts of a refused request are queued here instead, so that extensions can go between them.
+        return LeaseRequest(source, replace(call, divide=None), taken)
 
     def _settled(self, source: Source, outcomes: Outcomes, result: Settled | Exception) -> None:
         result_bytes = outcomes.result_bytes
-        if isinstance(result, BodyTooLarge | BadRequest) and (parts := outcomes.after_refusal(result.message)):
+        if isinstance(result, Exception) and (parts := outcomes.after_refusal(result)):
             with self._lock:
                 self._result_bytes -= result_bytes - sum(part.result_bytes for part in parts)
                 self._outcomes[source].parts += parts

@@ -154,10 +154,12 @@ def _is_async(function: Callable[..., Any]) -> bool:
 def _is_unstarted(result: object) -> bool:
     if isinstance(result, CoroutineType):
         return inspect.getcoroutinestate(result) == inspect.CORO_CREATED
+    if not isinstance(result, GeneratorType | AsyncGeneratorType) or result.__name__ == "<genexpr>":
+        return False  # A function that returns a generator expression has run.
     if isinstance(result, GeneratorType):
         return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
     # Python 3.11 can tell only whether an async generator has finished.
-    return isinstance(result, AsyncGeneratorType) and result.ag_frame is not None
+    return result.ag_frame is not None
 
 
 def _check_started(results: Sequence[object], advice: str) -> None:

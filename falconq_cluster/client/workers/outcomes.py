@@ -11,9 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 
-from msgspec.structs import replace
-
-from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Nack, Postponement, Reject
+from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Nack, Postponement, Reject, after_refusal
 from falconq_cluster.client.tracebacks import traceback_of
 from falconq_cluster.client.values import Duration, seconds
 
@@ -138,20 +136,10 @@ class Outcomes:
             del group[:count]
         return taken
 
-    def after_refusal(self, refusal: str) -> list[Outcomes]:
-        """Returns what to send in place of a request that was too large or invalid, or nothing if that can't help.
-
-        Halving it finds the result or traceback at fault. That lease is then settled without it, so that its job does
-        not run again. This object must not be used afterwards, unless the list is empty.
-        """
-        has_traceback = any(each.traceback for group in (self.nack, self.reject) for each in group)
-        if not has_traceback and not self.result_bytes:
-            return []
-        if len(self) > 1:
-            return [self.take(len(self) // 2), self]
-        complete = [Completion(each.id, result_error=f"the result was refused: {refusal}") for each in self.complete]
-        nack = [replace(each, traceback=None) for each in self.nack]
-        return [Outcomes(complete=complete, nack=nack, reject=[replace(each, traceback=None) for each in self.reject])]
+    def after_refusal(self, refusal: Exception) -> list[Outcomes]:
+        """Returns what to send in place of a request that has failed, or nothing if smaller ones can't help."""
+        parts = after_refusal({name: getattr(self, name) for name in _COUNTS_MAX}, refusal)
+        return [Outcomes(**{name: list(group) for name, group in part.items()}) for part in parts]
 
     def take_acks(self, only: Sequence[str] | None = None) -> list[str]:
         """Removes and returns the acks for one request. With `only`, it returns all of those or none."""

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import json
 import pickle
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -17,6 +18,7 @@ from falconq_cluster.cli.main import app
 from falconq_cluster.client import (
     AsyncClient,
     Client,
+    Completion,
     JobFailed,
     JobUnknown,
     Nack,
@@ -24,6 +26,7 @@ from falconq_cluster.client import (
     NoResult,
     WaitTimeout,
 )
+from falconq_cluster.client.errors import BadRequest
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
@@ -161,6 +164,82 @@ def test_a_result_that_the_node_refuses_costs_no_other_result_and_no_second_run(
     assert {job.tries for job in jobs} == {1}
 
 
+REFUSED = ["x" * 150_000, json.loads("[" * 62 + "]" * 62), msgspec.Raw(b'{"a":1,"a":2}'), msgspec.Raw(b'"\xff"')]
+
+
+async def test_a_pulled_message_is_acknowledged_whatever_its_result(client, node, topic, falconq):
+    ids = publish(client, topic, *range(2 * len(REFUSED) + 1))
+    async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as other:
+        for result in REFUSED:
+            client.pull(topic, "c")[0].ack(result)
+            await (await other.pull(topic, "c"))[0].ack(result)
+    ack = "ack", topic, "c", client.pull(topic, "c")[0].lease.id, "--result"
+    assert "--text" not in falconq(*ack, '{"broken', code=2).stderr
+    assert "no result is stored" in falconq(*ack, json.dumps(REFUSED[1])).stderr
+    assert [bool(client.wait(topic, each, timeout_s=0).result_error) for each in ids] == [True] * len(ids)
+
+
+def test_a_settlement_that_is_refused_for_its_results_is_sent_in_parts(client, topic):
+    results = ["a" * 60_000, *REFUSED, "b" * 60_000, "c" * 60_000]
+    *ids, failing, _ = publish(client, topic, *range(len(results) + 2))
+    *leases, nacked, lost = (each.lease.id for each in client.pull(topic, "c", count=400))
+    client.settle(topic, "c", ack=[lost])
+    complete = list(map(Completion, leases, results))
+    with pytest.raises(BadRequest, match="delayMs"):
+        client.settle(topic, "c", complete=[Completion(leases[0], 1)], nack=[Nack(nacked, -1)])
+    settled = client.settle(topic, "c", complete=complete, ack=[lost], nack=[Nack(nacked)])
+    assert (settled.ok, [each.id for each in settled.failed]) == (len(results) + 1, [lost])
+    jobs = [client.wait(topic, each, timeout_s=0) for each in ids]
+    assert [job.result[0] for job in jobs if not job.result_error] == ["a", "b", "c"]
+    assert client.job(topic, failing).status == "retrying"
+
+
+def test_a_handler_that_has_done_its_work_succeeds_whatever_it_returns(client, topic):
+    class Exiting(dict):
+        def items(self):
+            sys.exit(1)
+
+    async def rows():
+        yield 1
+
+    results = [(each for each in "ab"), (each async for each in rows()), Exiting(a=1)]
+    ids, plain = publish(client, topic, 0, 1, 2), client.publish(topic, 0).id
+    assert drain(client, topic, lambda job: results[job.message]) == 4
+    assert [bool(client.wait(topic, each, timeout_s=0).result_error) for each in [*ids, plain]] == [True] * 3 + [False]
+
+
+def test_an_action_on_a_selection_leaves_the_jobs_whose_status_has_changed(client, topic, falconq, monkeypatch):
+    given_up, started, _ = publish(client, topic, 1, 2, 3)
+    drain(client, topic, fail)
+
+    def act_while_asked(verb, change):
+        monkeypatch.setattr("falconq_cluster.cli.commands.jobs.confirm", lambda *_, **__: change())
+        return falconq("job", verb, topic, "c", "--status", "retrying", code=65)
+
+    def start():
+        client.retry_jobs(topic, "c", [started])
+        client.pull(topic, "c")
+
+    assert act_while_asked("retry", lambda: client.give_up_jobs(topic, "c", [given_up])).stdout == "retried 2 jobs\n"
+    drain(client, topic, fail)
+    assert act_while_asked("give-up", start).stdout == "gave up 1 job\n"
+    assert [client.job(topic, each).status for each in (given_up, started)] == ["dead", "running"]
+
+
+def test_an_empty_error_filter_does_not_select_everything(client, topic, falconq):
+    publish(client, topic, 1)
+    client.pull(topic, "c")[0].reject("bad")
+    for words in (("dlq", "delete", topic, "--yes"), ("dlq", "redrive", topic)):
+        falconq(*words, "--error", "", code=2)
+    for verb in ("retry", "give-up"):
+        falconq("job", verb, topic, "c", "--status", "dead", "--error", "", "--yes", code=2)
+    with pytest.raises(BadRequest, match="empty"):
+        client.dead_letters(topic, error="")
+    with pytest.raises(BadRequest, match="empty"):
+        list(client.jobs(topic, "c", "dead", error=""))
+    assert len(client.dead_letters(topic).dead_letters) == 1
+
+
 def test_a_wait_says_how_the_job_has_failed(client, topic):
     [job_id] = publish(client, topic, "luck")
     drain(client, topic, fail)
@@ -213,6 +292,7 @@ def test_the_commands_show_why_a_job_fails_and_retry_it(client, topic, falconq):
     explained = falconq("explain", topic, job_id).stdout
     assert all(each in explained for each in ("retrying", "ValueError: no luck", "in fail")), explained
     assert "delayed" not in explained
+    assert "at least" in falconq("consumer", "show", topic, "c").stdout.lower()
     assert job_id in falconq("job", "list", topic, "c", "--key", "acme").stdout
     assert json.loads(falconq("job", "list", topic, "c", "--json").stdout)["message"] == "luck"
     falconq("job", "give-up", topic, "c", job_id, "--reason", "\x1b[2Jhopeless")
@@ -255,6 +335,30 @@ def test_the_commands_redrive_and_delete_only_the_selected_dead_letters(client, 
     falconq("dlq", "delete", topic, "--key", "d", "--yes")
     assert [each.message for each in client.dead_letters(topic).dead_letters] == ["e"]
     assert falconq("dlq", "delete", topic, "--all", "--yes").stdout == "deleted 1 dead letter\n"
+
+
+def test_the_id_of_a_publish_leads_to_the_dead_letter_also_after_a_redrive(client, topic, falconq):
+    [job_id] = publish(client, topic, "luck")
+    for words in (("redrive",), ("redrive", "--to", "failed"), ("redrive",), ("delete", "--yes")):
+        client.pull(topic, "c")[0].reject("bad")
+        assert json.loads(falconq("dlq", "show", topic, job_id, "--json").stdout)["message"] == "luck"
+        falconq("dlq", *words, topic, job_id)
+        assert client.dead_letters(topic).dead_letters == []
+    falconq("dlq", "show", topic, job_id, code=65)
+
+
+def test_deleting_dead_letters_spares_those_of_a_topic_that_shares_the_dead_letter_topic(client, topic, falconq):
+    other = f"{topic}-other"
+    for name in (topic, other):
+        client.put_topic(name, {"deadLetterTopic": f"{topic}-shared"})
+        client.publish(name, name)
+        client.pull(name, "c")[0].reject("bad")
+    assert other in falconq("dlq", "list", topic).stderr
+    assert falconq("dlq", "delete", topic, "--consumer", "c", "--yes").stdout == "deleted 1 dead letter\n"
+    [letter] = client.dead_letters(topic).dead_letters
+    [failed] = client.delete_dead_letters(topic, [letter.id]).failed
+    assert (letter.message, failed.code) == (other, "precondition_failed")
+    assert client.delete_dead_letters(other, [letter.id]).count == 1
 
 
 def test_the_commands_show_who_runs_a_job(client, topic, falconq):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 
+import msgspec
 import pytest
 
 from falconq_cluster.client import Completion, Nack, Reject, RejectMessage
@@ -81,3 +82,18 @@ def test_a_result_can_be_checked_without_a_node():
     assert (as_result(job.result), as_result(job.result, set[int])) == ([1, 2], {1, 2})
     with pytest.raises(TypeError):
         as_result(object())
+
+
+def test_a_result_that_a_node_would_not_store_fails_its_check():
+    circular, deepest = [], json.loads("[" * 61 + "]" * 61)
+    circular.append(circular)
+    for value, reason in (
+        ("x" * 65_535, "too large"),
+        ([deepest], "nested"),
+        (circular, "contains itself"),
+        (msgspec.Raw(b'[{"a":1,"a":2}]'), "more than once"),
+    ):
+        with pytest.raises(ValueError, match=reason):
+            as_result(value)
+    assert (as_result(deepest), len(as_result("x" * 65_534))) == (deepest, 65_534)
+    assert as_result("x" * 70_000, bytes_max=100_000) == "x" * 70_000

@@ -192,6 +192,35 @@ async def test_giving_up_makes_dead_letters_of_running_and_retrying_jobs(shop: S
     assert await shop.send("POST", f"{C}/ack", {"ack": [leases[running]]}) == "lease_lost"
 
 
+async def test_an_action_with_a_status_takes_exactly_the_jobs_of_that_list(shop: Shop) -> None:
+    await shop.open()
+    failing, due, postponed, dead, running = ids = await shop.publish(*[{"message": 1}] * 5)
+    ids += await shop.publish({"message": 2, "delayMs": HOUR_MS})
+    leases = await shop.pull(5)
+    await shop.settle("nack", [leases[failing]], delayMs=HOUR_MS)
+    await shop.settle("nack", [leases[due]], delayMs=0)
+    await shop.settle("postpone", [leases[postponed]], delayMs=HOUR_MS)
+    await shop.settle("reject", [leases[dead]])
+    for action, status in (("retry", "retrying"), ("retry", "delayed"), ("retry", "dead"), ("give-up", "running")):
+        listed = await shop.ids(status)
+        others = dict.fromkeys(set(ids) - set(listed), "precondition_failed")
+        result = await shop.send("POST", f"{C}/jobs/{action}", {"ids": ids, "status": status})
+        assert listed
+        assert codes(result) == (len(listed), others)
+    assert await shop.ids("dead") == [running]
+
+
+async def test_a_retry_says_where_the_dead_letter_is_after_the_dead_letter_topic_has_changed(shop: Shop) -> None:
+    await shop.open()
+    ids = await shop.publish({"message": 1})
+    await shop.settle("reject", (await shop.pull(1)).values())
+    await shop.send("PUT", T, {"deadLetterTopic": "failures"})
+    [failed] = (await shop.send("POST", f"{C}/jobs/retry", {"ids": ids}))["failed"]
+    assert (failed["code"], "'t.dead'" in failed["detail"]) == ("precondition_failed", True)
+    await shop.send("PUT", T, {"deadLetterTopic": "t.dead"})
+    assert codes(await shop.send("POST", f"{C}/jobs/retry", {"ids": ids})) == (1, {})
+
+
 async def test_400_jobs_of_many_partitions_are_given_up_and_redriven_although_one_entry_has_no_room(shop: Shop) -> None:
     await shop.open(partitions=64)
     ids = []
@@ -246,6 +275,7 @@ async def test_the_dead_letters_of_another_topic_are_neither_listed_as_jobs_nor_
     assert await shop.send("POST", f"{T}/dead-letters/delete", {"all": True}) == "precondition_failed"
     with patch.object(real_broker, "ADMINISTRATOR", Caller("team", ("manage:t",))):
         assert await shop.send("DELETE", f"{T}/dead-letters/{letter['id']}") == "forbidden"
+    assert await shop.send("DELETE", f"{T}/dead-letters/{letter['id']}") == "precondition_failed"
     assert await shop.letters() == [letter]
 
 

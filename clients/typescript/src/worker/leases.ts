@@ -9,7 +9,7 @@
  * outcome that is refused alone is sent without them.
  */
 
-import { FalconQError, isTransient, ProxyError } from "../errors.js";
+import { FalconQError, isAboutContent, isTransient } from "../errors.js";
 import { byteLength, toJson } from "../json.js";
 import type { CallOptions, Logger, Settled, Settlement } from "../types.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
@@ -317,12 +317,6 @@ export class Leases {
 /** An ack that an earlier request has settled fails like one whose lease is lost, but is no reason for a warning. */
 function isRepeated({ lease, mayBeSettled }: Outcome): boolean {
   return lease.isAckedByGuard || (mayBeSettled === true && performance.now() < lease.until);
-}
-
-/** Whether a node or a proxy has refused the body, for example for its size, its depth or a firewall's rule. */
-function isAboutContent(error: unknown): error is FalconQError {
-  if (!(error instanceof FalconQError)) return false;
-  return error.status === 400 || error.status === 413 || (error.status === 403 && error instanceof ProxyError);
 }
 
 /** Merges as many of the first outcomes as fit into one request, and at least one. */

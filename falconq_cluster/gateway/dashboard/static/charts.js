@@ -14,7 +14,7 @@ const RATES = [
   { field: "deliveryRate", name: "Delivered", tone: "delivered" },
   { field: "ackRate", name: "Acknowledged", tone: "acked" },
 ];
-const BACKLOG = [{ field: "backlog", name: "Waiting", tone: "backlog" }];
+const BACKLOG = [{ field: "backlog", name: "Backlog", tone: "backlog" }];
 
 // Shows a response of /v1/cluster/activity.
 export function activityCharts({ totals, history, historyComplete }) {

@@ -81,6 +81,7 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
   const oldest = { title: "Oldest", class: "n", cell: (level) => duration(state.oldestAgeMs[level]) };
   const lost = { title: "Lost to retention", class: "n", cell: (level) => dimZero(state.lost[level]) };
   const maxInFlight = state.maxInFlight ?? info.maxInFlight;
+  const isWaitingOut = row?.status === "keeping_up" && row.backlog > row.deliverable;
   const settings = [
     ["Lease", duration(state.leaseMs ?? info.leaseMs)],
     ["Maximum in flight", number(maxInFlight)],
@@ -94,12 +95,12 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
     row && advice(owner, row),
     row &&
       tiles(
-        tile("Backlog", number(row.backlog), `${number(row.deliverable)} can be taken now`, { address: consumerHref(owner, "waiting") }),
+        tile("Backlog", number(row.backlog), `${number(row.deliverable)} can be taken now`, { address: consumerHref(owner, 2 * state.returned > row.backlog ? "retrying" : "waiting") }),
         tile("In flight", number(row.inFlight), `of at most ${number(maxInFlight)}`, { address: consumerHref(owner, "running") }),
         tile("Returned", number(state.returned), "waiting for a retry", { address: consumerHref(owner, "retrying") }),
         tile("Failures", `${rate(row.failureRate)}/s`, state.failed ? `over 30 s; ${number(state.failed)} in all` : "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),
         tile("Last pull", lastPull(row), "on any node"),
-        tile("Caught up", catchUp(row, "never"), "at the rates of the last 30 s"),
+        tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the rates of the last 30 s"),
       ),
     state.lastErrors?.length ? errorsCard(owner, state.lastErrors) : null,
     activity.error ? empty(activity.error) : activityCharts(activity),
@@ -122,12 +123,12 @@ function errorsCard(owner, errors) {
   };
   const shown = [
     { title: "Error", class: "text", cell: (row) => userText(row.error) },
-    { title: "Count", class: "n", cell: (row) => number(row.count) },
+    { title: "Count", class: "n", cell: (row) => [muted("at least "), number(row.count)] },
     { title: "Last reported", class: "n", cell: (row) => dateTime(row.at) },
     { title: "Last job", class: "n", cell: (row) => jobCell(owner, row.jobId) },
     { title: "Jobs with it", class: "n links", cell: similar },
   ];
-  return card("Last errors", muted("Newest first"), table(shown, errors, { key: (row) => row.error }));
+  return card("Last errors", muted("The last five, newest first. A count starts anew when its error returns to this list."), table(shown, errors, { key: (row) => row.error }));
 }
 
 function workersCard(owner, { workers, total, error }) {

@@ -77,7 +77,7 @@ function stateCard(job, { topic, id, offset, partitionKey }, consumer) {
     make(
       "div",
       { class: "actions" },
-      consumer && actionsFor(job, offset === null).map((action) => actionButton(action, { ...owner, id })),
+      consumer && actionsFor(job, offset === null).map((action) => actionButton(action, { ...owner, id, status: job.status })),
       hasSiblings && link(consumerHref(owner, job.status, { key: partitionKey }), `All ${job.status} jobs of this key`, { class: "button" }),
     ),
   ];

@@ -73,7 +73,7 @@ function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST
 }
 
 const jobsPath = ({ topic, consumer }, verb) => topicPath(topic, "consumers", consumer, "jobs", verb);
-const retry = (target, ids) => post(jobsPath(target, "retry"), { ids });
+const retry = (target, ids) => post(jobsPath(target, "retry"), { ids, status: target.status });
 const redrivePath = (topic) => `${topicPath(topic)}/dead-letters:redrive`;
 const receivers = () =>
   field("Deliver to", select({ name: "to" }, [["failed", "Only the consumer that failed"], ["all", "Every consumer, also those that succeeded"]], "failed"));
@@ -95,7 +95,7 @@ export const JOB_ACTIONS = {
     text: "A job that is given up becomes a dead letter. If it is running, its worker loses the lease, but is not interrupted.",
     fields: () => input("reason", "Reason (optional)", { maxlength: 1024 }),
     done: "Gave up",
-    send: (target, ids, { reason }) => post(jobsPath(target, "give-up"), { ids, reason: reason || undefined }),
+    send: (target, ids, { reason }) => post(jobsPath(target, "give-up"), { ids, status: target.status, reason: reason || undefined }),
   }),
   hastenJobs: onIds({ ...HASTEN, text: "A delay that the publisher has set ends for every consumer of the topic.", send: retry }),
   hastenMessages: onIds({

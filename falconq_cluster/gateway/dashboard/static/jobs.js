@@ -53,5 +53,5 @@ export function jobsCard(listing, owner, status, query) {
     refreshButton(),
   ];
   const none = filter.key || filter.error ? `No ${status} job matches. A key must match exactly, and the other tabs keep the filter.` : `No job is ${status}.`;
-  return card(`${title} jobs`, controls, listingView(listing, { actions, target: owner, none, rows }));
+  return card(`${title} jobs`, controls, listingView(listing, { actions, target: { ...owner, status }, none, rows }));
 }

@@ -26,9 +26,10 @@ export function statusBadges({ status, backlog, attention }) {
   return make("span", { class: "badges" }, badge(text, backlog || status !== "no_workers" ? tone : ""), more);
 }
 
-export function catchUp({ status, backlog, catchUpMs }, never = "not at this rate") {
+export function catchUp({ status, backlog, deliverable, catchUpMs }, never = "not at this rate") {
   if (catchUpMs !== null) return `in ${duration(Math.max(catchUpMs, 1000), catchUpMs < 36e5 ? 1 : 2)}`;
-  return !backlog || status === "keeping_up" ? "now" : never;
+  if (backlog && status !== "keeping_up") return never;
+  return backlog > deliverable ? "not yet" : "now"; // Workers keep up also while retries, rates or keys hold the rest back.
 }
 
 function trend({ status, backlog, backlogRate }) {

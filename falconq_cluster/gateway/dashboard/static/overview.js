@@ -21,7 +21,7 @@ export function totalTiles(totals, links) {
   const among = skippingSchedules ? `${count(needingAttention, "consumer")}, ${count(skippingSchedules, "schedule")}` : `of ${count(totals.consumers, "consumer")}`;
   return tiles(
     tile("Need attention", number(needingAttention + skippingSchedules), among, attention),
-    tile("Backlog", number(totals.backlog), "waiting for a worker", { address: links.backlog }),
+    tile("Backlog", number(totals.backlog), "undelivered or to be retried", { address: links.backlog }),
     tile("In flight", number(totals.inFlight), "not acknowledged yet", { address: links.inFlight }),
     tile("Delayed", number(totals.delayed), "not due yet", { address: links.delayed }),
     tile("Dead letters", number(deadLetters), "failed messages", { tone: deadLetters ? "bad" : "", address: links.deadLetters }),

@@ -68,7 +68,7 @@ class LastErrorAnswer(msgspec.Struct, frozen=True):
 
     error: Annotated[str, describe("The worker's text.")]
     at: Annotated[str, describe("Time at which it was last given.", format="date-time")]
-    count: Annotated[int, describe("How often it was given since it came into this list.")]
+    count: Annotated[int, describe("How often it was given since it last came into this list.")]
     job_id: Annotated[
         str | None,
         describe("Id of the last job with this error; null if that is gone, and far down in a list of consumers."),

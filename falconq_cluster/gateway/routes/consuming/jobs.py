@@ -100,6 +100,10 @@ class RetryJobsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The jobs to retry."""
 
     ids: Annotated[Ids, describe(f"Up to {SELECTION_MAX} message ids.")]
+    status: Annotated[
+        ListedStatus | None,
+        describe("The status by which they were selected. A job that has another fails with `precondition_failed`."),
+    ] = None
 
 
 class GiveUpJobsBody(RetryJobsBody, forbid_unknown_fields=True, frozen=True):
@@ -255,15 +259,17 @@ class JobRoutes(Routes):
         )
 
     async def retry(self, request: Request) -> Response:
-        selection = selection_of(request, self._queues, (await self._read_body(request, RetryJobsBody)).ids)
+        body, consumer = await self._read_body(request, RetryJobsBody), request.variable("consumer")
+        selection = selection_of(request, self._queues, body.ids)
         await self._wait_min_index(request)
-        return action_response(await self._service.selections.retry(selection, request.variable("consumer")))
+        return action_response(await self._service.selections.retry(selection, consumer, body.status))
 
     async def give_up(self, request: Request) -> Response:
         body, consumer = await self._read_body(request, GiveUpJobsBody), request.variable("consumer")
         selection = selection_of(request, self._queues, body.ids)
         await self._wait_min_index(request)
-        return action_response(await self._service.selections.give_up(selection, consumer, body.reason or ""))
+        result = await self._service.selections.give_up(selection, consumer, body.status, body.reason or "")
+        return action_response(result)
 
     async def workers(self, request: Request) -> Response:
         async with self._large_read(request, WORKERS_LISTED_MAX // 2):

@@ -19,7 +19,11 @@ from falconq_cluster.gateway.routes.messages import read_message_id
 from falconq_cluster.machine.views.job_lists import JobFilter
 
 KEY = Text(name="key", text="Show only messages with exactly this partition key.")
-ERROR = Text(name="error", text="Show only those whose last error or reason contains this, in upper or lower case.")
+ERROR = Text(
+    name="error",
+    text="Show only those whose last error or reason contains this, in upper or lower case.",
+    pattern=r"[\s\S]",
+)
 
 Ids = Annotated[
     list[Annotated[str, msgspec.Meta(extra_json_schema={"pattern": f"^{MESSAGE_ID_PATTERN}$"})]],
@@ -61,7 +65,10 @@ def read_ids(texts: Sequence[str]) -> list[MessageId]:
 
 
 def read_filter(request: Request) -> JobFilter:
-    return JobFilter(request.parameters.text(KEY), request.parameters.text(ERROR) or "")
+    """Raises: bad_request for an empty text, as from an unset variable, since a caller may delete what matches."""
+    if (error := request.parameters.text(ERROR)) == "":
+        raise bad_field(ERROR.name, "parameter 'error' is empty, and would match everything; give a text, or omit it")
+    return JobFilter(request.parameters.text(KEY), error or "")
 
 
 def next_filtered_page(request: Request, limit: int, after: str | None, *filters: Parameter) -> dict[str, str]:
