@@ -14,13 +14,15 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from falconq_cluster.broker.api.message import ExplainedMessage, ExplainRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.reports import has_consumer, report
 from falconq_cluster.broker.jobs.search import Search
-from falconq_cluster.broker.jobs.waits import JobWait, JobWaits, Page
+from falconq_cluster.broker.jobs.waits import JobWait, JobWaits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.format.job_rows import PAGE_BITS
 from falconq_cluster.machine.operations.homes import FAMILY_MOVING, misplaced
@@ -70,10 +72,21 @@ class Lookups:
                         return self._report(request, job)
                 assert job is not None
                 wait = wait or stack.enter_context(self._waits.waiting(request, until_ms))
-                is_silent = not job.keep_ms or job.expires_ms > 0
-                sleep = partial(self._waits.sleep, wait, _pages(job), is_silent=is_silent)
-                del job  # It has a state for each consumer, which must not stay in memory during the wait.
-                await self._service.result_of(sleep)
+                of_one = replace(request, consumer=job.together.consumer or request.consumer)
+                job = replace(job, consumers=[])  # The states of all consumers must not stay in memory during the wait.
+                await self._wait_for_one(of_one, position, job, wait)
+
+    async def _wait_for_one(
+        self, request: ExplainRequest, position: MessagePosition | None, job: JobView | None, wait: JobWait
+    ) -> None:
+        """Waits while the job is pending for one consumer, so that the cost of a wake does not grow with the others."""
+        while job is not None:
+            log_index, _, number = job.together.id.partition(".")  # After a redrive, this is another id.
+            page, is_silent = (int(log_index), int(number) >> PAGE_BITS), not job.keep_ms or job.expires_ms > 0
+            await self._service.result_of(partial(self._waits.sleep, wait, page, is_silent=is_silent))
+            job = self._follow(request, position, self._passed_ms())
+            if not self._is_pending(request, job) or not self._may_wait(request, wait):
+                return
 
     def _passed_ms(self) -> int:
         return self._engine.raft.log_time_ms() - EXPIRY_MARGIN_MS
@@ -143,9 +156,3 @@ class Lookups:
             raise FalconQError(refused.code, refused.detail)
         self._responses.check()
         return report(self._engine, request, job)
-
-
-def _pages(job: JobView) -> set[Page]:
-    """Returns the pages of the job's latest messages. After a redrive, each consumer may have another one."""
-    ids = (each.partition(".") for each in {state.id for state in (job.together, *job.consumers)})
-    return {(int(log_index), int(number) >> PAGE_BITS) for log_index, _, number in ids}

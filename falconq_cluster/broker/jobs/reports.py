@@ -154,12 +154,17 @@ class _Reports:
         return found
 
     def overall(self, job: JobView) -> tuple[JobReport, int]:
-        """Returns the job with its only result, and the number of results. A result that is not read counts as one."""
-        stored = [each for each in job.consumers if each.result_key]
-        results = [each for each in stored if self._is_too_much(each) or self.of(each).result is not None]
+        """Returns the job with its only result, and the number of results, which is 0 if none is stored.
+
+        A result that was forgotten or left out counts too. Otherwise another consumer's would pass as the only one.
+        """
+        given = [each for each in job.consumers if each.result_key or each.result_error]
         together = self.of(job.together)
-        only = self.of(results[0]).result if len(results) == 1 else None
-        return replace(together, result=only, result_error="" if results else together.result_error), len(results)
+        if not any(each.result_key and (self._is_too_much(each) or self.of(each).result is not None) for each in given):
+            return together, 0
+        return replace(together, result=self.of(given[0]).result if len(given) == 1 else None, result_error=""), len(
+            given
+        )
 
     def _is_too_much(self, state: JobState) -> bool:
         return self.is_full and state.consumer not in self._read

@@ -47,16 +47,16 @@ Page = tuple[int, int]
 class JobWait:
     """One lookup, from its first sleep to its response."""
 
-    __slots__ = ("is_over", "pages", "topic", "until_ms", "wake")
+    __slots__ = ("is_over", "page", "topic", "until_ms", "wake")
 
     def __init__(self, topic: str, until_ms: int) -> None:
         self.topic = topic
         self.until_ms = until_ms
         self.is_over = False
         """Whether the lookup must respond now."""
-        self.pages: set[Page] = set()
+        self.page: Page | None = None
         self.wake: Callable[[None], None] | None = None
-        """This is set while the lookup sleeps."""
+        """This and the page are set while the lookup sleeps."""
 
 
 class JobWaits:
@@ -98,11 +98,10 @@ class JobWaits:
             self._forget(wait)
             self._count(request, -1)
 
-    def sleep(self, wait: JobWait, pages: set[Page], wake: Callable[[None], None], *, is_silent: bool) -> None:
+    def sleep(self, wait: JobWait, page: Page, wake: Callable[[None], None], *, is_silent: bool) -> None:
         """Calls `wake` once the job may have ended. `is_silent` says that no event need announce that."""
-        wait.pages, wait.wake = pages, wake
-        for page in pages:
-            self._by_topic.setdefault(wait.topic, {}).setdefault(page, {})[wait] = None
+        wait.page, wait.wake = page, wake
+        self._by_topic.setdefault(wait.topic, {}).setdefault(page, {})[wait] = None
         (self._silent if is_silent else self._announced)[wait] = None
         if not self._has_turns:
             self._has_turns = True
@@ -124,14 +123,14 @@ class JobWaits:
     def _forget(self, wait: JobWait) -> None:
         for queue in (self._silent, self._announced, self._due):
             queue.pop(wait, None)
-        for page in wait.pages:
+        if (page := wait.page) is not None:
             pages = self._by_topic[wait.topic]
             del pages[page][wait]
             if not pages[page]:
                 del pages[page]
             if not pages:
                 del self._by_topic[wait.topic]
-        wait.pages, wait.wake = set(), None
+        wait.page, wait.wake = None, None
 
     def _end(self, wait: JobWait) -> None:
         wait.is_over = True

@@ -6,7 +6,6 @@ it changes no outcome of one that was purged or dropped.
 
 from __future__ import annotations
 
-from falconq_cluster.machine.commands.consumers import StartKind
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import LevelStart, StartRow
 from falconq_cluster.machine.format.rows import decode_row, encode_row
@@ -41,14 +40,12 @@ def note_start(
                 start = LevelStart(partition.number, number, (*final, (first, end))[-RANGES_MAX:], received_to)
             if end or start.received_to:
                 starts.append(start)
-    if starts or consumer.config.start.kind is not StartKind.EARLIEST:
-        tx.key_store.rows.put(keys.start_key(topic.number, consumer.number), encode_row(StartRow(tuple(starts))))
+    tx.key_store.rows.put(keys.start_key(topic.number, consumer.number), encode_row(StartRow(tuple(starts))))
 
 
 def has_unknown_start(rows: BufferedRows, topic: TopicState, consumer: ConsumerState) -> bool:
-    """Whether the consumer may have skipped messages at its start, before cluster version 10 recorded which."""
-    is_late = consumer.config.start.kind is not StartKind.EARLIEST
-    return is_late and rows.get(keys.start_key(topic.number, consumer.number)) is None
+    """Whether the consumer may have skipped messages at its start or by a seek, before version 10 recorded which."""
+    return rows.get(keys.start_key(topic.number, consumer.number)) is None
 
 
 def starts_of(rows: BufferedRows, topic: TopicState, consumer: ConsumerState) -> dict[tuple[int, int], LevelStart]:

@@ -146,16 +146,20 @@ def _store_records(
     Returns the positions of what is stored, and why the others are not, by their numbers.
     """
     groups = [list(records)]
-    is_limited = _has_size_limit(topic)
-    if is_limited and refusal_of_full(tx, topic, [_of_records(operation, list(records.values()))]):
+    is_limited, keep_ms = _has_size_limit(topic), _keep_ms(operation)
+
+    def refusal_of(part: Part) -> Refused | None:
+        return refusal_of_full(tx, topic, [part], part.count if keep_ms else 0)
+
+    if is_limited and refusal_of(_of_records(operation, list(records.values()))):
         groups = [[number] for number in records]
     refused: dict[int, Refused] = {}
     first_id, positions = tx.message_count, []
     for group in groups:
         part = _of_records(operation, [records[number] for number in group])
-        refusal = refusal_of_full(tx, topic, [part]) if is_limited else None
+        refusal = refusal_of(part) if is_limited else None
         if refusal is None:
-            positions.append(_add(tx, topic, part, _keep_ms(operation)))
+            positions.append(_add(tx, topic, part, keep_ms))
         else:
             refused |= dict.fromkeys(group, refusal)
     if not positions:
@@ -187,7 +191,8 @@ def append_many(
         or _refusal_of_expectation(operation, topic)
     )
     if answer is None and topic is not None and _has_size_limit(topic):
-        answer = refusal_of_full(tx, topic, operation.parts)
+        kept_count = sum(part.count for part, keep_ms in zip(operation.parts, keeps_ms, strict=True) if keep_ms)
+        answer = refusal_of_full(tx, topic, operation.parts, kept_count)
     if answer is not None:
         return answer
     if topic is None:

@@ -29,7 +29,10 @@ def refusal_of_stored(topic: TopicState, size: int) -> Refused | None:
     most, stored_bytes = topic.quotas.stored_bytes, topic.stored_bytes
     if not most or stored_bytes + size <= most:
         return None
-    return _refused(topic.name, STORED_BYTES, most, no_room(stored_bytes, size))
+    advice = no_room(stored_bytes, size)
+    if kept_bytes := topic.outcomes.size_bytes:
+        advice = f"{advice}, wait until 'keepOutcomeMs' frees the {kept_bytes} bytes of kept outcomes"
+    return _refused(topic.name, STORED_BYTES, most, advice)
 
 
 def refusal_of_moved(tx: Transaction, topic: TopicState, size: int) -> Refused | None:

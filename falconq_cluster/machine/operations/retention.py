@@ -37,7 +37,7 @@ from falconq_cluster.machine.delivery.retries import lowest_retry, recall
 from falconq_cluster.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.machine.events import Erased, TopicPurged
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import Removal
+from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES, Removal
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import record_ends
 from falconq_cluster.machine.operations.consumers import refusal_of_deletion
@@ -77,11 +77,13 @@ _LevelId = tuple[int, int]
 """(partition, level)."""
 
 
-def refusal_of_full(tx: Transaction, topic: TopicState, parts: Sequence[Append | Part]) -> Refused | None:
-    """Why the topic is too full for these messages."""
+def refusal_of_full(
+    tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int = 0
+) -> Refused | None:
+    """Why the topic is too full for these messages, of which `kept_count` have their outcomes kept."""
     retention, overflow = topic.config.retention, topic.config.overflow
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
-    refusal = refusal_of_stored(topic, size)
+    refusal = refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES)
     if refusal is not None:
         return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
     if not retention.bytes and not retention.messages:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cached_property
+from operator import attrgetter
 from typing import Literal, TypeVar, get_args
 
 import msgspec
@@ -238,20 +239,52 @@ class _Message:
     def state_without_consumers(self, *, is_skipped: bool) -> JobState:
         """Returns the state if the topic has no consumers, or if all of them have skipped the message."""
         state = self._unreceived("")
-        return replace(state, status="skipped", position=None) if is_skipped and state.status == "waiting" else state
+        return _as_skipped(state) if is_skipped else state
 
     def state_for(self, name: str) -> JobState:
         """Follows the job through its redrives."""
         message, last_death = self, None
         for count in range(REDRIVES_MAX + 1):
             found = message._own_state(name)
-            if isinstance(found, JobState):
-                if last_death is not None and not found.error and found.status != "acked":
-                    found = replace(found, error=last_death.error, traceback=last_death.traceback)
-                return replace(found, redrive_count=count) if count else found
-            assert found.copy is not None
-            message, last_death = _Message.at(self._views, self._topic, found.copy), found
+            if isinstance(found, DeadRow):
+                last_death, copy = found, found.copy
+            else:
+                # A consumer that has replaced the one that failed gets the job only by a redrive to all.
+                is_taking_over = found.status == "skipped" and last_death is None and name in self._topic.consumers
+                copy = message._copy_for_all if is_taking_over else None
+                if copy is None:
+                    found = found if last_death is None else message._after_death(found, last_death)
+                    return replace(found, redrive_count=count) if count else found
+            assert copy is not None
+            message = _Message.at(self._views, self._topic, copy)
         return JobState(consumer=name, status="unknown", id=message.id, redrive_count=REDRIVES_MAX + 1)
+
+    def _after_death(self, state: JobState, death: DeadRow) -> JobState:
+        """Completes the state of this redriven message. The death stands if the consumer will never try it."""
+        consumers, name = self._topic.consumers, state.consumer
+        # Without any consumers, the message waits for the first one, as a new message does.
+        is_deleted = name not in consumers and (bool(consumers) or state.status == "skipped")
+        if state.status == "skipped" or (is_deleted and state.status in ("waiting", "delayed")):
+            if is_deleted and not self.only_for:  # The redrive has handed the job to the other consumers.
+                return JobState(consumer=name, status="skipped", id=self.id)
+            return replace(_of_death(name, death), id=self.id)
+        if state.error or state.status == "acked":
+            return state
+        return replace(state, error=death.error, traceback=death.traceback)
+
+    @cached_property
+    def _copy_for_all(self) -> Stored | None:
+        """The latest message that a redrive has made of this one for all consumers."""
+        copies = sorted(
+            (each.copy for each in self._deaths.values() if each.copy), key=attrgetter("log_index", "number")
+        )
+        messages = ((copy, _Message.at(self._views, self._topic, copy)) for copy in reversed(copies))
+        return next((copy for copy, message in messages if message.is_known and not message.only_for), None)
+
+    @property
+    def only_for(self) -> int:
+        known = self._run or self._batch
+        return 0 if known is None else known.only_for
 
     def body(self, redrives_left: int) -> DeliveredMessage | None:
         if self._delayed is not None:
@@ -287,7 +320,7 @@ class _Message:
             return JobState(consumer=name, status=skipped, id=self.id)
         if self._run is not None or not is_passed:
             state = self._unreceived(name)
-            return replace(state, status="skipped", position=None) if is_passed and state.status == "waiting" else state
+            return _as_skipped(state) if is_passed else state
         # A cursor passes expired messages too, and a step back of the clock may have revived this one since.
         clock = self._machine.state.clock
         latest_ms = max(self._views.passed_ms, clock.set_back_ms + clock.offset_ms)
@@ -312,17 +345,8 @@ class _Message:
         if dead.copy is not None:
             return dead
         letter = self._letter(dead)
-        return JobState(
-            consumer=name,
-            status="dead",
-            id=self.id,
-            deliveries=dead.deliveries,
-            ended_ms=dead.died_ms,
-            reason=dead.reason,
-            error=dead.error,
-            traceback=dead.traceback,
-            dead_letter=(dead.letter_topic, dead.letter.id) if letter is not None and letter.is_stored else None,
-        )
+        is_retained = letter is not None and letter.is_stored
+        return replace(_of_death(name, dead), dead_letter=(dead.letter_topic, dead.letter.id) if is_retained else None)
 
     def _of_end(self, name: str, end: End) -> JobState:
         if end.ending is Ending.REDRIVEN:
@@ -365,7 +389,7 @@ class _Message:
     def _skipped(self, name: str, consumer: ConsumerState | None) -> Status | None:
         """Returns a status if the message is for another consumer, is before this one's start, or had expired then."""
         known, position = self._run or self._batch, self._position
-        if known is not None and known.only_for and known.only_for != keys.consumer_hash(name):
+        if self.only_for and self.only_for != keys.consumer_hash(name):
             return "skipped"
         if consumer is None or known is None or position is None or index_of(consumer.number) < self._log_index:
             return None
@@ -447,3 +471,21 @@ class _Message:
     def _rows(self, prefix: bytes, number: int, kind: type[RowT]) -> dict[str, RowT]:
         pairs = self._machine.reader.scan(*keys.job_range(prefix, self._topic.number, self._log_index, number))
         return {keys.read_job_consumer(key): decode_row(value, kind) for key, value in pairs}
+
+
+def _of_death(consumer: str, dead: DeadRow) -> JobState:
+    return JobState(
+        consumer=consumer,
+        status="dead",
+        id=dead.message.id,
+        deliveries=dead.deliveries,
+        ended_ms=dead.died_ms,
+        reason=dead.reason,
+        error=dead.error,
+        traceback=dead.traceback,
+    )
+
+
+def _as_skipped(state: JobState) -> JobState:
+    """A seek may have passed a job that had run, so its deliveries are not known."""
+    return replace(state, status="skipped", position=None, deliveries=None) if state.status == "waiting" else state

@@ -12,6 +12,7 @@ from falconq_cluster.broker.jobs.lookups import EXPIRY_MARGIN_MS
 from falconq_cluster.broker.jobs.waits import TURN_MS
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.stored_settings import Quotas
+from falconq_cluster.machine.views.jobs import JobViews
 from tests.publishing import SentMessage, batch_of
 from tests.unit.broker.loopback import settled
 from tests.unit.gateway.rig import Rig, ask, running_gateway, until
@@ -121,7 +122,7 @@ async def test_an_older_cluster_refuses_to_keep_outcomes_and_settles_without_det
     await settle(rig, "nack", error="boom", traceback="line 1", delayMs=0)
     has(await job(rig, name), error="boom", traceback=None)
     await settle(rig, "complete", result=1)
-    has(await job(rig, name), status="acked", result="absent")
+    has(await job(rig, name), state="acked", result="absent")
 
 
 async def test_an_id_follows_its_job_through_a_retry_a_death_and_a_redrive(rig: Rig) -> None:
@@ -187,6 +188,41 @@ async def test_a_result_belongs_to_one_lease(rig: Rig) -> None:
     body = {"ack": pulled["leases"], "complete": [{"id": second, "result": [1.50]}]}
     assert (await ask(rig, "POST", path, body))[1] == {"ok": 3, "failed": []}
     assert [(await job(rig, name)).get("result") for name in names] == [None, [1.5], None]
+
+
+async def test_one_result_does_not_pass_as_the_only_one_because_another_is_forgotten(rig: Rig) -> None:
+    name = await publish(rig, keepOutcomeMs=1000)
+    await ask(rig, "PUT", f"{TOPIC}/consumers/d", {}, **ADMIN)
+    await settle(rig, "complete", "c", result="early")
+    rig.service.cluster.advance(2000)
+    await settle(rig, "complete", "d", result="late")
+    has(await job(rig, name), status="acked", resultCount=2, result="absent")
+    has(await job(rig, name, "?consumer=d"), result="late")
+
+
+async def test_a_waiting_lookup_reads_one_consumer_when_it_wakes(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    name = await publish(rig, keepOutcomeMs=None)
+    for consumer in "abc":
+        await ask(rig, "PUT", f"{TOPIC}/consumers/{consumer}", {}, **ADMIN)
+    task, asked_for, follow = await waiting(rig, name), [], JobViews.follow
+    monkeypatch.setattr(JobViews, "follow", lambda *given: asked_for.append(given[-1]) or follow(*given))
+    await as_time_passes(rig, until(lambda: len(asked_for) >= 3))
+    assert set(asked_for) == {"a"}
+    for consumer in "bac":
+        assert not task.done()
+        await settle(rig, "complete", consumer, result=1)
+    has(await as_time_passes(rig, task), status="acked")
+
+
+async def test_a_job_that_has_run_never_says_that_it_had_no_tries(rig: Rig) -> None:
+    name = await publish(rig)
+    await settle(rig, "nack", error="boom", delayMs=HOUR)
+    await ask(rig, "POST", f"{TOPIC}/consumers/c/seek", {"to": "latest"}, **ADMIN)
+    has(await job(rig, name), status="skipped", tries=None)
+    name = await publish(rig)
+    await settle(rig, "nack", error="boom", delayMs=HOUR)
+    await ask(rig, "POST", f"{TOPIC}/purge", **ADMIN)
+    has(await job(rig, name), status="purged", tries=None)
 
 
 async def test_results_end_a_page_of_consumers(rig: Rig) -> None:

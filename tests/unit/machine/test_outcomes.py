@@ -260,6 +260,44 @@ def test_a_dead_letter_stays_if_the_only_consumer_that_should_get_it_is_gone():
     assert (jobs.topic.retained_count, jobs.state(job).status) == (2, "waiting")
 
 
+@pytest.mark.parametrize("is_settled_removed", [False, True])
+def test_deleting_the_consumer_of_a_redriven_job_does_not_turn_its_failure_into_a_success(is_settled_removed):
+    jobs = Jobs(retention=Retention(acked=is_settled_removed))
+    (job,) = jobs.publish()
+    jobs.settle(SettleKind.ACK, *jobs.pull("d"), consumer="d")
+    jobs.settle(SettleKind.REJECT, *jobs.pull(), reason="bad")
+    jobs.node.result(RedriveToFailed(0, "t", 0))
+    jobs.node.result(DeleteConsumer(0, "t", "c"))
+    assert jobs.pull("d") == []
+    jobs.upkeep(WAIT_MS)
+    state = jobs.state(job)
+    assert (state.consumer, state.status, state.reason, state.redrive_count) == ("c", "dead", "bad", 1)
+
+
+def test_an_id_follows_a_redrive_to_the_consumer_that_has_replaced_the_failed_one():
+    jobs = Jobs()
+    (job,) = jobs.publish()
+    jobs.settle(SettleKind.REJECT, *jobs.pull())
+    jobs.node.result(DeleteConsumer(0, "t", "c"))
+    jobs.node.result(SetConsumer(0, "t", "new", ConsumerSettings(Start(StartKind.LATEST))))
+    assert jobs.state(job).status == "dead"
+    jobs.node.result(Redrive(0, "t", 0))
+    assert jobs.state(job).status == "waiting"
+    jobs.settle(SettleKind.ACK, *jobs.pull("new"), b"7", consumer="new")
+    assert (jobs.state(job).status, jobs.views.result(jobs.state(job))) == ("acked", (b"7", ""))
+
+
+@pytest.mark.parametrize("delay_ms", [0, 1000])
+def test_a_publish_needs_room_in_the_quota_for_its_outcomes(delay_ms):
+    jobs = Jobs()
+    jobs.topic.quotas = Quotas(stored_bytes=3000)
+    jobs.publish(30, delay_ms=delay_ms)
+    part = Part(0, 0, 20, pack_record(b"1") * 20, delay_ms=delay_ms)
+    refusal = jobs.node.result(AppendManyKept(0, "t", [part], False, keeps_ms=[HOUR_MS]))
+    assert refusal.code == "quota_exceeded"
+    assert "the 1920 bytes of kept outcomes" in refusal.detail
+
+
 def test_retrying_a_later_job_of_an_ordered_key_keeps_the_order():
     jobs = Jobs()
     jobs.node.result(SetBatchingConsumer(0, "t", "c", ConsumerSettings(ordering=Ordering.KEY), messages_per_key=3))
@@ -326,6 +364,18 @@ def test_a_job_before_the_start_of_a_consumer_from_an_earlier_version_is_not_tol
     jobs.node.publish("1")
     job = jobs.node.machine.id_index, 0
     jobs.node.result(SetConsumer(0, "t", "c", ConsumerSettings(Start(StartKind.LATEST))))
+    jobs.node.command(RaiseVersion(10))
+    assert jobs.state(job).status == "unknown"
+
+
+def test_a_job_that_a_seek_has_passed_in_an_earlier_version_is_not_told_as_acknowledged():
+    jobs = Jobs()
+    jobs.node = node_of_version(9)
+    jobs.node.add_topic("t", TopicConfig())
+    jobs.node.result(SetConsumer(0, "t", "c", ConsumerSettings()))
+    jobs.node.publish("1")
+    job = jobs.node.machine.id_index, 0
+    jobs.node.result(Seek(0, "t", "c", Start(StartKind.LATEST)))
     jobs.node.command(RaiseVersion(10))
     assert jobs.state(job).status == "unknown"
 

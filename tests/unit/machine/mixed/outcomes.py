@@ -166,7 +166,7 @@ class Outcomes:
                     expected = end.result if end.result and is_kept else None
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"
 
-    def _expected(self, job, name, now_ms, elapsed_ms):
+    def _expected(self, job, name, now_ms, elapsed_ms, *, is_redriven=False):
         """Returns the job's last id for this consumer, its end, and the statuses that a lookup may give."""
         message, consumer, end = job.message, job.topic.consumers.get(name), job.ends.get(name)
         has_expired = 0 < message.expires_ms <= now_ms
@@ -183,7 +183,7 @@ class Outcomes:
         if end is None:
             allowed = self._without_end(job, consumer, now_ms)
         elif end.copy is not None:
-            last, end, allowed = self._expected(end.copy, name, now_ms, elapsed_ms)
+            last, end, allowed = self._after_redrive(end.copy, name, now_ms, elapsed_ms)
         else:
             allowed = {end.status}
         if message.has_expired and not job.removal:
@@ -193,7 +193,21 @@ class Outcomes:
             allowed |= {"unknown"}
         if not job.keep_ms:
             allowed |= self._without_outcome(job, name, now_ms, elapsed_ms)
+        copies = [each.copy for each in job.deaths.values() if each.copy and not each.copy.message.only_for]
+        if copies and "skipped" in allowed and consumer is not None and not is_redriven:
+            latest = max(copies, key=lambda copy: copy.message.id)
+            last, end, taken_over = self._expected(latest, name, now_ms, elapsed_ms)
+            allowed |= taken_over
         return last, end, allowed
+
+    def _after_redrive(self, copy, name, now_ms, elapsed_ms):
+        """A job stays dead if its consumer never tries the redriven message, unless others have taken it over."""
+        last, end, allowed = self._expected(copy, name, now_ms, elapsed_ms, is_redriven=True)
+        consumers = copy.topic.consumers
+        untried = {"skipped"} if name in consumers or not consumers else {"skipped", "waiting", "delayed"}
+        if last is not copy or not allowed & untried:
+            return last, end, allowed
+        return last, end, allowed - untried | {"dead" if name in consumers or copy.message.only_for else "skipped"}
 
     def _is_there(self, job):
         return self._exists(job) and not job.removal
@@ -221,7 +235,9 @@ class Outcomes:
             allowed |= {"acked"} if name in job.acked_by else set()  # Its dead letter may have been redriven since.
             allowed |= {"unknown", *self._without_end(job, consumer, now_ms)}
             if death is not None and (consumer is None or job in consumer.skipped or job.removal):
-                allowed |= {"dead"} if death.copy is None else self._expected(death.copy, name, now_ms, elapsed_ms)[2]
+                allowed |= (
+                    {"dead"} if death.copy is None else self._after_redrive(death.copy, name, now_ms, elapsed_ms)[2]
+                )
         elif job.message.has_ttl and (end is None or end.status == "acked"):
             allowed |= {"unknown"}
         if job.removal and (end is None or end.status == "acked"):

@@ -61,7 +61,7 @@ def test_every_job_is_looked_up_with_its_outcome_and_is_forgotten_in_the_end(see
         (consumers, "note_acked", 9, "ended jobs without|is skipped for"),
         (outcomes, "announce", 9, "ended jobs without"),
         (redrive, "note_redriven", 9, "ended jobs without|is dead for"),
-        (managing, "note_start", 9, "and not .*skipped"),
+        (managing, "note_start", 9, "is unknown for|and not .*skipped"),
         (job_actions, "reschedule", 9, "still waits"),
     ],
 )
