@@ -47,6 +47,10 @@ STEP_JOBS = 10
 """One step reads the states of this many jobs, each of which may be in a large batch."""
 STEP_TOPICS = 5000
 OVERLOADED = "overloaded"
+_NO_LETTER = (
+    "the job is dead, and its id leads to no dead letter; if it died before cluster version 10, redrive its dead "
+    "letter instead, as 'falconq dlq redrive TOPIC ID --to failed' does"
+)
 
 _Proposals = Sequence[tuple[EditOperation | RetryJobs, Sequence[MessageId]]]
 """Operations, each with the ids of the request that it is for."""
@@ -72,7 +76,7 @@ class Selections:
             if state.status == "dead" and state.dead_letter is not None:
                 letters.setdefault(state.dead_letter[0], {})[job] = _id_of(state.dead_letter[1])
             elif state.status == "dead":
-                action.fail(job, "message_not_found", "the job is dead, and its id leads to no dead letter")
+                action.fail(job, "message_not_found", _NO_LETTER)
             elif state.status not in ("retrying", "delayed") or state.position is None:
                 action.fail(job, WRONG_STATE, f"the job's status is {state.status}, so it has no wait to end")
             elif state.position.offset >= 0:

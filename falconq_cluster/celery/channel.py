@@ -30,7 +30,7 @@ from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
 from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.workers.leases import Source
-from falconq_cluster.client.workers.outcomes import Failed, RejectMessage, Released
+from falconq_cluster.client.workers.outcomes import Failed, Rejected, Released
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
     PRIORITIES,
@@ -58,12 +58,12 @@ EVENT_S = 1.0
 TRANSIENT = 1
 """AMQP's delivery mode for a message that may be lost."""
 FAILURE = "falconq_failure"
-"""The attribute of a kombu message that tells why it failed."""
+"""The attribute of a kombu message that tells why and where it failed."""
 
 
-def note_failure(message: Any, error: BaseException) -> None:
+def note_failure(message: Any, error: BaseException, traceback: str | None = None) -> None:
     """Makes the error the reason that is sent if the message is rejected or requeued."""
-    setattr(message, FAILURE, describe(error))
+    setattr(message, FAILURE, (describe(error), traceback))
 
 
 class QoS(virtual.QoS):
@@ -75,12 +75,15 @@ class QoS(virtual.QoS):
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (kombu)
         """A requeued message is redelivered at once the first time, and then as the topic's `retry` says."""
         message = self._delivered.get(delivery_tag)
-        failure: str | None = getattr(message, FAILURE, None)
+        failure, traceback = getattr(message, FAILURE, (None, None))
         if not requeue:
-            self.settle(delivery_tag, RejectMessage("a worker rejected it" + (f": {failure}" if failure else "")))
+            self.settle(delivery_tag, Rejected("a worker rejected it" + (f": {failure}" if failure else ""), traceback))
             return
         is_first = message is not None and not message.delivery_info["redelivered"]
-        self.settle(delivery_tag, Failed(failure or "a worker requeued it", delay_s=0 if is_first else None))
+        self.settle(
+            delivery_tag,
+            Failed(failure or "a worker requeued it", delay_s=0 if is_first else None, traceback=traceback),
+        )
 
     def settle(self, delivery_tag: str, error: BaseException | None) -> None:
         session = self.channel.session

@@ -32,7 +32,7 @@ class _ReportingRequest:
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         error = getattr(exc_info.exception, "exc", None) or exc_info.exception  # A pool wraps it with its traceback.
         is_wrapper = isinstance(error, Reject) and isinstance(error.reason, BaseException)
-        note_failure(self.message, error.reason if is_wrapper else error)
+        note_failure(self.message, error.reason if is_wrapper else error, exc_info.traceback)
         return super().on_failure(exc_info, *args, **kwargs)  # type: ignore[misc]
 
     def on_timeout(self, soft: bool, timeout: float) -> Any:  # noqa: FBT001 (Celery)

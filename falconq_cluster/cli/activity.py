@@ -25,6 +25,8 @@ class ConsumerActivity(Answer, frozen=True):
     oldest_age_ms: int | None
     failure_rate: float | None = None
     """Release 0.2.0 does not report it."""
+    attention: tuple[str, ...] = ()
+    """Why it needs attention. Releases before 0.4.0 do not report it."""
 
     @property
     def status_text(self) -> str:

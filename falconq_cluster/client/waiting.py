@@ -13,7 +13,14 @@ from typing import Any, NamedTuple
 
 from falconq_cluster.client.calls import jobs
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, MessageNotFound, ProblemError, TopicNotFound
+from falconq_cluster.client.errors import (
+    BadRequest,
+    ConsumerNotFound,
+    MessageNotFound,
+    ProblemError,
+    TopicNotFound,
+    UnknownField,
+)
 from falconq_cluster.client.job_info import JobFailed, JobInfo, JobUnknown, WaitTimeout
 
 log = logging.getLogger("falconq.client")
@@ -69,8 +76,9 @@ class Waiting:
         if job.ended:
             raise JobFailed(f"{self._name} {_fate(job)}", job)
         if time.monotonic() >= self._deadline:
-            error = f"; its last error was {job.error}" if job.error else ""
-            raise WaitTimeout(f"{self._name} is still {job.status} after {self._timeout_s:g} s{error}", job)
+            lease = "; its worker let the lease expire" if job.lease_expired else ""
+            error = f"; {_last_error(job)}" if job.error else ""
+            raise WaitTimeout(f"{self._name} is still {job.status} after {self._timeout_s:g} s{lease}{error}", job)
         return None
 
     def _refused(self, error: ProblemError) -> None:
@@ -80,8 +88,8 @@ class Waiting:
             raise JobUnknown(f"it is not known how {self._name} has ended; {_UNKNOWN}", self._last) from error
         if isinstance(error, TopicNotFound):
             raise JobUnknown(f"{self._name} is not known, because there is no such topic", self._last) from error
-        if isinstance(error, BadRequest) and error.details.get("field") == "waitMs" and self._poll_ms:
-            self._poll_ms //= 4  # The nodes allow only shorter waits.
+        if isinstance(error, BadRequest | UnknownField) and error.details.get("field") == "waitMs" and self._poll_ms:
+            self._poll_ms //= 4  # The nodes allow only shorter waits, or are too old for any.
             self._next_at = 0.0
             return
         is_early = isinstance(error, ConsumerNotFound)  # The first pull of a worker creates its consumer.
@@ -94,10 +102,15 @@ class Waiting:
             log.warning("The lookup of %s failed, and will be retried: %s", self._name, error)
 
 
+def _last_error(job: JobInfo) -> str:
+    """A worker that crashes reports nothing, so the error may be that of an earlier try."""
+    return f"the last reported error was {job.error}" if job.error else "no worker reported an error, as after a crash"
+
+
 def _fate(job: JobInfo) -> str:
     if job.status != "dead":
         return "has expired" if job.status == "expired" else f"was {job.status}"
     if job.reason == "maxDeliveries":
         tries = "its only try" if job.tries == 1 else f"{job.tries or 'all its'} tries"
-        return f"is dead after {tries}" + (f": {job.error}" if job.error else "")
+        return f"is dead after {tries}, which failed or outlasted the lease; {_last_error(job)}"
     return "is dead" + (f": {job.reason}" if job.reason else "")

@@ -22,10 +22,10 @@ from dramatiq.errors import BrokerConnectionError, DecodeError, QueueJoinTimeout
 
 from falconq_cluster.client import Client, Message, Postpone, ProblemError, RejectMessage
 from falconq_cluster.client.errors import Forbidden, TopicNotFound
-from falconq_cluster.client.tracebacks import describe
+from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
-from falconq_cluster.client.workers.outcomes import Failed, Released
+from falconq_cluster.client.workers.outcomes import Failed, Rejected, Released
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
@@ -171,10 +171,11 @@ class _LeasedMessage(dramatiq.MessageProxy):
         self.instead_of_ack: Exception | None = None
         self.failure = ""
         """The actor's exception, as the end of a sentence."""
+        self.traceback: str | None = None
 
     def stuff_exception(self, exception: BaseException) -> None:
         super().stuff_exception(exception)
-        self.failure = f": {describe(exception)}"
+        self.failure, self.traceback = f": {describe(exception)}", traceback_of(exception)
 
     def enqueue_failed(self, unsent: dramatiq.Message[Any], delay: int | None, error: BaseException) -> None:
         """Replaces the ack, which would lose the retry or follow-up that could not be sent."""
@@ -212,7 +213,7 @@ class _QueueConsumer(dramatiq.Consumer):
         self._settle(message, message.instead_of_ack)
 
     def nack(self, message: dramatiq.MessageProxy) -> None:
-        self._settle(message, RejectMessage(f"the actor {message.actor_name} failed{message.failure}"))
+        self._settle(message, Rejected(f"the actor {message.actor_name} failed{message.failure}", message.traceback))
 
     def requeue(self, messages: Iterable[dramatiq.MessageProxy]) -> None:
         for message in messages:

@@ -155,6 +155,7 @@ async def test_celery_reports_why_it_rejects_or_requeues_a_task(client, falconq_
     assert "NotRegistered: 'unknown'" in found["unknown"].reason
     assert "Reject: ('no such branch'" in found["rejects"].reason
     assert "ValueError: no such branch" in found["fails_for_good"].reason
+    assert "in fails_for_good" in client.job("celery", found["fails_for_good"].origin.id).traceback
     assert found["requeues"].error == "ConnectionError: the database is away"
     assert "WorkerLostError" in found["is_killed"].error
 
@@ -165,6 +166,7 @@ def test_dramatiq_reports_the_exception_of_a_task_that_has_no_retries_left(clien
         with dramatiq_worker(broker):
             broker.join("jobs", timeout=DEADLINE_MS)
     assert [each.reason for each in letters(client)] == ["the actor divide failed: ZeroDivisionError: division by zero"]
+    assert "in <lambda>" in client.job("jobs", letters(client)[0].origin.id).traceback
 
 
 async def test_taskiq_reports_the_exception_of_a_delivery_that_failed(client, falconq_url):

@@ -207,6 +207,7 @@ export class Client {
     const path = `${topicPath(topic)}/dead-letters:redrive`;
     if (ids !== undefined) return await this.#change(path, ids, options);
     const { timeoutMs, signal, ...fields } = options;
+    if (fields.to === "all") delete fields.to; // It is the default, and nodes before 0.4.0 don't know the field.
     // A retry would move another `max` dead letters.
     const call = { path, json: toJson(fields), isRepeatable: !fields.max, timeoutMs, signal };
     return { count: ((await this.#transport.ask(call)).body as Changed).count, failed: [] };

@@ -38,12 +38,13 @@ export class JobFailed extends JobError {
   readonly reason: string | null;
   /** The last error that a worker has reported. */
   readonly error: string | null;
-  /** Where that error was thrown. */
+  /** Where the rejection or else that error was thrown. */
   readonly traceback: string | null;
 
   constructor(name: string, status: JobStatus, job: JobInfo | null) {
     const { reason = null, error = null, traceback = null } = job ?? {};
-    const why = `${reason ? `; reason: ${reason}` : ""}${error ? `; last error: ${error}` : ""}`;
+    const tries = reason === "maxDeliveries" ? " (its tries failed or outlasted the lease)" : "";
+    const why = `${reason ? `; reason: ${reason}${tries}` : ""}${error ? `; last reported error: ${error}` : ""}`;
     super(`${name} did not succeed; its status is ${status}${why}`, job);
     this.status = status;
     this.reason = reason;
@@ -122,8 +123,9 @@ export async function waitFor<R>(read: ReadJob, name: string, timeoutMs: number,
     signal?.removeEventListener("abort", end);
   }
   signal?.throwIfAborted();
+  const lease = job?.leaseExpired ? "; its worker let the lease expire" : "";
   const seen = job
-    ? `its status was ${job.status}${job.error ? `, with the error ${job.error}` : ""}`
+    ? `its status was ${job.status}${lease}${job.error ? `; last reported error: ${job.error}` : ""}`
     : "no node has told its status";
   const message = `${name} was not seen to end within ${timeoutMs} ms; ${seen}`;
   throw new WaitTimeout(trouble ? `${message}; the last request failed: ${trouble.message}` : message, job, trouble);

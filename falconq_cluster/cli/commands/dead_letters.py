@@ -182,12 +182,15 @@ def redrive(
             letters = islice(_oldest_first(client, topic, PAGE, filters), count)
             moved = _redrive_selected(client, topic, [each.id for each in letters], to)
         elif wanted is None:
+            if to is Receivers.FAILED and count != 0:
+                _warn_of_deleted_consumers(client, topic)
             moved = client.redrive(topic, to=to, count=count, rate=rate)
-        elif to is None:
-            moved = client.ask(redrive_one(topic, _find(client, topic, wanted).id))
+        elif to is not Receivers.FAILED:
+            moved = client.ask(redrive_one(topic, _id_of(client, topic, wanted)))
         else:
-            moved = client.redrive(topic, to=to, ids=[_find(client, topic, wanted).id])
-    text = "stopped the redrive" if count == 0 else f"redriving {counted(moved.count, 'message')}"
+            moved = client.redrive(topic, to=to, ids=[_id_of(client, topic, wanted)])
+    bound = "up to " if to is Receivers.FAILED and not filters else ""
+    text = "stopped the redrive" if count == 0 else f"redriving {bound}{counted(moved.count, 'message')}"
     if wanted is not None and not moved.failed:
         text = f"redrove {wanted}"
     show(moved, as_json=as_json, text=f"{text} to topic {moved.topic}")
@@ -203,6 +206,19 @@ def _warn_of_other_consumers(client: Client, topic: str) -> None:
                 f"topic {topic} has several consumers, and each gets these messages again, even if it has processed "
                 "them; --to failed delivers them only to the one that failed, and --to all hides this warning"
             )
+
+
+def _warn_of_deleted_consumers(client: Client, topic: str) -> None:
+    """Reads only one page, so that a large redrive starts at once."""
+    from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
+
+    with suppress(Forbidden, TopicNotFound):
+        letters = client.dead_letters(topic, count=PAGE).dead_letters
+        for origin, name in sorted({(e.origin.topic, e.consumer) for e in letters if e.origin and e.consumer}):
+            try:
+                client.consumer(origin, name)
+            except ConsumerNotFound:
+                warn(f"the dead letters of {origin}/{name} stay, because it is deleted; create it, or pass --to all")
 
 
 def _redrive_selected(client: Client, topic: str, ids: list[str], to: Receivers | None) -> Redriven:
@@ -266,14 +282,26 @@ def _own_ids(client: Client, topic: str, filters: dict[str, Any]) -> list[str]:
 
 def _ids_of(client: Client, topic: str, wanted: list[str]) -> list[str]:
     """Replaces each original id by those of its dead letters. The others stay, so that a node reports wrong ones."""
+    from falconq_cluster.client.errors import Forbidden
+
     found: dict[str, list[str]] = {each: [] for each in wanted}
-    for letter in _oldest_first(client, topic, PAGE):
-        for name in found.keys() & {letter.id, letter.origin and letter.origin.id}:
-            found[name].append(letter.id)
-    for name, ids in found.items():
-        if name not in ids:
-            ids.extend(_followed(client, topic, name))
+    with suppress(Forbidden):  # A token that only manages the topic must give the ids of dead letters.
+        for letter in _oldest_first(client, topic, PAGE):
+            for name in found.keys() & {letter.id, letter.origin and letter.origin.id}:
+                found[name].append(letter.id)
+        for name, ids in found.items():
+            if name not in ids:
+                ids.extend(_followed(client, topic, name))
     return list(dict.fromkeys(each for name, ids in found.items() for each in ids or [name]))
+
+
+def _id_of(client: Client, topic: str, wanted: str) -> str:
+    """Works like `_ids_of`, for the oldest dead letter with this id or original id."""
+    from falconq_cluster.client.errors import Forbidden
+
+    with suppress(Forbidden):
+        return _find(client, topic, wanted).id
+    return wanted
 
 
 def _followed(client: Client, topic: str, job_id: str) -> list[str]:

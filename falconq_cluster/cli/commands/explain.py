@@ -19,6 +19,8 @@ _TOLD_FOR_EACH_CONSUMER = frozenset(
     | {"redrives", "currentId", "deadLetter", "result", "resultError", "endedAt"}
 )
 
+_TRIES_USED = "maxDeliveries: its tries failed, or outlasted the lease as after a crash"
+
 
 @with_connection
 def explain(
@@ -44,6 +46,8 @@ def explain(
     hidden = {"ended", "resultCount", *(_TOLD_FOR_EACH_CONSUMER if consumers else ())}
     if "status" in found:  # Nodes before 0.4.0 have only the state, which calls a retry delayed.
         hidden.add("state")
+    if bytes(found["message"]) == b"null" and (not consumers or found["priority"] is None):
+        found["message"] = "none is shown: the token lacks the role consume, it is no longer stored, or it is null"
     fields({name: value for name, value in found.items() if value is not None and name not in hidden})
     if consumers:
         echo("")
@@ -63,6 +67,8 @@ def explain(
         if details := _details(each):
             echo("")
             fields({"consumer": each["consumer"], **details})
+            if each.get("traceback") and each.get("error") and each.get("reason") not in (None, "maxDeliveries"):
+                echo("last reported traceback, which is that of the rejection if it gave one:")
             print_traceback(each.get("traceback"))
     if following is not None:
         warn(f"the list has only the first {len(consumers)} consumers")
@@ -82,7 +88,7 @@ def _details(job: dict[str, Any]) -> dict[str, object]:
         "result": job.get("result"),
         "no result": job.get("resultError"),
         "dead letter": letter and f"{letter['id']} in topic {letter['topic']}",
-        "reason": job.get("reason"),
-        "error": job.get("error"),
+        "reason": _TRIES_USED if job.get("reason") == "maxDeliveries" else job.get("reason"),
+        "last reported error": job.get("error"),
     }
     return {name: value for name, value in details.items() if value is not None}

@@ -63,6 +63,7 @@ def redrive(
     consumer gets it again. `ids` selects up to 400 dead letters.
     """
     target = path("v1", "topics", topic, "dead-letters:redrive")
+    to = None if to == "all" else to  # It is the default, and nodes before 0.4.0 don't know the field.
     data = body(to=to, ids=None if ids is None else listed(ids, "ids"), max=count, rate=rate)
     # A retry would move another `count` messages, or report the ids that have moved as failed.
     return Call("POST", target, reads(Redriven), data, JSON, is_repeatable=not count and ids is None)

@@ -70,6 +70,14 @@ class Failed(Exception):
         self.delay_s, self.traceback = delay_s, traceback
 
 
+class Rejected(RejectMessage):
+    """The outcome of a message that a task library has rejected, with the traceback of the task's exception."""
+
+    def __init__(self, text: str, traceback: str | None) -> None:
+        super().__init__(text)
+        self.traceback = traceback
+
+
 class Released(BaseException):
     """The outcome of a message that was not processed. Its redelivery does not count as a failure."""
 
@@ -104,7 +112,8 @@ class Outcomes:
             self.ack.append(lease_id)
         elif isinstance(error, RejectMessage):
             reason = str(error)[:REASON_CHARS_MAX].encode(errors="replace").decode()
-            self.reject.append(Reject(lease_id, reason or None, traceback_of(error)))
+            traceback = error.traceback if isinstance(error, Rejected) else traceback_of(error)
+            self.reject.append(Reject(lease_id, reason or None, traceback))
         elif isinstance(error, RetryLater):
             self.nack.append(Nack(lease_id, _delay_ms(error.delay_s), error=error.__cause__ or error))
         elif isinstance(error, Postpone):

@@ -26,9 +26,12 @@ from falconq_cluster.client import (
     NoResult,
     WaitTimeout,
 )
-from falconq_cluster.client.errors import BadRequest
+from falconq_cluster.client.errors import BadRequest, UnknownField
+from tests.cluster.support.processes import Node, free_ports
+from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+from tests.history import RELEASE_0_3_0
 
 LONG_MS = 3_600_000
 _numbers = itertools.count()
@@ -359,6 +362,61 @@ def test_deleting_dead_letters_spares_those_of_a_topic_that_shares_the_dead_lett
     [failed] = client.delete_dead_letters(topic, [letter.id]).failed
     assert (letter.message, failed.code) == (other, "precondition_failed")
     assert client.delete_dead_letters(other, [letter.id]).count == 1
+
+
+def test_a_job_whose_lease_expires_for_good_is_not_blamed_on_an_earlier_error(client, topic, falconq):
+    client.put_topic(topic, {"maxDeliveries": 2, "retry": {"minMs": 0, "maxMs": 0}})
+    [job_id] = publish(client, topic, 1)
+    client.pull(topic, "c")[0].nack(error="first")
+    assert client.pull(topic, "c", lease_ms=100, wait_ms=1000)
+    with pytest.raises(JobFailed, match=r"lease.*last reported error was first"):
+        client.wait(topic, job_id)
+    assert "lease" in falconq("explain", topic, job_id).stdout.partition("maxDeliveries")[2]
+
+
+def test_the_commands_say_why_a_consumer_needs_attention_and_what_a_redrive_leaves(client, topic, falconq):
+    publish(client, topic, 1)
+    client.put_consumer(topic, "c")
+    wait_for("it is sampled", lambda: "status" in falconq("consumer", "show", topic, "c").stdout)
+    client.pull(topic, "c")[0].reject("bad")
+    wait_for("it says why", lambda: "dead letters" in falconq("consumer", "show", topic, "c").stdout)
+    client.delete_consumer(topic, "c")
+    assert f"{topic}/c" in falconq("dlq", "redrive", topic, "--to", "failed").stderr
+
+
+def test_the_commands_need_only_the_role_of_their_action(tmp_path):
+    admin = "the-admin-token-of-these-tests-0123456789"
+    with single_node(tmp_path, token=admin, admin_token=admin) as node, Client(node.url, token=admin) as client:
+
+        def run(role, *words):
+            env = {"FALCONQ_TOKEN": client.create_token(f"t{next(_numbers)}", [role]).token}
+            done = CliRunner().invoke(app, [*words, "--url", node.url], env=env, catch_exceptions=False)
+            assert done.exit_code == 0, done.output
+            return done
+
+        assert "role consume" in run("publish", "explain", "t", publish(client, "t", 1, 2)[0]).stdout
+        for each in client.pull("t", "c", count=2):
+            each.reject()
+        first, second = (each.id for each in client.dead_letters("t").dead_letters)
+        run("manage", "dlq", "delete", "t", first, "--yes")
+        run("manage", "dlq", "redrive", "t", second)
+        assert client.dead_letters("t").dead_letters == []
+
+
+def test_a_node_of_the_previous_release_redrives_to_all_and_is_named_as_the_reason_for_no_wait(tmp_path):
+    old = Node("n1", tmp_path, *free_ports(2))
+    old.start(**earlier_release(RELEASE_0_3_0, tmp_path).environment)
+    try:
+        with Client(old.url, timeout_s=DEADLINE_SECONDS) as client:
+            job_id = client.publish("t", 1).id
+            with pytest.raises(UnknownField, match="upgrade"):
+                client.wait("t", job_id)
+            for words in ([job_id], []):
+                client.pull("t", "c")[0].reject()
+                done = CliRunner().invoke(app, ["dlq", "redrive", "t", *words, "--to", "all", "--url", old.url])
+                assert (done.exit_code, client.dead_letters("t").dead_letters) == (0, []), done.output
+    finally:
+        old.kill()
 
 
 def test_the_commands_show_who_runs_a_job(client, topic, falconq):

@@ -146,7 +146,7 @@ export const JOB_ACTIONS = {
     ],
     async run({ topic }, { to, max, rate }) {
       const moved = await post(redrivePath(topic), { to, max: Number(max) || undefined, rate: Number(rate) || undefined });
-      return `Redriving ${count(moved.count, "dead letter")}.`;
+      return `Redriving ${count(moved.count, "dead letter")}.${to === "failed" ? " Any whose consumer is deleted will stay." : ""}`;
     },
   },
   deleteAllLetters: {

@@ -16,7 +16,7 @@ const PUBLISHED = when("Published", "publishedAt", ago);
 
 function failure({ error, reason }) {
   const text = [reason !== "maxDeliveries" && reason, error].filter(Boolean).join(": ");
-  return text ? make("span", { class: "clamped", title: text }, userText(text)) : muted("The worker gave no error");
+  return text ? make("span", { class: "clamped", title: text }, userText(text)) : muted("No error was reported, as after a crash");
 }
 
 const ERROR = { title: "Last error", class: "text failure", cell: failure };
