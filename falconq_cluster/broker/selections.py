@@ -97,7 +97,7 @@ class Selections:
         for job, state in (await action.states(consumer, status)).items():
             if state.position is None or state.status in ("dead", "expired"):
                 action.fail(job, WRONG_STATE, f"the job has ended, and its status is {state.status}")
-            elif not state.deliveries:
+            elif not state.is_held:
                 action.fail(job, WRONG_STATE, "the job has not been delivered yet; cancel its message instead")
             else:
                 held[job] = state.position

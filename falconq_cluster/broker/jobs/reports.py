@@ -76,7 +76,7 @@ def report(engine: BrokerEngine, request: ExplainRequest, job: JobView | None) -
 def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> ExplainedMessage:
     """Describes a delayed message, which is the same for all consumers."""
     views, name = engine.views(), view.message.id
-    job = JobReport(JobState(consumer="", status="delayed", id=name, deliveries=0, due_ms=view.due_ms))
+    job = JobReport(JobState(consumer="", status="delayed", id=name, tries=0, due_ms=view.due_ms))
     position = MessagePosition(view.message.partition, view.message.level, -1)
     shown = _explained(engine, topic, name, position, view.message, _delivery_state(job, view.together))
     keep_ms = views.messages.keep_ms(views.state.topics[topic], *map(int, name.split(".")))
@@ -178,7 +178,7 @@ def _delivery_state(job: JobReport, part: ConsumersPart | None) -> MessageDelive
         state=job.state.status if part is None else part.state,
         ahead=None if part is None else part.ahead,
         waits_for=None if part is None else part.waits_for,
-        deliveries=job.state.deliveries if part is None else part.deliveries,
+        deliveries=job.state.tries if part is None else part.deliveries,
         due_ms=part.until_ms if part is not None and part.state == "delayed" else None,
         lease_ends_ms=part.until_ms if part is not None and part.state == "leased" else None,
     )

@@ -29,14 +29,14 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ]
     ended: Annotated[bool, describe("Whether the job has ended. Only a redrive, a seek or a new consumer revives it.")]
     ended_at: Annotated[str | None, describe("When it ended, if that is known.", format="date-time")]
-    tries: Annotated[int | None, describe("Number of deliveries since the publish or last redrive, if it is known.")]
+    tries: Annotated[int | None, describe("Number of tries since the publish or last redrive, if it is known.")]
     next_try_at: Annotated[
         str | None, describe("When a `delayed` or `retrying` job can be delivered.", format="date-time")
     ]
     error: Annotated[str | None, describe("The last error that a worker has reported.")]
     traceback: Annotated[str | None, describe("The end of that error's traceback.")]
     reason: Annotated[str | None, describe("Why the job is `dead`.")]
-    lease_expired: Annotated[bool, describe("Whether it is `retrying` because its worker did not settle it in time.")]
+    lease_expired: Annotated[bool, describe("Whether it is `retrying` or `dead` because its lease ran out.")]
     started_at: Annotated[str | None, describe("When the `running` delivery began.", format="date-time")]
     running_ms: Annotated[int | None, describe("For how long it has been `running`, in ms.")]
     worker: Annotated[WorkerAnswer | None, describe("The worker of a `running` job, if it has named itself.")]
@@ -59,7 +59,7 @@ def job_fields(job: JobReport) -> dict[str, Any]:
         "status": state.status,
         "ended": state.status in ENDED,
         "ended_at": _time(state.ended_ms),
-        "tries": state.deliveries,
+        "tries": state.tries,
         "next_try_at": _time(state.due_ms),
         "error": state.error or None,
         "traceback": state.traceback or None,

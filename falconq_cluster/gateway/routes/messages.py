@@ -210,7 +210,7 @@ def _for_publisher(message: ExplainedMessage) -> ExplainedMessage:
         consumer="",
         status=state.status,
         id=state.id,
-        deliveries=state.deliveries,
+        tries=state.tries,
         redrive_count=state.redrive_count,
         started_ms=state.started_ms,
         due_ms=state.due_ms,

@@ -131,7 +131,7 @@ def acknowledge(
     partition, offset, row = held.partition, held.offset, held.row
     # A stream may acknowledge a message that was purged meanwhile, and callers were already told of that outcome.
     if topic.outcomes.message_count and not topic.partitions[partition].levels[row.level].is_trimmed(offset):
-        note_acked(tx, topic, consumer.name, (partition, offset, 1), row.acquired_count, (result,))
+        note_acked(tx, topic, consumer.name, (partition, offset, 1), max(row.try_count, 1), (result,))
     drop_in_flight(tx, topic, consumer, held)
 
 
@@ -153,7 +153,7 @@ def acknowledge_members(
     tx.run_changed(topic, consumer, run)
     topic.note_settled(partition, lease.level, lease.batch_offset, offset + count, tx.elapsed_ms)
     if topic.outcomes.message_count:
-        note_acked(tx, topic, consumer.name, (partition, offset, count), lease.acquired_count, results)
+        note_acked(tx, topic, consumer.name, (partition, offset, count), lease.try_count, results)
     return count
 
 

@@ -66,7 +66,7 @@ def note_acked(
     topic: TopicState,
     consumer: str,
     messages: tuple[int, int, int],
-    deliveries: int,
+    tries: int,
     results: Sequence[bytes] = (),
 ) -> None:
     """`messages` are a partition, an offset and a count. `results` is empty, or has one for each, which may be b""."""
@@ -77,7 +77,7 @@ def note_acked(
             stored = _store_results(tx, topic, Kept(until_ms, KeptKind.RESULT, run.log_index, number, consumer), own)
             endings = [(ending, len(list(same))) for ending, same in groupby(stored)]
         for ending, same_count in endings:
-            end = End(0, ending, deliveries, tx.log_time_ms, until_ms)
+            end = End(0, ending, tries, tx.log_time_ms, until_ms)
             note_end(tx, topic, consumer, (run.log_index, number, same_count), end)
             number += same_count
 

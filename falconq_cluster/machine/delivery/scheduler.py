@@ -87,8 +87,8 @@ def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, deman
         note_ranges(tx, topic, choice.taken.ranges)
         for found in choice.taken.ranges if topic.outcomes.message_count else ():
             row = choice.taken.returned.get((found.partition, found.offset))
-            deliveries = 1 if row is None else row.acquired_count + 1
-            note_acked(tx, topic, consumer.name, (found.partition, found.offset, found.count), deliveries)
+            tries = 1 if row is None else row.try_count + 1
+            note_acked(tx, topic, consumer.name, (found.partition, found.offset, found.count), tries)
     if before != (consumer.last_partition, consumer.served, consumer.turns, consumer.returned_levels):
         tx.consumer_changed(topic, consumer)
     return choice.taken

@@ -99,7 +99,7 @@ class End(msgspec.Struct, array_like=True, gc=False):
     members: int
     """Bit i stands for the i-th id of the page."""
     ending: Ending
-    deliveries: int
+    tries: int
     at_ms: LogTimeMs
     until_ms: ElapsedMs
     """Their results are kept until this time, with which the results' keys begin."""
@@ -133,7 +133,7 @@ class DeadRow(Row, frozen=True):
     keep_ms: DurationMs
     """This is 0 if the message's outcome is not kept."""
     died_ms: LogTimeMs
-    deliveries: int
+    tries: int
     reason: str
     error: str
     traceback: str
@@ -145,6 +145,8 @@ class DeadRow(Row, frozen=True):
     """The time of its timer, at which it is deleted unless it is still needed."""
     copy: Stored | None = None
     """The message that a redrive has made of the dead letter."""
+    is_lease_expired: bool = False
+    """Whether its last worker did not settle it in time."""
 
 
 class LevelStart(msgspec.Struct, frozen=True, array_like=True, gc=False):

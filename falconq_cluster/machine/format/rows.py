@@ -671,6 +671,11 @@ class InFlightRow(Row, frozen=True):
     def first_ms(self) -> int:
         return 0 if self.received is None else self.received[0]
 
+    @property
+    def try_count(self) -> int:
+        """The deliveries that have failed, and the present one. Released and postponed ones don't count."""
+        return self.failed_count + (1 if self.nonce else 0)
+
 
 class LeaseRunRow(Row, frozen=True):
     """Messages in flight that share one row; from cluster version 4 on."""

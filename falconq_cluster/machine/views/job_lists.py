@@ -182,7 +182,7 @@ class JobListStep:
         self._cost += LISTED_COST
 
     def _undelivered_state(self, message: DeliveredMessage) -> JobState:
-        return JobState(consumer=self._consumer.name, status="waiting", id=message.id, deliveries=0)
+        return JobState(consumer=self._consumer.name, status="waiting", id=message.id, tries=0)
 
     def _stored_retries(self, partition: int, level: int, least: int) -> Iterator[_Candidate]:
         numbers = self._topic.number, self._consumer.number, partition, level

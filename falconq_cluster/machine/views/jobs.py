@@ -87,8 +87,10 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The id of the job's latest message, which is another one after a redrive."""
     position: MessagePosition | None = None
     """The position of that message, unless it has ended."""
-    deliveries: int | None = None
-    """The number of that message's deliveries, or None if it is not known."""
+    tries: int | None = None
+    """That message's `InFlightRow.try_count`, or None if it is not known."""
+    is_held: bool = False
+    """Whether the consumer has received the message and not settled it."""
     redrive_count: int = 0
     nonce: bytes = b""
     """The nonce of the pull that leased it, while it is running."""
@@ -103,7 +105,7 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     traceback: str = ""
     """These are of the last failure that gave them. An acknowledgement clears them."""
     is_lease_expired: bool = False
-    """Whether it is retrying because its worker did not settle it in time."""
+    """Whether it is retrying or dead because its worker did not settle it in time."""
     dead_letter: tuple[str, str] | None = None
     """The topic and the id of its dead letter, while that is retained."""
     result_key: bytes = b""
@@ -179,12 +181,14 @@ class JobViews:
             status="waiting",
             id=message_id,
             position=MessagePosition(held.partition, row.level, held.offset),
-            deliveries=row.acquired_count,
+            tries=row.try_count,
+            is_held=row.acquired_count > 0,
             error=row.error,
             traceback=row.traceback,
         )
         if row.reason:
-            return replace(state, status="dead", reason=row.reason, ended_ms=row.until_ms + machine.ahead_ms)
+            ended_ms = row.until_ms + machine.ahead_ms
+            return replace(state, status="dead", reason=row.reason, ended_ms=ended_ms, is_lease_expired=bool(row.nonce))
         # A last delivery ends only with the entry that dead-letters it, because its ack may be on the way.
         if row.nonce and (row.until_ms > self.elapsed_ms or row.is_last):
             started_ms = 0 if row.received is None else row.received[1] + machine.ahead_ms
@@ -352,7 +356,7 @@ class _Message:
         if end.ending is Ending.REDRIVEN:
             return JobState(consumer=name, status="unknown", id=self.id)
         status: Status = "dead" if end.ending is Ending.DEAD else "acked"
-        state = JobState(consumer=name, status=status, id=self.id, deliveries=end.deliveries, ended_ms=end.at_ms)
+        state = JobState(consumer=name, status=status, id=self.id, tries=end.tries, ended_ms=end.at_ms)
         if end.ending is Ending.OVER_QUOTA:
             return replace(state, result_error=_OVER_QUOTA)
         if end.ending is not Ending.WITH_RESULT:
@@ -367,11 +371,11 @@ class _Message:
         if self._delayed is not None:
             due_ms = self._delayed.due_ms
             return JobState(
-                consumer=name, status="delayed", id=self.id, position=self._position, deliveries=0, due_ms=due_ms
+                consumer=name, status="delayed", id=self.id, position=self._position, tries=0, due_ms=due_ms
             )
         status, ended_ms = self._removal
         if status is None:
-            return JobState(consumer=name, status="waiting", id=self.id, position=self._position, deliveries=0)
+            return JobState(consumer=name, status="waiting", id=self.id, position=self._position, tries=0)
         return JobState(consumer=name, status=status, id=self.id, ended_ms=ended_ms)
 
     @cached_property
@@ -478,14 +482,15 @@ def _of_death(consumer: str, dead: DeadRow) -> JobState:
         consumer=consumer,
         status="dead",
         id=dead.message.id,
-        deliveries=dead.deliveries,
+        tries=dead.tries,
         ended_ms=dead.died_ms,
         reason=dead.reason,
         error=dead.error,
         traceback=dead.traceback,
+        is_lease_expired=dead.is_lease_expired,
     )
 
 
 def _as_skipped(state: JobState) -> JobState:
     """A seek may have passed a job that had run, so its deliveries are not known."""
-    return replace(state, status="skipped", position=None, deliveries=None) if state.status == "waiting" else state
+    return replace(state, status="skipped", position=None, tries=None) if state.status == "waiting" else state

@@ -142,7 +142,8 @@ async def test_an_id_follows_its_job_through_a_retry_a_death_and_a_redrive(rig: 
     await settle(rig, "reject", reason="no such account", traceback="line 9")
     await ask(rig, "POST", f"{TOPIC}/purge")
     shown = await job(rig, name)
-    has(shown, status="dead", ended=True, tries=2, reason="no such account", traceback="line 9")
+    has(shown, status="dead", ended=True, tries=2, reason="no such account")
+    assert shown["traceback"].endswith("jobs.py, line 7")  # It belongs to the error, and not to the reason.
     await ask(rig, "POST", f"{TOPIC}/dead-letters/{shown['deadLetter']['id']}/redrive")
     await settle(rig, "nack", delayMs=HOUR)
     has((await ask(rig, "PATCH", f"{TOPIC}/messages/{name}", {"delayMs": 0}))[1], status="retrying", redrives=1)

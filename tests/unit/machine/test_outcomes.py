@@ -8,6 +8,7 @@ from falconq_cluster.machine.commands.cluster import RaiseVersion, SetClockBack
 from falconq_cluster.machine.commands.consumers import (
     ConsumerSettings,
     DeleteConsumer,
+    Expire,
     Ordering,
     Redrive,
     RedriveToFailed,
@@ -230,7 +231,7 @@ def test_an_id_follows_its_job_through_retries_dead_letters_and_redrives_to_one_
         assert jobs.act(GiveUpJobs, position).ok_count == 1
         jobs.upkeep(5 * HOUR_MS)
         state = jobs.state(job)
-        assert (state.status, state.reason, state.deliveries, state.redrive_count) == ("dead", "givenUp", 2, count)
+        assert (state.status, state.reason, state.tries, state.redrive_count) == ("dead", "givenUp", 2, count)
         assert jobs.views.body("t", *job, jobs.position(job)).message == b"0"
         if count == 1:
             jobs.node.result(RedriveToFailed(0, "t", 0))
@@ -247,6 +248,33 @@ def test_an_id_follows_its_job_through_retries_dead_letters_and_redrives_to_one_
     else:
         assert jobs.state(job).status == "unknown"
     jobs.assert_all_is_forgotten_later()
+
+
+@pytest.mark.parametrize("end", [SettleKind.ACK, SettleKind.REJECT])
+def test_a_release_is_no_try_and_a_traceback_stays_with_its_error(end):
+    jobs = Jobs()
+    (job,) = jobs.publish()
+    jobs.settle(SettleKind.RELEASE, *jobs.pull())
+    assert jobs.state(job).tries == 0
+    jobs.settle(SettleKind.NACK, position := jobs.pull()[0], b"line 1", reason="first")
+    jobs.act(RetryJobs, position)
+    jobs.settle(end, *jobs.pull(), b"2")
+    state = jobs.state(job)
+    assert state.tries == 2
+    assert (state.error, state.traceback) == (("", "") if end is SettleKind.ACK else ("first", "line 1"))
+
+
+def test_a_job_that_has_died_with_its_worker_says_so():
+    jobs = Jobs(deliveries_max=1)
+    crashed, rejected = jobs.publish(2)
+    jobs.settle(SettleKind.REJECT, jobs.pull()[1])
+    jobs.node.now_ms += HOUR_MS
+    jobs.node.command(Expire([("t", "c")], []))
+    states = map(jobs.state, (crashed, rejected))
+    assert [(each.status, each.tries, each.is_lease_expired) for each in states] == [
+        ("dead", 1, True),
+        ("dead", 1, False),
+    ]
 
 
 def test_a_dead_letter_stays_if_the_only_consumer_that_should_get_it_is_gone():

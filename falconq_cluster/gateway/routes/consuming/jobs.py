@@ -245,7 +245,7 @@ class JobRoutes(Routes):
             partition_key=message.key,
             priority=page.levels[message.level],
             published_at=_time(message.timestamp_ms),
-            tries=state.deliveries,
+            tries=state.tries,
             error=state.error or None,
             reason=None,
             next_try_at=_time(state.due_ms),

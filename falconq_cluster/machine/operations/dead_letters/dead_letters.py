@@ -93,8 +93,7 @@ class DeadLettering:
 
     def _marked(self, held: InFlightMessage, stored: MovedMessage) -> bytes:
         row, record = held.row, stored.record
-        # A lease that expired is a failed delivery that the row does not count yet.
-        deliveries = row.failed_count + (1 if row.nonce else 0)
+        deliveries = row.try_count
         headers = without_marks(read_headers(record.headers)) | {
             REASON: row.reason or TOO_OFTEN,
             TOPIC: self._topic.name,

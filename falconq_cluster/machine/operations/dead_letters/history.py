@@ -48,7 +48,7 @@ def note_death(
         consumer_number=consumer.number,
         keep_ms=keep_ms,
         died_ms=tx.log_time_ms,
-        deliveries=row.acquired_count,
+        tries=row.try_count,
         reason=row.reason,
         error=row.error,
         traceback=row.traceback,
@@ -56,6 +56,7 @@ def note_death(
         letter_topic_number=dead_topic.receipt_number,
         letter=letter,
         check_ms=tx.elapsed_ms + max(keep_ms, CHECK_MS_MIN),
+        is_lease_expired=bool(row.nonce),
     )
     _write_with_timer(tx, topic, consumer.name, dead)
     _note_end(tx, topic, consumer.name, dead, Ending.DEAD)
@@ -138,7 +139,7 @@ def _of_letter(tx: Transaction, topic: TopicState, job: tuple[str, str], letter_
 def _note_end(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow, ending: Ending) -> None:
     log_index, number = dead.message.log_index, dead.message.number
     if dead.keep_ms:
-        end = End(0, ending, dead.deliveries, dead.died_ms, tx.elapsed_ms + dead.keep_ms)
+        end = End(0, ending, dead.tries, dead.died_ms, tx.elapsed_ms + dead.keep_ms)
         note_end(tx, topic, consumer, (log_index, number, 1), end)
     announce(tx, topic, log_index, number >> PAGE_BITS)
 

@@ -483,7 +483,8 @@ def _settle_one(
             count_failures(tx, topic, consumer, 1, item.reason, position)
             failed_count, reason = row.failed_count + 1, item.reason or REJECTED
             dead = replace(row, nonce=b"", until_ms=now_ms, failed_count=failed_count, reason=reason, number=0)
-            dead = replace(dead, traceback=shortened_traceback(detail) or row.traceback)
+            if not row.error:  # A traceback stays with the error that it belongs to.
+                dead = replace(dead, traceback=shortened_traceback(detail) or row.traceback)
             dead_letter(tx, topic, consumer, position, dead, dead_lettering)
         case _:
             assert_never(item.kind)
