@@ -30,7 +30,9 @@ class ConsumerActivity(Answer, frozen=True):
 
     @property
     def status_text(self) -> str:
-        return self.status.replace("_", " ")
+        """The status, followed by the reasons for attention if it is not one itself."""
+        is_told = not self.attention or "failing" in self.attention or "behind" in self.attention
+        return (self.status if is_told else f"{self.status} ({', '.join(self.attention)})").replace("_", " ")
 
 
 class TopicTotals(Answer, frozen=True):

@@ -50,7 +50,7 @@ class JobFailed(JobError):
     error: str | None
     """The last error that a worker has reported, or None."""
     traceback: str | None
-    """Where the rejection or else that error was raised, or None. Python also prints it below this exception."""
+    """Where that error or else the rejection was raised, or None. Python also prints it below this exception."""
 
     def __init__(self, message: str, job: JobInfo | None = None, *, status: str = "dead") -> None:
         super().__init__(message, job)
@@ -124,7 +124,7 @@ class _Progress(Answer, frozen=True, dict=True, kw_only=True):
     """`delayed`, `waiting`, `running` or `retrying`; or, once it has ended, `acked`, `dead`, `expired`, `cancelled`,
     `purged`, `dropped`, `skipped` or `unknown`."""
     tries: int | None = None
-    """The number of its deliveries, including those that a worker has handed back, or None if that is not known."""
+    """The number of its deliveries, without released and postponed ones, or None if that is not known."""
     error: str | None = None
     """The last error that a worker has reported. An acknowledgement clears it."""
     reason: str | None = None
@@ -147,9 +147,9 @@ class _Outcome(_Progress, frozen=True, kw_only=True):
     ended_at: str | None = None
     """When it ended, if that is known."""
     traceback: str | None = None
-    """The last traceback that a worker has reported, in up to 1,000 bytes: that of a rejection, or else of `error`."""
+    """Where `error` was raised, or without one the rejection, in up to 1,000 bytes."""
     lease_expired: bool | None = None
-    """Whether it is retrying because its worker did not settle it in time, as after a crash."""
+    """Whether it is retrying or dead because its worker did not settle it in time, as after a crash."""
     redrives: int | None = None
     """How often it was redriven."""
     current_id: str | None = None

@@ -76,9 +76,9 @@ class Waiting:
         if job.ended:
             raise JobFailed(f"{self._name} {_fate(job)}", job)
         if time.monotonic() >= self._deadline:
-            lease = "; its worker let the lease expire" if job.lease_expired else ""
-            error = f"; {_last_error(job)}" if job.error else ""
-            raise WaitTimeout(f"{self._name} is still {job.status} after {self._timeout_s:g} s{lease}{error}", job)
+            raise WaitTimeout(
+                f"{self._name} is still {job.status} after {self._timeout_s:g} s{_last_failure(job)}", job
+            )
         return None
 
     def _refused(self, error: ProblemError) -> None:
@@ -102,9 +102,11 @@ class Waiting:
             log.warning("The lookup of %s failed, and will be retried: %s", self._name, error)
 
 
-def _last_error(job: JobInfo) -> str:
-    """A worker that crashes reports nothing, so the error may be that of an earlier try."""
-    return f"the last reported error was {job.error}" if job.error else "no worker reported an error, as after a crash"
+def _last_failure(job: JobInfo) -> str:
+    """A worker that crashes reports nothing, so the job's error is then that of an earlier try."""
+    if job.lease_expired:
+        return "; its worker let the lease expire" + (f"; an earlier error was {job.error}" if job.error else "")
+    return f"; its last error was {job.error}" if job.error else ""
 
 
 def _fate(job: JobInfo) -> str:
@@ -112,5 +114,5 @@ def _fate(job: JobInfo) -> str:
         return "has expired" if job.status == "expired" else f"was {job.status}"
     if job.reason == "maxDeliveries":
         tries = "its only try" if job.tries == 1 else f"{job.tries or 'all its'} tries"
-        return f"is dead after {tries}, which failed or outlasted the lease; {_last_error(job)}"
+        return f"is dead after {tries}{_last_failure(job)}"
     return "is dead" + (f": {job.reason}" if job.reason else "")

@@ -967,6 +967,16 @@ def test_settle_acknowledges_jobs_whatever_their_results(script, client, topic):
     script(text)
 
 
+def test_a_wait_says_that_a_job_has_died_of_an_expired_lease(script, client, topic):
+    client.put_topic(topic, {"maxDeliveries": 1})
+    text = """
+    const { id } = await client.publish(topic, 1, KEEP);
+    await client.pull(topic, "c", { leaseMs: 100 });
+    await assert.rejects(client.wait(topic, id), /let the lease expire/);
+    """
+    script(text)
+
+
 def test_an_action_with_a_status_leaves_a_job_that_has_another(script, client, topic):
     text = """
     const { id } = await client.publish(topic, 1);

@@ -383,6 +383,28 @@ async def test_retries_are_not_called_waiting_and_a_job_given_up_meanwhile_stays
     assert (await shop.call("GET", f"topics/{scratch}/messages/{pulled[0]['id']}"))["status"] == "dead"
 
 
+async def test_a_shared_dead_letter_of_a_crash_is_explained_and_not_deleted_with_another_topics(
+    page: Page, shop: Shop, scratch: str
+) -> None:
+    other = f"{scratch}-other"
+    try:
+        await shop.publish(scratch, 1)
+        await shop.reject(scratch, "worker", 1)
+        await shop.call("PUT", f"topics/{other}", {"deadLetterTopic": f"{scratch}.dead", "maxDeliveries": 1})
+        job = await shop.call("POST", f"topics/{other}/messages", {"message": 1})
+        await shop.call("POST", f"topics/{other}/consumers/worker/pull", {"leaseMs": 100})
+        await opened(page, shop.url, f"#/topics/{other}/messages/{job['id']}")
+        await expect(page.locator("main")).to_contain_text("Its worker let the last lease expire")
+        await opened(page, shop.url, f"#/topics/{scratch}/dead-letters")
+        await expect(page.locator(".notice")).to_contain_text(other)
+        await page.get_by_label("This page").check()
+        await page.locator(".selection").get_by_role("button", name="Delete").click()
+        await page.click("dialog[open] button.primary")
+        await expect(page.locator("dialog h2")).to_have_text("Deleted 1 of 2 dead letters")
+    finally:
+        await shop.call("DELETE", f"topics/{other}")
+
+
 async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, shop: Shop, scratch: str) -> None:
     job = await shop.call("POST", f"topics/{scratch}/messages", {"message": 1, "keepOutcomeMs": 600_000})
     worker, leases = {"Worker-Info": "id=1; host=web-1; pid=42; name=%3Cb%3Ebold"}, {}

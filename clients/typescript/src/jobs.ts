@@ -38,13 +38,12 @@ export class JobFailed extends JobError {
   readonly reason: string | null;
   /** The last error that a worker has reported. */
   readonly error: string | null;
-  /** Where the rejection or else that error was thrown. */
+  /** Where that error or else the rejection was thrown. */
   readonly traceback: string | null;
 
   constructor(name: string, status: JobStatus, job: JobInfo | null) {
     const { reason = null, error = null, traceback = null } = job ?? {};
-    const tries = reason === "maxDeliveries" ? " (its tries failed or outlasted the lease)" : "";
-    const why = `${reason ? `; reason: ${reason}${tries}` : ""}${error ? `; last reported error: ${error}` : ""}`;
+    const why = `${reason ? `; reason: ${reason}` : ""}${job ? lastFailure(job) : ""}`;
     super(`${name} did not succeed; its status is ${status}${why}`, job);
     this.status = status;
     this.reason = reason;
@@ -123,12 +122,15 @@ export async function waitFor<R>(read: ReadJob, name: string, timeoutMs: number,
     signal?.removeEventListener("abort", end);
   }
   signal?.throwIfAborted();
-  const lease = job?.leaseExpired ? "; its worker let the lease expire" : "";
-  const seen = job
-    ? `its status was ${job.status}${lease}${job.error ? `; last reported error: ${job.error}` : ""}`
-    : "no node has told its status";
+  const seen = job ? `its status was ${job.status}${lastFailure(job)}` : "no node has told its status";
   const message = `${name} was not seen to end within ${timeoutMs} ms; ${seen}`;
   throw new WaitTimeout(trouble ? `${message}; the last request failed: ${trouble.message}` : message, job, trouble);
+}
+
+/** A worker that crashes reports nothing, so the job's error is then that of an earlier try. */
+function lastFailure({ leaseExpired, error }: JobInfo): string {
+  if (leaseExpired) return `; its worker let the lease expire${error ? `; earlier error: ${error}` : ""}`;
+  return error ? `; last error: ${error}` : "";
 }
 
 function succeeded<R>(name: string, job: JobInfo<R>): JobInfo<R> {

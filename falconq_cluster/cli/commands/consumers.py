@@ -74,8 +74,6 @@ def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, 
     errors, first = found.pop("lastErrors", []), {"topic": topic, "consumer": consumer}
     if now is not None:
         first["status"] = now.status_text + (", needs attention" if now.needs_attention else "")
-        if now.attention:
-            first["attention"] = ", ".join(now.attention).replace("_", " ")
     if "failed" in found:
         recent = f", {rate_text(now.failure_rate)}/s over the last 30 s" if now and now.failure_rate else ""
         first["failed"] = f"{found.pop('failed')} in all{recent}"

@@ -189,8 +189,7 @@ def redrive(
             moved = client.ask(redrive_one(topic, _id_of(client, topic, wanted)))
         else:
             moved = client.redrive(topic, to=to, ids=[_id_of(client, topic, wanted)])
-    bound = "up to " if to is Receivers.FAILED and not filters else ""
-    text = "stopped the redrive" if count == 0 else f"redriving {bound}{counted(moved.count, 'message')}"
+    text = "stopped the redrive" if count == 0 else f"redriving {counted(moved.count, 'message')}"
     if wanted is not None and not moved.failed:
         text = f"redrove {wanted}"
     show(moved, as_json=as_json, text=f"{text} to topic {moved.topic}")

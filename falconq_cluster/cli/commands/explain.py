@@ -19,8 +19,6 @@ _TOLD_FOR_EACH_CONSUMER = frozenset(
     | {"redrives", "currentId", "deadLetter", "result", "resultError", "endedAt"}
 )
 
-_TRIES_USED = "maxDeliveries: its tries failed, or outlasted the lease as after a crash"
-
 
 @with_connection
 def explain(
@@ -67,8 +65,6 @@ def explain(
         if details := _details(each):
             echo("")
             fields({"consumer": each["consumer"], **details})
-            if each.get("traceback") and each.get("error") and each.get("reason") not in (None, "maxDeliveries"):
-                echo("last reported traceback, which is that of the rejection if it gave one:")
             print_traceback(each.get("traceback"))
     if following is not None:
         warn(f"the list has only the first {len(consumers)} consumers")
@@ -88,7 +84,7 @@ def _details(job: dict[str, Any]) -> dict[str, object]:
         "result": job.get("result"),
         "no result": job.get("resultError"),
         "dead letter": letter and f"{letter['id']} in topic {letter['topic']}",
-        "reason": _TRIES_USED if job.get("reason") == "maxDeliveries" else job.get("reason"),
-        "last reported error": job.get("error"),
+        "reason": job.get("reason"),
+        "earlier error" if job.get("leaseExpired") else "error": job.get("error"),
     }
     return {name: value for name, value in details.items() if value is not None}

@@ -369,9 +369,9 @@ def test_a_job_whose_lease_expires_for_good_is_not_blamed_on_an_earlier_error(cl
     [job_id] = publish(client, topic, 1)
     client.pull(topic, "c")[0].nack(error="first")
     assert client.pull(topic, "c", lease_ms=100, wait_ms=1000)
-    with pytest.raises(JobFailed, match=r"lease.*last reported error was first"):
+    with pytest.raises(JobFailed, match="let the lease expire; an earlier error was first"):
         client.wait(topic, job_id)
-    assert "lease" in falconq("explain", topic, job_id).stdout.partition("maxDeliveries")[2]
+    assert "earlier error" in falconq("explain", topic, job_id).stdout
 
 
 def test_the_commands_say_why_a_consumer_needs_attention_and_what_a_redrive_leaves(client, topic, falconq):
@@ -379,7 +379,8 @@ def test_the_commands_say_why_a_consumer_needs_attention_and_what_a_redrive_leav
     client.put_consumer(topic, "c")
     wait_for("it is sampled", lambda: "status" in falconq("consumer", "show", topic, "c").stdout)
     client.pull(topic, "c")[0].reject("bad")
-    wait_for("it says why", lambda: "dead letters" in falconq("consumer", "show", topic, "c").stdout)
+    wait_for("it says why", lambda: "(dead letters)" in falconq("consumer", "show", topic, "c").stdout)
+    assert "(dead letters)" in falconq("consumer", "list", topic).stdout
     client.delete_consumer(topic, "c")
     assert f"{topic}/c" in falconq("dlq", "redrive", topic, "--to", "failed").stderr
 

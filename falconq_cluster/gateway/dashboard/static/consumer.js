@@ -95,7 +95,7 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
     row && advice(owner, row),
     row &&
       tiles(
-        tile("Backlog", number(row.backlog), `${number(row.deliverable)} can be taken now`, { address: consumerHref(owner, 2 * state.returned > row.backlog ? "retrying" : "waiting") }),
+        tile("Backlog", number(row.backlog), `${row.deliverable ? "up to " : ""}${number(row.deliverable)} can be taken now`, { address: consumerHref(owner, 2 * state.returned > row.backlog ? "retrying" : "waiting") }),
         tile("In flight", number(row.inFlight), `of at most ${number(maxInFlight)}`, { address: consumerHref(owner, "running") }),
         tile("Returned", number(state.returned), "waiting for a retry", { address: consumerHref(owner, "retrying") }),
         tile("Failures", `${rate(row.failureRate)}/s`, state.failed ? `over 30 s; ${number(state.failed)} in all` : "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),

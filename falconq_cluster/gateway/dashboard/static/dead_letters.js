@@ -52,6 +52,7 @@ export const deadLettersTab = {
       refreshButton(),
     ];
     const holders = [...new Set(letters.map((letter) => letter.storedIn ?? deadLetterTopic))];
+    const others = [...new Set(letters.map((letter) => letter.origin?.topic ?? topic))].filter((name) => name !== topic);
     // "All" ignores the filter, so it is offered only without one.
     const onAll = !isFiltered && ["redriveAll", "deleteAllLetters"].map((action) => actionButton(action, { topic }));
     const footer = make("div", { class: "bar" }, muted("Stored in"), holders.map((name) => nameLink(name, "topics", name)), make("div", { class: "actions" }, onAll));
@@ -63,6 +64,7 @@ export const deadLettersTab = {
     });
     return [
       response?.redriveFailure && make("p", { class: "notice warn", "data-key": "failure" }, `The last redrive stopped: ${response.redriveFailure}.`),
+      others.length > 0 && make("p", { class: "notice", "data-key": "others" }, `This list includes dead letters of ${others.join(", ")}, which are stored in the same place.`),
       card("Dead letters", controls, list, letters.length > 0 && footer),
     ];
   },

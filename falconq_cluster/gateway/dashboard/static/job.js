@@ -35,7 +35,7 @@ const STATUSES = {
   running: ["Running", "info", ({ leaseExpiresAt }) => `A worker holds it.${leaseExpiresAt ? ` The lease expires ${fromNow(leaseExpiresAt)}.` : ""}`],
   retrying: ["Retrying", "warn", (job) => `${job.leaseExpired ? "Its worker let the lease expire" : "It has failed"}, and the next try is due ${fromNow(job.nextTryAt)}.`],
   acked: ["Succeeded", "good", () => "A worker has acknowledged it."],
-  dead: ["Dead", "bad", () => "It has failed for good, and is not tried again by itself."],
+  dead: ["Dead", "bad", (job) => `${job.leaseExpired ? "Its worker let the last lease expire, as after a crash. " : ""}It has failed for good, and is not tried again by itself.`],
   expired: ["Expired", "bad", () => "Its time to live ended before a worker finished it."],
   cancelled: ["Cancelled", "", () => "It was cancelled before any worker received it."],
   purged: ["Purged", "", () => "The topic was purged before a worker finished it."],
@@ -62,17 +62,16 @@ function stateCard(job, { topic, id, offset, partitionKey }, consumer) {
     job.status === "running" && ["Worker", workerName(job.worker)],
     job.startedAt && ["Running for", `${duration(job.runningMs)}, since ${dateTime(job.startedAt)}`],
     job.endedAt && ["Ended", time(job.endedAt)],
-    job.reason && ["Reason", job.reason === "maxDeliveries" ? "It has used up maxDeliveries. Its tries failed, or outlasted the lease as after a crash." : userText(job.reason)],
+    job.reason && ["Reason", job.reason === "maxDeliveries" ? "It has used up maxDeliveries." : userText(job.reason)],
     letter && ["Dead letter", link(href("topics", topic, "dead-letters") + search({ consumer: job.consumer, key: partitionKey }), `${letter.id} in ${letter.topic}`)],
     job.redrives > 0 && ["Redrives", job.redrives],
     job.currentId && job.currentId !== id && ["Continued as", link(jobHref(owner, job.currentId), job.currentId)],
   ];
   const hasSiblings = consumer && partitionKey !== null && ["running", "retrying", "waiting", "dead"].includes(job.status);
-  const isRejected = job.reason && job.reason !== "maxDeliveries";
   const story = [
     make("p", {}, STATUSES[job.status][2](job, consumer)),
-    job.error && block("Last reported error", job.error),
-    job.traceback && block(isRejected && job.error ? "Last reported traceback, of the rejection if it gave one" : "Traceback", job.traceback),
+    job.error && block(job.leaseExpired ? "Error of an earlier try" : "Last error", job.error),
+    job.traceback && block("Traceback", job.traceback),
     "result" in job && block("Result", job.result),
     job.resultError && block("Why there is no result", job.resultError),
     make(
