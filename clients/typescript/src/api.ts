@@ -145,7 +145,7 @@ export interface components {
              * @description When it ended, if that is known.
              */
             endedAt: string | null;
-            /** @description Number of deliveries since the publish or last redrive, if it is known. */
+            /** @description Number of tries since the publish or last redrive, if it is known. */
             tries: number | null;
             /**
              * Format: date-time
@@ -158,7 +158,7 @@ export interface components {
             traceback: string | null;
             /** @description Why the job is `dead`. */
             reason: string | null;
-            /** @description Whether it is `retrying` because its worker did not settle it in time. */
+            /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
             /**
              * Format: date-time
@@ -338,7 +338,7 @@ export interface components {
              * @description When it ended, if that is known.
              */
             endedAt: string | null;
-            /** @description Number of deliveries since the publish or last redrive, if it is known. */
+            /** @description Number of tries since the publish or last redrive, if it is known. */
             tries: number | null;
             /**
              * Format: date-time
@@ -351,7 +351,7 @@ export interface components {
             traceback: string | null;
             /** @description Why the job is `dead`. */
             reason: string | null;
-            /** @description Whether it is `retrying` because its worker did not settle it in time. */
+            /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
             /**
              * Format: date-time
