@@ -102,7 +102,10 @@ class _Chain:
         results: list[object] = []
         self._call(results, 0, message)
         if results:
-            _check_started(results, "an async handler needs async decorators and middleware, and no handler may yield")
+            _check_started(
+                results,
+                "an async handler needs async decorators and middleware, and none may yield or return a generator",
+            )
         if self._takes_results and message.keeps_outcome:
             _keep_result(message, results)
 
@@ -111,7 +114,7 @@ class _Chain:
         await self._await(results, 0, message)
         if results and any(map(_is_unstarted, results)):
             await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
-        _check_started(results, "middleware must await handle(job), and no handler may yield")
+        _check_started(results, "middleware must await handle(job), and no handler may yield or return a generator")
         if self._takes_results and message.keeps_outcome:
             _keep_result(message, results)
 
@@ -154,8 +157,8 @@ def _is_async(function: Callable[..., Any]) -> bool:
 def _is_unstarted(result: object) -> bool:
     if isinstance(result, CoroutineType):
         return inspect.getcoroutinestate(result) == inspect.CORO_CREATED
-    if not isinstance(result, GeneratorType | AsyncGeneratorType) or result.__name__ == "<genexpr>":
-        return False  # A function that returns a generator expression has run.
+    if not isinstance(result, GeneratorType | AsyncGeneratorType):
+        return False
     if isinstance(result, GeneratorType):
         return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
     # Python 3.11 can tell only whether an async generator has finished.

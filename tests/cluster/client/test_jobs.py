@@ -197,18 +197,16 @@ def test_a_settlement_that_is_refused_for_its_results_is_sent_in_parts(client, t
     assert client.job(topic, failing).status == "retrying"
 
 
-def test_a_handler_that_has_done_its_work_succeeds_whatever_it_returns(client, topic):
+def test_a_result_can_not_fail_its_job_unless_it_stands_for_work_that_never_ran(client, topic):
     class Exiting(dict):
         def items(self):
             sys.exit(1)
 
-    async def rows():
-        yield 1
-
-    results = [(each for each in "ab"), (each async for each in rows()), Exiting(a=1)]
-    ids, plain = publish(client, topic, 0, 1, 2), client.publish(topic, 0).id
-    assert drain(client, topic, lambda job: results[job.message]) == 4
-    assert [bool(client.wait(topic, each, timeout_s=0).result_error) for each in [*ids, plain]] == [True] * 3 + [False]
+    results = [Exiting(a=1), (print(each) for each in "ab")]
+    exiting, lazy = publish(client, topic, 0, 1)
+    assert drain(client, topic, lambda job: results[job.message]) == 1
+    assert client.wait(topic, exiting, timeout_s=0).result_error
+    assert "return a generator" in client.job(topic, lazy).error
 
 
 def test_an_action_on_a_selection_leaves_the_jobs_whose_status_has_changed(client, topic, falconq, monkeypatch):
