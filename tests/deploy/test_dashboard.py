@@ -120,13 +120,18 @@ def configuration(nodes: list[Node]) -> dict[str, Any]:
 @pytest.fixture
 async def loaded(tmp_path: Path, http: Http) -> AsyncIterator[Cluster]:
     """A cluster whose clients publish and consume on every level, some beyond a quota, as long as the test runs."""
-    cluster = Cluster(tmp_path / "cluster", http)
+    cluster = Cluster(tmp_path / "cluster", http, long_job_ms=1000)
     try:
         cluster.start()
         await cluster.wait_ready()
         quotas = {"quotas": {"publishesPerSecond": 1}}
-        created = await http.call("PUT", f"{(await cluster.leader()).url}/v1/topics/limited", json=quotas)
-        assert created.status == 201
+        topics = f"{(await cluster.leader()).url}/v1/topics"
+        assert (await http.call("PUT", f"{topics}/limited", json=quotas)).status == 201
+        # One job never ends, so that it runs unusually long and its schedule keeps skipping.
+        schedule = {"everyMs": 1000, "skipIfUnsettled": True, "message": 1}
+        assert (await http.call("PUT", f"{topics}/stuck", json={"leaseMs": 3_600_000})).status == 201
+        assert (await http.call("PUT", f"{topics}/stuck/schedules/often", json=schedule)).status == 201
+        assert (await http.call("POST", f"{topics}/stuck/consumers/c/pull", json={"waitMs": 20_000})).status == 200
         work = [asyncio.create_task(_work(http, node)) for node in cluster.nodes.values()]
         yield cluster
         for task in work:

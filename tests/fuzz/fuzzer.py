@@ -170,7 +170,7 @@ class Fuzzer:
                 strategy = operation.as_strategy(generation_mode=mode)
                 if mode == GenerationMode.POSITIVE:
                     strategy = strategy.map(_with_whole_numbers)
-                    if "/dead-letters/" in operation.path:
+                    if "/dead-letters/{id}" in operation.path:
                         known = st.sampled_from([*self._dead_letters(), None])
                         strategy = st.tuples(strategy, known).map(_of_known_message)
                     elif "{schedule}" in operation.path:
