@@ -20,6 +20,7 @@ from falconq_cluster.machine.events import InFlightChanged, MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ConsumerRow, InFlightRow
 from falconq_cluster.machine.state.key_holders import is_ranked
+from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.names import is_name
@@ -144,17 +145,21 @@ def acknowledge_members(
     """
     partition, offset = leases.partition, leases.offset
     run = consumer.in_flight.runs.find(partition, offset)
-    if run is None or run.lease.nonce != leases.nonce or run.lease.until_ms <= tx.elapsed_ms:
+    if run is None or not _is_held(tx, topic, run, offset, leases.nonce):
         return 0
     lease, count = run.lease, min(run.count_from(offset), leases.count)
-    if topic.partitions[partition].levels[lease.level].is_trimmed(offset):
-        return 0
     consumer.in_flight.drop_from_run(run, offset, count)
     tx.run_changed(topic, consumer, run)
     topic.note_settled(partition, lease.level, lease.batch_offset, offset + count, tx.elapsed_ms)
     if topic.outcomes.message_count:
         note_acked(tx, topic, consumer.name, (partition, offset, count), lease.try_count, results)
     return count
+
+
+def _is_held(tx: Transaction, topic: TopicState, run: LeaseRun, offset: int, nonce: bytes) -> bool:
+    """Whether this nonce may still settle the run's members from this offset on."""
+    level = topic.partitions[run.partition].levels[run.lease.level]
+    return run.lease.nonce == nonce and run.lease.until_ms > tx.elapsed_ms and not level.is_trimmed(offset)
 
 
 def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> None:

@@ -13,13 +13,14 @@ import pysyncobj.syncobj
 from falconq_cluster.machine import machine as machine_module
 from falconq_cluster.machine import transaction
 from falconq_cluster.machine.commands.deliver import Settle
-from falconq_cluster.machine.delivery import outcomes
+from falconq_cluster.machine.delivery import consumers, outcomes
 from falconq_cluster.machine.delivery import scheduler as scheduling
+from falconq_cluster.machine.format.job_rows import Ending
 from falconq_cluster.machine.operations import append as appending
 from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_lettering
 from falconq_cluster.machine.operations.dead_letters import redrive
 from falconq_cluster.machine.operations.delayed import release as releasing
-from falconq_cluster.machine.operations.leases import ack_and_append, ack_ranges
+from falconq_cluster.machine.operations.leases import ack_and_append
 from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.machine.state.leases_in_flight import InFlight
 from falconq_cluster.machine.state.names import Named
@@ -47,7 +48,7 @@ def settles_any_lease() -> Patches:
 
 
 def acknowledges_any_run() -> Patches:
-    return [(ack_ranges, "_is_held", lambda tx, topic, run, offset, nonce: True)]
+    return [(consumers, "_is_held", lambda tx, topic, run, offset, nonce: True)]
 
 
 def publishes_results_of_lost_leases() -> Patches:
@@ -88,7 +89,7 @@ def loses_due_messages() -> Patches:
 
 
 def loses_results() -> Patches:
-    return [(outcomes, "_store_result", lambda tx, topic, kept, result: True)]
+    return [(outcomes, "_store_results", lambda tx, topic, first, results: [Ending.WITH_RESULT] * len(results))]
 
 
 def does_not_link_redrives() -> Patches:
