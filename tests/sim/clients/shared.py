@@ -351,8 +351,8 @@ class SharedTopics(Workload):
             checks = {"check_topic": ignore, "check_queue": ignore}
             selection = Selection(topic=topic.name, ids=ids, deadline_ms=deadline_ms, **checks)
             if is_given_up:
-                return await node.broker.selections.give_up(selection, consumer, "")
-            return await node.broker.selections.retry(selection, consumer)
+                return await node.broker.selections.give_up(selection, consumer, None, "")
+            return await node.broker.selections.retry(selection, consumer, None)
 
         if ids:
             self._request(host, request)
