@@ -20,6 +20,7 @@ from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import RUN
 from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
+from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import SKIPPING_VERSION
@@ -29,6 +30,8 @@ _NEVER_MS = 1 << 62
 _LEVELS_PER_STEP = 4
 _READ_COST = 5
 """Reading the front of a queue takes as long as looking at this many consumers or levels in memory."""
+_HEAD_READS_MAX = 32
+"""One look reads the fronts of about this many levels. A read beside large values takes half a millisecond."""
 
 
 def skip_undeliverable(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -103,11 +106,28 @@ class Fronts:
             return True
         if is_keyed(self._state, topic, consumer):
             return any(self.is_turn_wasted(store, topic, consumer, each) for each in levels)
-        if consumer.live_heads[0] != topic.change_count:
-            heads = self._heads(topic, consumer)
-            expiries = (0 if each.is_skipped_by(consumer.name, 0) else each.expires_ms or _NEVER_MS for each in heads)
-            consumer.live_heads = topic.change_count, min(expiries, default=_NEVER_MS)
-        return consumer.live_heads[1] <= self._log_time_ms
+        return self._has_gone_head(topic, consumer)
+
+    def _has_gone_head(self, topic: TopicState, consumer: ConsumerState) -> bool:
+        """Looks at the batches at the cursors. If that takes many reads, the next calls go on where this one ends."""
+        change_count, expires_ms, start = consumer.live_heads
+        if not start and change_count == topic.change_count:
+            return expires_ms <= self._log_time_ms
+        if not start:
+            change_count, expires_ms = topic.change_count, _NEVER_MS
+        self.cost += len(topic.partitions) * len(topic.config.levels) // _LEVELS_PER_STEP
+        cost_end = self.cost + _HEAD_READS_MAX * _READ_COST
+        for partition in topic.partitions[start:]:
+            if self.cost >= cost_end:
+                consumer.live_heads = change_count, expires_ms, partition.number
+                return False
+            for head in self._heads(consumer, partition):
+                if head.is_skipped_by(consumer.name, self._log_time_ms):
+                    consumer.live_heads = -1, expires_ms, partition.number
+                    return True
+                expires_ms = min(expires_ms, head.expires_ms or _NEVER_MS)
+        consumer.live_heads = change_count, expires_ms, 0
+        return False
 
     def _has_gone_retry(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, number: int) -> bool:
         held = consumer.in_flight.first_ready(number)
@@ -122,16 +142,14 @@ class Fronts:
         held = stored_retry(store.rows, topic, consumer, *first[1:])
         return held is not None and is_gone(topic, held, self._log_time_ms)
 
-    def _heads(self, topic: TopicState, consumer: ConsumerState) -> Iterator[RecordBatch]:
-        """Yields the batch at each cursor. A consumer that has no cursors in a partition is given none."""
-        self.cost += len(topic.partitions) * len(topic.config.levels) // _LEVELS_PER_STEP
-        for partition in topic.partitions:
-            has_cursors = partition.number in consumer.cursors
-            cursors = consumer.cursors_of(partition) if has_cursors else [level.start() for level in partition.levels]
-            for level, cursor in zip(partition.levels, cursors, strict=True):
-                if cursor.left_count(level) and not cursor.is_behind and cursor.delivered_count >= level.trimmed_count:
-                    self.cost += 0 if cursor.known_batch(level) else _READ_COST
-                    yield next(cursor.batches(self._reader, level))
+    def _heads(self, consumer: ConsumerState, partition: PartitionState) -> Iterator[RecordBatch]:
+        """Yields the batch at each cursor. A consumer that has no cursors in the partition is given none."""
+        has_cursors = partition.number in consumer.cursors
+        cursors = consumer.cursors_of(partition) if has_cursors else [level.start() for level in partition.levels]
+        for level, cursor in zip(partition.levels, cursors, strict=True):
+            if cursor.left_count(level) and not cursor.is_behind and cursor.delivered_count >= level.trimmed_count:
+                self.cost += 0 if cursor.known_batch(level) else _READ_COST
+                yield next(cursor.batches(self._reader, level))
 
     def is_turn_wasted(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, number: int) -> bool:
         """Whether the level's next turn would begin by skipping, or find that its key may deliver nothing."""

@@ -72,9 +72,9 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
     lost_count: LostCount
     idle_count: int = -1
     """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
-    live_heads: tuple[int, int] = (-1, 0)
-    """The `change_count` when the leader last found no expired message at a cursor, and the log time at which the
-    first of them expires. It only guides scans too."""
+    live_heads: tuple[int, int, int] = (-1, 0, 0)
+    """The `change_count` when the leader began to look for expired messages at the cursors, the log time at which the
+    first of those expires, and the next partition, which is 0 after the last. It only guides scans too."""
 
     def __eq__(self, other: object) -> bool:
         return _is_same(self, other, ignored=("idle_count", "live_heads"))
