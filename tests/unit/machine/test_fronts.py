@@ -4,7 +4,7 @@ from falconq_cluster.machine.commands.append import AppendMany, Part
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, SetConsumer
 from falconq_cluster.machine.delivery.skipping import Fronts
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.state.levels import Cursor
+from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.unit.machine.helpers import node_of_version
 
@@ -16,8 +16,8 @@ def test_successive_looks_read_a_few_partitions_each_and_find_an_expired_message
     parts = [Part(number, 0, 1, pack_record(b"1"), ttl_ms=100 if number == 255 else 0) for number in range(256)]
     node.result(AppendMany(0, "t", parts, may_create=False))
     node.now_ms += 1000
-    topic, reads, batches = node.machine.state.topics["t"], [], Cursor.batches
-    monkeypatch.setattr(Cursor, "batches", lambda *given: reads.append(given) or batches(*given))
+    topic, reads, batches = node.machine.state.topics["t"], [], LevelState.batches
+    monkeypatch.setattr(LevelState, "batches", lambda *given: reads.append(given) or batches(*given))
 
     def look():
         reads.clear()
