@@ -30,8 +30,10 @@ _NEVER_MS = 1 << 62
 _LEVELS_PER_STEP = 4
 _READ_COST = 5
 """Reading the front of a queue takes as long as looking at this many consumers or levels in memory."""
+_HEAD_COST = 40
+"""Reading the batch at a cursor counts for more, because beside large batches it takes half a millisecond."""
 _HEAD_READS_MAX = 32
-"""One look reads the fronts of about this many levels. A read beside large values takes half a millisecond."""
+"""One look at a consumer reads the batches at about this many cursors."""
 
 
 def skip_undeliverable(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -116,7 +118,7 @@ class Fronts:
         if not start:
             change_count, expires_ms = topic.change_count, _NEVER_MS
         self.cost += len(topic.partitions) * len(topic.config.levels) // _LEVELS_PER_STEP
-        cost_end = self.cost + _HEAD_READS_MAX * _READ_COST
+        cost_end = self.cost + _HEAD_READS_MAX * _HEAD_COST
         for partition in topic.partitions[start:]:
             if self.cost >= cost_end:
                 consumer.live_heads = change_count, expires_ms, partition.number
@@ -148,7 +150,7 @@ class Fronts:
         cursors = consumer.cursors_of(partition) if has_cursors else [level.start() for level in partition.levels]
         for level, cursor in zip(partition.levels, cursors, strict=True):
             if cursor.left_count(level) and not cursor.is_behind and cursor.delivered_count >= level.trimmed_count:
-                self.cost += 0 if cursor.known_batch(level) else _READ_COST
+                self.cost += 0 if cursor.known_batch(level) else _HEAD_COST
                 yield next(cursor.batches(self._reader, level))
 
     def is_turn_wasted(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, number: int) -> bool:
