@@ -56,6 +56,8 @@ CONVERGED_WITHIN_US = 30 * US_PER_S
 FINISHED_WITHIN_US = 90 * US_PER_S
 IMPAIRED_WITHIN_US = 15 * US_PER_S
 NARROW_BYTES_PER_S = 100_000
+NARROW_SNAPSHOT_US = 120 * US_PER_S
+"""A node whose flipped bit is detected late is wiped, and needs a snapshot of megabytes over the narrow link."""
 QUIET_US = 500 * US_PER_MS
 NOT_CONVERGED = "not converged"
 
@@ -185,7 +187,8 @@ class Run:
         if self.profile.has("narrow_link"):
             self.cluster.network.set_bandwidth(NARROW_BYTES_PER_S)
             for host in self.cluster.hosts.values():
-                self._expect_publish(host, CONVERGED_WITHIN_US, deadline_ms=10_000)
+                within_us = CONVERGED_WITHIN_US + (NARROW_SNAPSHOT_US if host.name in damaged else 0)
+                self._expect_publish(host, within_us, deadline_ms=10_000)
             self.cluster.network.set_bandwidth(HEALED_BYTES_PER_S)
         for name, workload in self.workloads.items():
             self._expect(f"the clients of {name} finish", workload.is_finished, FINISHED_WITHIN_US)
