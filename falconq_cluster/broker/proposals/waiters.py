@@ -198,17 +198,14 @@ class Deadlines(Generic[Item]):
         now_ms = self._clock.monotonic_ms()
         left_count = EXPIRED_MAX
         while self._order and self._order[0] * GRAIN_MS <= now_ms and left_count > 0:
-            number = self._order[0]
-            bucket = self._buckets[number]
-            while bucket and left_count > 0:
-                # `expire` may add or remove other items.
+            # `expire` may add or remove other items, also in an earlier bucket.
+            if bucket := self._buckets[self._order[0]]:
                 item = next(iter(bucket))
                 del bucket[item]
                 left_count -= 1
                 self._expire(item)
-            if not bucket and self._buckets.get(number) is bucket:
-                del self._buckets[number]
-                heapq.heappop(self._order)
+            else:
+                del self._buckets[heapq.heappop(self._order)]
         self._arm()
 
 

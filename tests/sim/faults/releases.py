@@ -138,11 +138,11 @@ def two_releases(cluster: SimCluster) -> Iterator[None]:
 
 def _as_older(command: Command) -> Command:
     """Returns the command as a release without `AckAndAppend` would read it."""
-    if not any(isinstance(operation, AckAndAppend) for operation in command.operations):
+    if not any(type(operation) is AckAndAppend for operation in command.operations):
         return command
     return msgspec.structs.replace(
         command,
         operations=[
-            Unsupported() if isinstance(operation, AckAndAppend) else operation for operation in command.operations
+            Unsupported() if type(operation) is AckAndAppend else operation for operation in command.operations
         ],
     )

@@ -54,6 +54,23 @@ def test_what_expires_may_remove_and_add_others_of_its_moment():
     assert expired == ["a", "c", "d"]
 
 
+def test_what_expires_may_add_another_whose_deadline_is_even_earlier():
+    clock = ManualClock()
+    expired: list[str] = []
+
+    def expire(item: str) -> None:
+        expired.append(item)
+        if item == "a":
+            deadlines.add("earlier", 900)
+
+    deadlines: Deadlines[str] = Deadlines(clock, expire)
+    deadlines.add("a", 1_005)
+    deadlines.add("b", 1_015)
+    clock.now_ms = 1_020
+    clock.run_due()
+    assert expired == ["a", "earlier", "b"]
+
+
 def test_of_very_many_items_of_one_moment_each_expires_once_in_its_order_over_several_turns():
     clock, expired, turns = ManualClock(), list[int](), set[int]()
 
