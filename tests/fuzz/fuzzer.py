@@ -87,8 +87,10 @@ DELAYED: list[dict[str, Any]] = [{"message": number, "delayMs": 600_000} for num
 TIMING = {"cron": "0 0 29 2 *"}
 AGES = frozenset(("oldestAgeMs",))
 """They are of the moment of asking, not of an index."""
-AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "dueAt", "leaseExpiresAt"))
-"""The same of one message, whose lease may end at any moment."""
+AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "dueAt", "leaseExpiresAt")) | frozenset(
+    ("status", "nextTryAt", "leaseExpired", "startedAt", "runningMs", "worker")
+)
+"""The same of one message and its job, whose lease may end at any moment."""
 RELEASED = ("returned", "visible")
 """What a consumer and an SQS queue add a message to when its lease ends. That needs no entry, so only the sum with
 `inFlight` is of an index."""

@@ -21,7 +21,7 @@ BACKUP_SECONDS = 60.0
 CLUSTER_PATHS = (
     *("/livez", "/readyz", "/metrics", "/v1/health/quorum-critical", "/topics", "/v1/topics", "/v1/tokens"),
     *(f"/v1/cluster{suffix}" for suffix in ("", "/events", "/overview", "/activity", "/topics", "/consumers")),
-    "/v1/shards",
+    *("/v1/cluster/schedules", "/v1/shards"),
 )
 TOPIC_PATHS = ("", "/consumers", "/delayed-messages", "/dead-letters")
 CONSUMER_PATHS = ("", "/leases", "/keys")
@@ -55,6 +55,10 @@ class Monitoring(Actor):
         for path in paths:
             await world.request("GET", path, "monitoring request", headers=world.admin)
             await asyncio.sleep(0.1)
+        # No clock is ahead, so this must change nothing that the other actors would notice.
+        await world.retry(
+            "POST", "/v1/cluster/clock:reset", "administrative request", headers=world.admin, allowed={412}
+        )
 
 
 async def place_families(world: World) -> None:

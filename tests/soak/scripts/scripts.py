@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.soak.scripts import consumers, delivering, editing, publishing, reading, retention
+from tests.soak.scripts import consumers, delivering, editing, jobs, publishing, reading, retention
 from tests.soak.scripts.client import PAUSE_SECONDS, Client, Script
 from tests.soak.world import Actor, World
 
 SCRIPTS: dict[str, Script] = {
     **consumers.SCRIPTS,
     **editing.SCRIPTS,
+    **jobs.SCRIPTS,
     **delivering.SCRIPTS,
     **retention.SCRIPTS,
     **publishing.SCRIPTS,
