@@ -7,6 +7,7 @@ from itertools import islice, takewhile
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.aws.errors import AwsError, invalid, missing
+from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.access import forbidden
@@ -63,7 +64,14 @@ class QueueActions:
         """
         while True:
             row = (await latest_queue(self._queues, context.queue_name)).row
-            config = changed(row.config)
+            try:
+                config = changed(row.config)
+            except AwsError as error:  # No version check protects a refusal from stale settings.
+                if not await self._queues.fresh():
+                    raise unconfirmed(error) from error
+                if (await latest_queue(self._queues, context.queue_name)).row.version == row.version:
+                    raise
+                continue
             if config.dead_letter_topic != row.config.dead_letter_topic:
                 await self._changes.check_target(context, config, is_sure=True)
             if await self._changes.store(context, row.version, config, given=given):

@@ -40,7 +40,9 @@ class Tokens(Actor):
             world.fail("a token keeps its key pair", token.name)
         await self._exceed_roles(token)
         await self._exceed_quota(token)
-        await world.retry("GET", f"/v1/tokens/{token.name}/schedules", "monitoring request", headers=world.admin)
+        await world.retry(
+            "GET", f"/v1/tokens/{token.name}/schedules?shard=shard-0", "monitoring request", headers=world.admin
+        )
         await world.retry("DELETE", f"/v1/tokens/{token.name}", "token revoked", headers=world.admin, allowed={MISSING})
         await asyncio.gather(*(self._await_revocation(token, node) for node in world.nodes))
         await asyncio.sleep(2.0)

@@ -57,7 +57,11 @@ class Monitoring(Actor):
             await asyncio.sleep(0.1)
         # No clock is ahead, so this must change nothing that the other actors would notice.
         await world.retry(
-            "POST", "/v1/cluster/clock:reset", "administrative request", headers=world.admin, allowed={412}
+            "POST",
+            "/v1/cluster/clock:reset?shard=shard-0",
+            "administrative request",
+            headers=world.admin,
+            allowed={412},
         )
 
 

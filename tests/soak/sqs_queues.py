@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from typing import Any
 
 from tests.soak.deliveries import Catalog, Message, Subscription
@@ -18,6 +19,9 @@ from tests.soak.world import Actor, Outcome, Token, required
 GROUPS = 12
 RECEIVES_MAX = 3
 NO_QUEUE = "QueueDoesNotExist"
+STALE_READS_MAX = 10
+CATCH_UP_SECONDS = 0.9
+"""A node tries for a second to catch up with the leader. A response that comes sooner must not be stale."""
 
 
 def _entry(message: Message) -> dict[str, Any]:
@@ -193,8 +197,12 @@ class QueueAdministration(Actor):
         await call("RemovePermission", **permission)
         await call("SendMessage", QueueUrl=name, MessageBody="purged")
         await call("PurgeQueue", QueueUrl=name)
-        shown = (await call("GetQueueAttributes", QueueUrl=name, AttributeNames=["All"])).get("Attributes", {})
-        settings = [shown.get(each) for each in ("VisibilityTimeout", "Policy", "ApproximateNumberOfMessages")]
+        # A node without a leader shows what it has, so a read may be stale. A change that was lost never shows.
+        for _ in range(STALE_READS_MAX):
+            shown = (await call("GetQueueAttributes", QueueUrl=name, AttributeNames=["All"])).get("Attributes", {})
+            settings = [shown.get(each) for each in ("VisibilityTimeout", "Policy", "ApproximateNumberOfMessages")]
+            if settings == ["77", None, "0"] or time.monotonic() - outcomes[-1].sent < CATCH_UP_SECONDS:
+                break
         expect("a queue shows its changes", settings, ["77", None, "0"])
         native, headers = f"/v1/topics/{name}/sqs-queue", self.world.admin
         changes = {"tags": {"team": "media"}}
