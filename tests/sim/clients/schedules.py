@@ -149,12 +149,13 @@ class Schedules(Workload):
             operations += [
                 PauseSchedule(0, TOPIC, name, not row.is_paused, row.version, self._soon_ms()),
                 RunSchedule(0, TOPIC, name, row.version, Part(0, 0, 1, pack_record(b'"now"', name)), 1),
-                random.choice((DeleteSchedule(0, TOPIC, name), DeleteScheduleVersion(0, TOPIC, name, row.version))),
+                DeleteSchedule(0, TOPIC, name),
+                DeleteScheduleVersion(0, TOPIC, name, row.version),
             ]
             if random.random() < 0.5 and row.next_ms <= self._soon_ms():
                 late = PauseSchedule(0, TOPIC, name, False, row.version, row.next_ms)
                 self._world.at((EVERY_MS + 100) * US_PER_MS, partial(self._resume_late, late))
-        self._submit(random.choice(operations), lambda _request: self._soon(self._operate, 600))
+        self._submit(random.choice(operations), lambda _request: self._soon(self._operate, 300))
 
     def _resume_late(self, resume):
         """The resume was computed before the last run, and arrives after somebody's pause."""
