@@ -24,6 +24,7 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Outcome
 from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.rendering.problems import error_of_defect
 from falconq_cluster.machine.commands.append import (
     Append,
     AppendDeduped,
@@ -50,6 +51,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import iter_records
+from falconq_cluster.storage.store import StoreClosedError
 from tests.sim.world.time import Violation
 
 Done = Callable[[Outcome | None], None]
@@ -96,9 +98,11 @@ class RequestPath:
         append = operation.append if isinstance(operation, AckAndAppend) else operation
         if isinstance(operation, Pull) or (isinstance(operation, LeasePull) and not operation.in_flight_max):
             self._engine.nonce = getattr(operation, "nonce", b"")
-            self._dispatcher.pull(
-                _pull_request(operation, deadline_ms), partial(self._pulled, self._engine.nonce, done)
-            )
+            pulled = partial(self._pulled, self._engine.nonce, done)
+            try:
+                self._dispatcher.pull(_pull_request(operation, deadline_ms), pulled)
+            except StoreClosedError as error:  # The node is stopping, and its gateway would refuse the pull too.
+                raise error_of_defect("POST", None, error) from error
         elif isinstance(append, AppendEach):  # `_batch` can't give each message a key of its own.
             self._engine.submit(operation, deadline_ms=deadline_ms, done=done)
         elif isinstance(append, Append) or (isinstance(append, AppendMany) and _keeps_its_parts(append)):
