@@ -36,6 +36,8 @@ _SEQUENCES = (list, tuple, set, frozenset)
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 _MISSING = object()
 _MASK = b'"**********"'
+_DEPTH_MAX = 300
+"""No node takes a value this deep. Python 3.13.0 can miss its own recursion limit, and then uses up all memory."""
 _SHOWN_MAX = 1024
 _shown: dict[Any, int] = {}
 """The registry of the warnings that were shown. It is bounded, because their texts may name the keys of a dict."""
@@ -76,17 +78,20 @@ def _as_json(value: Any) -> Any:
 encode_json = msgspec.json.Encoder(enc_hook=_as_json).encode
 
 
-def checked(value: Any, *, is_message: bool = False) -> Any:
+def checked(value: Any, depth: int = 0, *, is_message: bool = False) -> Any:
     """Returns what `encode_json` encodes in the value's place.
 
-    Raises: ValueError for NaN, an invalid `msgspec.Raw` and a masked secret; TypeError for bytes.
+    Raises: ValueError for NaN, an invalid `msgspec.Raw` and a masked secret; TypeError for bytes; RecursionError for a
+    value that contains itself.
     """
+    if depth > _DEPTH_MAX:
+        raise RecursionError("the value contains itself, or is nested too deeply")
     if isinstance(value, dict):
         result = value
         for key, item in value.items():
             if type(key) is not str:
-                return checked(_with_text_keys(value))
-            if type(item) not in _ALWAYS_VALID and (new := checked(item)) is not item:
+                return checked(_with_text_keys(value), depth)
+            if type(item) not in _ALWAYS_VALID and (new := checked(item, depth + 1)) is not item:
                 result = dict(value) if result is value else result
                 result[key] = new
         return result
@@ -95,7 +100,7 @@ def checked(value: Any, *, is_message: bool = False) -> Any:
     if isinstance(value, _SEQUENCES):
         if _ALWAYS_VALID.issuperset(map(type, value)):
             return value
-        return [item if type(item) in _ALWAYS_VALID else checked(item) for item in value]
+        return [item if type(item) in _ALWAYS_VALID else checked(item, depth + 1) for item in value]
     if isinstance(value, msgspec.Raw):
         try:
             _check_json(value)
