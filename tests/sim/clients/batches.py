@@ -104,7 +104,7 @@ class DelayedBatches(Workload):
 
     def _take(self, host: Host, batch: Batch, outcome: Outcome) -> bool:
         """Returns whether the publisher now knows the outcome. Raises: Violation."""
-        answer, index = outcome.result, outcome.index
+        answer, index = outcome.result, outcome.index + host.node.node.engine.views().state.imports.id_shift
         if isinstance(answer, FalconQError) or (isinstance(answer, Refused) and answer.code == "expired"):
             return False
         result = answer.first if isinstance(answer, Duplicate) else answer

@@ -68,7 +68,7 @@ class KeyedBatches(Workload):
             if isinstance(request.result, AppendedKeyed):
                 results = results_of(request.result, operation.count)
                 for place, result in zip(operation.places, results, strict=True):
-                    self._take(operation.key, place, result, request.index)
+                    self._take(operation.key, place, result, request.id_index)
             if number < TRIES_MAX and (not is_known or self._random.random() < RETRIES_AFTER_SUCCESS):
                 self._soon(partial(self._try, whole, number + 1), 50)
             else:
@@ -78,7 +78,7 @@ class KeyedBatches(Workload):
 
     def _take_alone(self, whole: AppendKeyed, request: Request) -> None:
         if request.result is not None:
-            self._take(whole.key, whole.places[-1], request.result, request.index)
+            self._take(whole.key, whole.places[-1], request.result, request.id_index)
 
     def _take(self, key: str, place: int, result: object, index: int) -> None:
         """Checks that every response names the same id for the message."""

@@ -76,6 +76,8 @@ class Request:
     result: Success | None = None
     """This stays None if a pull found nothing."""
     index: int = 0
+    id_index: int = 0
+    """The first part of the ids of its messages. It is above `index` once a family has moved into the shard."""
     code: str = ""
     """The error code, if the machine refused the operation."""
     messages: list[DeliveredMessage] = field(default_factory=list)
@@ -193,9 +195,10 @@ class Clients:
         if not isinstance(result, Success):
             raise Violation(f"{_name(request)} is answered with {result}")
         request.result, request.index = result, outcome.index
+        node = host.node
+        assert isinstance(node, RunningNode)
+        request.id_index = outcome.index + node.node.engine.views().state.imports.id_shift
         if isinstance(result, Pulled | Leased):
-            node = host.node
-            assert isinstance(node, RunningNode)
             request.messages = node.node.engine.views().read_ranges(result.topic, ranges_of(result))
         self.reads.acknowledged(
             request.index, result, b"" if request.operation.topic in TRIMMED_TOPICS else request.marker

@@ -172,7 +172,7 @@ class Reference:
                     f"{request.node} returned {request.result}, which is not a result of entry {request.index}"
                 )
             if isinstance(request.result, Appended) and request.result.topic in ALL_TOPICS:
-                self._check_appended(request.marker, request.result, request.index)
+                self._check_appended(request.marker, request.result, request.id_index)
             elif isinstance(request.result, Duplicate):
                 first = request.result.first
                 if isinstance(first, Appended) and first.topic in ALL_TOPICS:

@@ -99,7 +99,7 @@ class KeepModel:
             case ChangeMessage() | CancelMessage(), _:
                 amended(known, operation, result, self._now.log)
             case AppendMany(), _:
-                self._appended(known, operation, result, index, views.version)
+                self._appended(known, operation, result, index + views.state.imports.id_shift, views.version)
             case Purge(), Purged():
                 kept = list(known.kept())
                 if result.count != len(kept):
