@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import random
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,7 +30,7 @@ from schemathesis.core.failures import FailureGroup
 from schemathesis.core.result import Ok as Made
 from schemathesis.specs.openapi.checks import negative_data_rejection
 
-from tests.fuzz.pools import CONSUMERS, MADE_TOPICS, REJECTING, Pools
+from tests.fuzz.pools import CONSUMERS, MADE_TOPICS, QUEUE, REJECTING, Pools
 from tests.unit.gateway.described import Described
 
 REQUEST_SECONDS = 15.0
@@ -149,8 +149,11 @@ class Fuzzer:
     def close(self) -> None:
         self._session.close()
 
-    def run(self, *, valid: int, invalid: int) -> None:
-        """One round: of each operation so many requests that fit the document, and so many that do not."""
+    def run(self, *, valid: int, invalid: int, only: Collection[str] | None = None) -> None:
+        """Sends one round: for each operation, so many requests that fit the document, and so many that do not.
+
+        `only` limits the round to the operations with these ids.
+        """
         self._round += 1
         for mode, count, document in (
             (GenerationMode.POSITIVE, valid, self._pools.put_into(self._document)),
@@ -165,7 +168,8 @@ class Fuzzer:
             # In another order each time: a kill meets other routes, and each finds what others left.
             random.Random(f"{self._seed} {self._round} {mode}").shuffle(operations)
             for operation in operations:
-                if mode == GenerationMode.POSITIVE and operation.definition.raw.get("operationId") in LOCK_OUT:
+                name = operation.definition.raw["operationId"]
+                if (only is not None and name not in only) or (mode == GenerationMode.POSITIVE and name in LOCK_OUT):
                     continue
                 if mode == GenerationMode.POSITIVE and "{topic}" in operation.path:
                     self._prepare()
@@ -181,6 +185,9 @@ class Fuzzer:
                     elif "{id}" in operation.path:
                         known = st.sampled_from([None, *self._pools.messages])
                         strategy = st.tuples(strategy, known).map(_of_known_message)
+                    elif name == "getSqsQueue":
+                        self._do(f"/v1/topics/{QUEUE}/sqs-queue", {}, "PUT")
+                        strategy = st.tuples(strategy, st.sampled_from([True, True, False])).map(_of_known_queue)
                     elif operation.path.endswith("/cluster/leader"):
                         strategy = st.tuples(strategy, st.sampled_from(["n1", "n2", "n3", None])).map(_to_member)
                     elif operation.path.endswith("/forward"):
@@ -397,6 +404,14 @@ def _of_known_schedule(drawn: tuple[Request, bool]) -> Request:
             case.body = {
                 name: value for name, value in case.body.items() if name not in ("everyMs", "timeZone")
             } | TIMING
+    return case
+
+
+def _of_known_queue(drawn: tuple[Request, bool]) -> Request:
+    """Addresses the topic that is an SQS queue. The others are queues only between a PUT and their deletion."""
+    case, is_known = drawn
+    if is_known:
+        case.path_parameters |= {"topic": QUEUE}
     return case
 
 

@@ -20,6 +20,12 @@ REQUEST_TIMEOUT_MS = 2000
 LONG_POLL_MS = 1000
 KILL_AFTER_SECONDS, DOWN_SECONDS = (0.5, 6.0), 2.0
 """Into the second round, and again and again until it ends: every route is asked while a leader dies."""
+VALID_FOR_UNTESTED = 100
+"""Further requests for an operation of which none has succeeded.
+
+What a request finds depends on the moments of the kills, so a dozen may all be refused. If these fail too, the pools
+lack a value.
+"""
 
 
 async def run_pass(*, seed: int, valid: int, invalid: int, seconds: float | None = None) -> tuple[Findings, int]:
@@ -42,6 +48,8 @@ async def run_pass(*, seed: int, valid: int, invalid: int, seconds: float | None
                 rng = random.Random(seed)
                 while kill_count == 0 or (ends is not None and time.monotonic() < ends):
                     kill_count += await _three_rounds(cluster, fuzzer, rng, valid=valid, invalid=invalid)
+                if untested := fuzzer.findings.never_succeeded():
+                    await asyncio.to_thread(fuzzer.run, valid=VALID_FOR_UNTESTED, invalid=0, only=untested)
                 fuzzer.close()
                 await cluster.converge()
                 await cluster.compare_stores()

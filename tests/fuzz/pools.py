@@ -13,13 +13,15 @@ from typing import Any
 MADE_TOPICS = ("orders", "jobs")
 REJECTING = "rejected"
 """The topic whose dead letters are redriven singly."""
+QUEUE = "queued"
+"""The topic that is an SQS queue."""
 CONSUMERS = ("billing", "audit")
 LEARNED_MAX = 12
 """The latest ones: older ones are of topics that are gone."""
 MIN_INDEX_MAX = 20
 """So low that the wait for it ends at once."""
 FIXED: Mapping[str, Sequence[object]] = {
-    "topic": (*MADE_TOPICS, REJECTING, "orders.dead", "missing"),
+    "topic": (*MADE_TOPICS, REJECTING, QUEUE, "orders.dead", "missing"),
     "consumer": CONSUMERS,
     "consumerID": CONSUMERS,
     "priority": ("low", "high", 0, 1, None),
