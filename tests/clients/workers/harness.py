@@ -16,6 +16,7 @@ It prints one JSON object on each line, whose `event` is one of these:
 | event | when | other fields |
 |---|---|---|
 | `started`, `ended` | A handler begins, and it is about to return. | the message's `name` |
+| `blocking` | A handler begins the step `block`. | none |
 | `log` | The worker logs something, at level `info` or above. | `level` (`info`, `warn` or `error`), `text` |
 | `returned` | `run` or `drain` has returned. | the `count` that `drain` has returned |
 

@@ -34,7 +34,10 @@ const results = { return: (value) => value, large: (count) => "x".repeat(count),
 
 const steps = {
   sleep: (ms) => sleep(ms),
-  block,
+  block(ms) {
+    report("blocking");
+    block(ms);
+  },
   async wait(_, signal) {
     while (!existsSync(gate)) await sleep(POLL_MS, undefined, { signal });
   },

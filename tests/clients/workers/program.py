@@ -76,6 +76,8 @@ def freeze():
 
 
 def take(step, argument=None):
+    if step == "block":
+        report("blocking")
     if step in ("sleep", "block"):
         time.sleep(argument / 1000)
     elif step == "exit":

@@ -8,7 +8,6 @@ import shutil
 import signal
 import socket
 import sys
-import time
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -91,8 +90,7 @@ def test_a_job_that_blocks_for_longer_than_its_lease_runs_once(stage):
 def test_messages_that_arrive_while_a_handler_blocks_past_the_timeout_are_started(stage):
     stage.publish(["sleep", 200], ["block", 2_500])
     worker = stage.start(waitMs=1_000, program={"timeoutMs": 1_000})
-    worker.wait_for_starts(1)
-    time.sleep(0.4)  # The handler blocks by now, while the next pull is open.
+    worker.wait_for("the handler blocks, while the next pull is open", lambda: worker.events("blocking"))
     stage.publish(count=3)
     stage.assert_each_ran_once(worker)
 
