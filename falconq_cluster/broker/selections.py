@@ -105,7 +105,8 @@ class Selections:
                 action.fail(job, WRONG_STATE, "the job has not been delivered yet; cancel its message instead")
             else:
                 held[job] = state.position
-        operation = GiveUpJobs(NO_DEADLINE, selection.topic, action.topic_number, consumer, [], reason)
+        spares_running = status not in (None, "running")
+        operation = GiveUpJobs(NO_DEADLINE, selection.topic, action.topic_number, consumer, [], reason, spares_running)
         await action.act_on_held(operation, held)
         return action.result("the job is no longer retained")
 

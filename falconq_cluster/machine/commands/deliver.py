@@ -240,6 +240,8 @@ class GiveUpJobs(RetryJobs, frozen=True, tag=155):
     """Dead-letter messages that are leased or wait for their redelivery."""
 
     reason: str = ""
+    spares_running: bool = False
+    """The jobs were selected while they waited, so one that a worker has started since is left to that worker."""
 
     def size_bytes(self) -> int:
         return RetryJobs.size_bytes(self) + len(self.reason) * len(self.positions)

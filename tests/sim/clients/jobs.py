@@ -142,7 +142,9 @@ class Jobs(Workload):
             return None
         if state.status in ("running", "retrying"):
             kind, at = random.choice((RetryJobs, RetryJobs, GiveUpJobs)), state.position
-            return kind(0, TOPIC, views.state.topics[TOPIC].receipt_number, state.consumer, [(at.partition, at.offset)])
+            fields = {"spares_running": state.status == "retrying"} if kind is GiveUpJobs else {}
+            number = views.state.topics[TOPIC].receipt_number
+            return kind(0, TOPIC, number, state.consumer, [(at.partition, at.offset)], **fields)
         if state.dead_letter is None:
             return None
         if random.random() < 0.3:

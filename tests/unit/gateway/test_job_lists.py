@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from falconq_cluster.auth.caller import Caller
+from falconq_cluster.broker import selections
 from falconq_cluster.machine.views import job_lists
 from tests.unit.gateway import real_broker
 from tests.unit.gateway.real_broker import Http, Sent
@@ -208,6 +209,25 @@ async def test_an_action_with_a_status_takes_exactly_the_jobs_of_that_list(shop:
         assert listed
         assert codes(result) == (len(listed), others)
     assert await shop.ids("dead") == [running]
+
+
+async def test_a_retrying_job_that_starts_while_it_is_being_given_up_is_left_to_its_worker(shop: Shop) -> None:
+    await shop.open()
+    due, failing = ids = await shop.publish(*[{"message": 1}] * 2)
+    leases = await shop.pull(2)
+    await shop.settle("nack", [leases[due]], delayMs=0)
+    await shop.settle("nack", [leases[failing]], delayMs=HOUR_MS)
+    propose = selections._Action.act_on_held
+
+    async def start_then_propose(*arguments):
+        leases.update(await shop.pull(1))
+        await propose(*arguments)
+
+    with patch.object(selections._Action, "act_on_held", start_then_propose):
+        result = await shop.send("POST", f"{C}/jobs/give-up", {"ids": ids, "status": "retrying"})
+    assert codes(result) == (1, {due: "precondition_failed"})
+    assert (await shop.ids("running"), await shop.ids("dead")) == ([due], [failing])
+    await shop.settle("ack", [leases[due]])
 
 
 async def test_a_retry_says_where_the_dead_letter_is_after_the_dead_letter_topic_has_changed(shop: Shop) -> None:

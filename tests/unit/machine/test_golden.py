@@ -237,7 +237,7 @@ JOB_OPERATIONS = [
         "96cc99cd03e8a174a1639197010102c4016e00ffa091c40137",
     ),
     (RetryJobs(1000, "t", 9, "c", [(1, 2)]), "96cc9acd03e8a17409a16391920102"),
-    (GiveUpJobs(1000, "t", 9, "c", [(1, 2)], "r"), "97cc9bcd03e8a17409a16391920102a172"),
+    (GiveUpJobs(1000, "t", 9, "c", [(1, 2)], "r", True), "98cc9bcd03e8a17409a16391920102a172c3"),
     (RedriveToFailed(1000, "t", 7), "95cc9ecd03e8a1740700"),
     (RedriveMessageToFailed(1000, "t", 7, 2, 1, 9), "97cc9dcd03e8a17407020109"),
 ]

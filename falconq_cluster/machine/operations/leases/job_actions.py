@@ -36,6 +36,7 @@ def act_on_jobs(tx: Transaction, operation: RetryJobs) -> LeaseSettled | Refused
     if (consumer := topic.consumers.get(operation.consumer)) is None:
         return Refused("consumer_not_found", f"topic {topic.name!r} has no consumer {operation.consumer[:200]!r}")
     reason = (operation.reason or GIVEN_UP) if isinstance(operation, GiveUpJobs) else ""
+    gives_up_running = isinstance(operation, GiveUpJobs) and not operation.spares_running
     if len(operation.positions) > JOBS_MAX or len(reason) > REASON_CHARS_MAX:
         text = f"one step takes {JOBS_MAX} jobs at most, and a reason has at most {REASON_CHARS_MAX} characters"
         return Refused("bad_request", text)
@@ -46,15 +47,17 @@ def act_on_jobs(tx: Transaction, operation: RetryJobs) -> LeaseSettled | Refused
     for index, (partition, offset) in enumerate(operation.positions):
         is_position = 0 <= partition < len(topic.partitions) and 0 <= offset < topic.partitions[partition].next_offset
         held = unsettled(tx.key_store.rows, topic, consumer, partition, offset) if is_position else None
-        failure: _Failure | None
+        failure: _Failure | None = None
         if held is None or not held.row.acquired_count:
             failure = WRONG_STATE, "the job is neither running nor retrying: it has not started, or has ended"
         elif held.phase is Phase.DEAD or _has_ended(tx, topic, held):
             failure = WRONG_STATE, "the job has ended"
+        elif held.phase is Phase.LEASED and not gives_up_running:
+            failure = WRONG_STATE, "the job is running"
         elif reason:
             failure = _give_up(tx, topic, consumer, held, reason, dead_lettering)
         else:
-            failure = _retry(tx, topic, consumer, held)
+            _retry(tx, topic, consumer, held)
         if failure is not None:
             failed.append((index, *failure))
     dead_lettering.close()
@@ -68,14 +71,11 @@ def _has_ended(tx: Transaction, topic: TopicState, held: InFlightMessage) -> boo
     return is_gone(topic, held, 0 if held.phase is Phase.LEASED else tx.log_time_ms)
 
 
-def _retry(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> _Failure | None:
-    if held.phase is Phase.LEASED:
-        return WRONG_STATE, "the job is running"
+def _retry(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> None:
     if held.ready_ms > tx.elapsed_ms:
         # An expired lease stays in the row, because the next delivery counts it as a failure.
         row = replace(held.row, backoff_ms=0) if held.row.nonce else replace(held.row, until_ms=tx.elapsed_ms)
         reschedule(tx, topic, consumer, held, row)
-    return None
 
 
 def _give_up(

@@ -518,15 +518,16 @@ class Model:
             message = topic.messages.get(position)
             held = consumer.in_flight.get(message)
             is_running = bool(held and held.nonce) and held.until_ms > now_ms and not message.is_trimmed
+            is_spared = is_running and (not is_given_up or operation.spares_running)
             if number in failed:
-                assert not (is_given_up and is_running) or failed[number] == "overloaded", f"{message} was not given up"
+                assert is_spared or not is_running or failed[number] == "overloaded", f"{message} was not given up"
                 continue
             assert held is not None, f"{operation} has succeeded with a job that is not in flight"
             assert not message.is_trimmed, f"{operation} has succeeded with a job that is gone"
+            assert not is_spared, f"{operation} has succeeded with {message}, which is running"
             if is_given_up:
                 held.nonce, held.until_ms = b"", NEVER_MS
             else:
-                assert not is_running, f"{message} was retried while it was running"
                 assert self._unsettled(topic, consumer, message).ready_ms <= now_ms, (
                     f"the retry of {message} still waits"
                 )

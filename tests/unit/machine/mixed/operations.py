@@ -249,7 +249,8 @@ def act_on_jobs(w, kind):
     in_flight = known.consumers[name].in_flight if name in known.consumers else ()
     positions = [each.position for each in w.some(in_flight, w.pick(1, 2, 10))]
     positions += w.pick([], [], positions[:1], [w.message(w.topic)[2:]])
-    return kind(*w.head(), known.state.receipt_number, name, positions)
+    fields = {"spares_running": w.pick(False, False, True)} if kind is deliver.GiveUpJobs else {}
+    return kind(*w.head(), known.state.receipt_number, name, positions, **fields)
 
 
 def settle_item(w, lease):
