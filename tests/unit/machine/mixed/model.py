@@ -831,12 +831,14 @@ class Model:
             consumer.group(message),
             consumer.first_version >= KEY_QUEUES_VERSION and consumer.is_ordered(message),
         )
+        # A moved message need not be in its key's partition. Only its stamp orders it, and stored stamps stay.
+        is_set_back = self._tx.state.clock.set_back_ms > 0
         for other in consumer.waiting:
             if other.level != message.level or consumer.group(other) != group or other.is_expired(self._tx.log_time_ms):
                 continue
             if other.partition == message.partition:
                 assert other.offset > message.offset, f"{message} has overtaken {other}"
-            elif is_keyed and not is_consume:
+            elif is_keyed and not is_consume and not (is_set_back and (message.is_moved or other.is_moved)):
                 assert other.stamp_ms >= message.stamp_ms, f"{message} has overtaken {other}"
 
 
