@@ -39,8 +39,8 @@ def _unknown_as_refused(_pool: Pool) -> FalconQError:
     return FalconQError("shard_unavailable", "nothing was done")
 
 
-def _take_all(pull: ShardedPull, shard: Any, consumers: Any, part: Any) -> Any:
-    return _take_from(pull, shard, consumers, replace(part, count=3))
+def _take_all(pull: ShardedPull, shard: Any, consumer: Any, part: Any) -> Any:
+    return _take_from(pull, shard, consumer, replace(part, count=3))
 
 
 GUARDS: list[tuple[Story, object, str, object, str]] = [
@@ -76,6 +76,17 @@ def test_an_invariant_holds_with_its_guard_and_fails_without(
     monkeypatch.setattr(owner, guard, stand_in)
     with pytest.raises(Violation, match=violation):
         play(story)
+
+
+@pytest.mark.parametrize(
+    ("topics", "response"),
+    [(["a.unsure", "a"], (504, 0)), (["a.unsure", "b"], (504, 0)), (["a", "a.unsure", "b"], (200, 2))],
+)
+def test_a_pull_takes_no_more_after_a_topic_whose_outcome_is_unknown(topics, response) -> None:
+    async def story(groups: Groups) -> None:
+        assert await stories.a_pull_does_not_learn_what_a_topic_has_leased(groups, topics) == response
+
+    play(story)
 
 
 @pytest.mark.rule("P23")

@@ -197,6 +197,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
             self._existing.add(consumer)
         if isinstance(result, FalconQError):
             self._error = result
+            if result.code.code == "unknown_outcome":
+                self._found.clear()  # That topic may have leased up to the remaining limit.
         elif result.slices:
             self._taken.append(result)
             size = sum(len(each.stored.records) for each in result.slices)

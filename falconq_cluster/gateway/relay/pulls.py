@@ -1,6 +1,6 @@
 """A pull from topics in several shards.
 
-All shards are first watched, which leases nothing. Messages are then leased from one shard after another, each within
+All shards are first watched, which leases nothing. Messages are then leased from one topic after another, each within
 the limits that remain, so a pull never leases more than it may return. A failing shard blocks no other: its error is
 the response only if the others have no message by the end of the wait. A shard that is known to be failing is skipped.
 """
@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
-from itertools import groupby
 
 import msgspec
 from msgspec.structs import replace
@@ -192,29 +191,37 @@ class ShardedPull:
         return True
 
     async def _take(self, body: TopicsPullBody, found: set[Consumer]) -> list[msgspec.Raw]:
-        """Leases from the shards in turn, as long as there is room in the response."""
+        """Leases from the topics in turn, as long as there is room in the response.
+
+        Each gets a request of its own, because a response with messages would hide the unknown outcome of another one.
+        """
         deliveries: list[msgspec.Raw] = []
         budget = PullBudget(body.count, body.bytes_max, node_bytes_max=self._local.pull_bytes_max)
-        for shard, run in groupby((each for each in self._homes if each in found), self._homes.__getitem__):
+        unavailable: set[int] = set()
+        for consumer, shard in self._homes.items():
             if not budget.has_room:
                 break
+            if consumer not in found or shard.number in unavailable:
+                continue
             part = replace(body, order="listed", count=budget.count_left, bytes_max=budget.bytes_left, wait_ms=0)
             with self._peers.responses.holding(sum(map(len, deliveries))):
-                taken = await self._take_from(shard, run, part)
+                taken = await self._take_from(shard, consumer, part)
             if isinstance(taken, list):
                 deliveries += taken
                 budget.take(len(taken), sum(map(_size_of, taken)))
                 continue
             if _status_of(taken) == HTTPStatus.GATEWAY_TIMEOUT:
                 self._failure = taken
-                break  # That shard may have leased up to the remaining limit.
+                break  # That topic may have leased up to the remaining limit.
+            if _status_of(taken) == HTTPStatus.SERVICE_UNAVAILABLE:
+                unavailable.add(shard.number)
             self._fail(shard, taken)
         return deliveries
 
     async def _take_from(
-        self, shard: Shard, consumers: Iterable[Consumer], part: TopicsPullBody
+        self, shard: Shard, consumer: Consumer, part: TopicsPullBody
     ) -> list[msgspec.Raw] | FalconQError | Response:
-        body = encode(replace(part, topics=[self._words[consumer] for consumer in consumers]))
+        body = encode(replace(part, topics=[self._words[consumer]]))
         try:
             response = await self._sending.send(shard, Variant(self._request, body=body))
         except FalconQError as error:

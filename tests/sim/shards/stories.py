@@ -7,6 +7,8 @@ import os
 from unittest.mock import patch
 
 from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
+from falconq_cluster.errors import FalconQError
 from tests.sim.faults.backups import Backups
 from tests.sim.shards.groups import Groups, begin, node_of, state_of, until
 from tests.sim.shards.ledger import Ledger
@@ -166,6 +168,26 @@ async def a_pull_takes_from_three_shards(groups: Groups, *, loses_response: bool
 
 async def a_pull_loses_the_response_of_a_shard(groups: Groups) -> None:
     await a_pull_takes_from_three_shards(groups, loses_response=True)
+
+
+async def a_pull_does_not_learn_what_a_topic_has_leased(groups: Groups, topics: list[str]) -> tuple[int, int]:
+    """Returns the status and the number of deliveries. The outcome of `a.unsure` is unknown, as after a snapshot."""
+    ledger = Ledger(groups)
+    await groups.form(1, 1)
+    asked = groups["shard-0"].leader()
+    for family, shard in (("a", "shard-1"), ("b", "shard-0")):
+        await groups.insist("PUT", f"/v1/families/{family}", {"shard": shard})
+    for topic in topics * 2:
+        await ledger.publish(asked, topic)
+    pulled = TopicsPull._pulled
+
+    def hide(pull, consumer, result):
+        pulled(pull, consumer, FalconQError("unknown_outcome", "lost") if consumer[0] == "a.unsure" else result)
+
+    with patch.object(TopicsPull, "_pulled", hide):
+        reply = await groups.request(asked, "POST", "/v1/pull", {"topics": topics, "consumer": "w", "max": 3})
+    ledger.check_leases("w", 3)
+    return reply.status, len(reply.body.get("deliveries", ()))
 
 
 async def a_shard_hangs_under_many_requests(groups: Groups) -> None:
