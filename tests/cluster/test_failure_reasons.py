@@ -6,6 +6,7 @@ from datetime import timedelta
 import dramatiq
 import pytest
 from celery import Celery
+from kombu import pools
 from taskiq import TaskiqMiddleware
 
 from falconq_cluster.client import Client, Postpone, Postponement, RejectMessage, RetryLater
@@ -147,7 +148,7 @@ async def test_celery_reports_why_it_rejects_or_requeues_a_task(client, falconq_
     with Celery(broker=falconq_url.replace("http", "falconq"), set_as_current=False) as app:
         for name in tasks:
             app.send_task(name)
-        app.pool.force_close_all()
+        pools.reset()
     command = "celery -A tests.cluster.support.task_apps.celery_app worker -c 2 --without-mingle --without-gossip"
     with process(command, falconq_url, tmp_path):
         await becomes("all are dead letters", lambda: len(letters(client, "celery")) == len(tasks))

@@ -11,6 +11,7 @@ from urllib.request import urlopen
 import dramatiq
 import pytest
 from celery import Celery
+from kombu import pools
 
 from falconq_cluster.client import Client, NewMessage
 from falconq_cluster.client.errors import BadRequest
@@ -104,7 +105,7 @@ async def test_apply_sets_the_options_and_the_command_line_lists_the_keys(url, c
 async def test_a_task_of_each_library_has_its_key(url, client):
     with Celery(broker=url.replace("http://", "falconq://"), set_as_current=False) as app:
         app.send_task("note", queue="of-celery", partition_key=17)
-        app.pool.force_close_all()
+        pools.reset()
     broker = DramatiqBroker(url)
     dramatiq.actor(print, broker=broker, queue_name="of-dramatiq").send_with_options(partition_key=17)
     broker.close()

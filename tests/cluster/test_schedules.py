@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from celery import Celery, chain
+from kombu import pools
 from msgspec import Raw
 
 from falconq_cluster.celery.channel import payload_of
@@ -179,7 +180,7 @@ def test_each_run_of_a_celery_task_has_its_own_id_which_a_redelivery_keeps(node,
         assert client.schedule("periodic", "sum") == declared
         with pytest.raises(ValueError, match="chain"):
             put_schedule("both", chain(add.s(1, 2), add.s(3)), **RARELY)
-        app.pool.force_close_all()
+        pools.reset()
     for _ in range(2):
         client.run_schedule("periodic", "sum")
     first, second = client.pull("periodic", "celery", count=2)

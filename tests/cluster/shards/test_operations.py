@@ -11,6 +11,7 @@ import dramatiq
 import pytest
 import pytest_asyncio
 from celery import Celery
+from kombu import pools
 from taskiq.kicker import AsyncKicker
 
 from falconq_cluster.client import AsyncClient, Client, Spread
@@ -140,7 +141,7 @@ async def test_celery_dramatiq_and_taskiq_run_and_retry_tasks_whose_queues_are_i
         for command in commands:
             stack.enter_context(worker(command, url, tmp_path))
         app = stack.enter_context(Celery(broker=url.replace("http", "falconq"), set_as_current=False))
-        stack.callback(app.pool.force_close_all)
+        stack.callback(pools.reset)
         actors, tasks = DramatiqBroker(url), TaskiqBroker(url)
         stack.callback(actors.close)
         for number in range(21):

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 import pytest
 import pytest_asyncio
 from celery import Celery
+from kombu import pools
 
 from falconq_cluster.client import AsyncClient, Client, Spread
 from falconq_cluster.client.workers.leases import Source, lease_of
@@ -151,7 +152,7 @@ async def test_celery_workers_start_and_run_tasks_while_their_events_commands_an
 
     with ExitStack() as stack:
         app = stack.enter_context(Celery(broker=url.replace("http", "falconq"), set_as_current=False))
-        stack.callback(app.pool.force_close_all)
+        stack.callback(pools.reset)
         stack.enter_context(worker(f"{command} -P prefork -n early -Q billing,mail", url, tmp_path))
         await run("mail", "before")
         cluster["shard-0"].kill_all()

@@ -13,7 +13,7 @@ import dramatiq
 import pytest
 from celery import Celery
 from dramatiq.errors import QueueJoinTimeout
-from kombu import Connection, Queue
+from kombu import Connection, Queue, pools
 from kombu.exceptions import OperationalError
 from taskiq import Context, TaskiqDepends, TaskiqMiddleware
 from taskiq.kicker import AsyncKicker
@@ -80,7 +80,7 @@ def test_celery_raises_a_refusal_unchanged(url, client, topic):
             app.send_task("note", queue=topic)
         client.put_topic(topic, QUEUE_SETTINGS)
         app.send_task("note", queue=topic)
-        app.pool.force_close_all()
+        pools.reset()
     assert client.topic(topic).stored_count == 1
 
 
@@ -95,7 +95,7 @@ def test_celery_sends_a_task_with_its_priority_after_an_error_during_the_declara
     monkeypatch.setattr(Client, "ask", ask)
     with Celery(broker=celery_url(url, ADMIN), set_as_current=False) as app:
         app.send_task("note", queue=topic, priority=7)
-        app.pool.force_close_all()
+        pools.reset()
     assert not errors
     assert [message.priority for message in client.peek(topic, count=9).messages] == ["7"]
 

@@ -15,7 +15,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu import Connection, Consumer, Exchange, Producer, Queue, pools
 
 import falconq_cluster.celery  # noqa: F401 (registers falconq://)
 from falconq_cluster.client import Client
@@ -328,7 +328,7 @@ async def test_no_task_is_lost_when_a_worker_is_killed_and_urgent_ones_are_first
     monkeypatch.setenv("BROKER", broker)
     from tests.cluster.support.celery_tasks import GUIDE, app, note  # noqa: PLC0415 (it reads the environment)
 
-    request.addfinalizer(app.pool.force_close_all)
+    request.addfinalizer(pools.reset)
     for name, count, priority in (("low", LOW, 0), ("high", HIGH, 9)):
         for number in range(count):
             note.apply_async((f"{name}{number}",), priority=priority)

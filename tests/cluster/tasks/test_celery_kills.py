@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from celery import Celery
+from kombu import pools
 
 from tests.cluster.support.celery_workers import worker
 from tests.cluster.support.harness import Cluster
@@ -43,7 +44,7 @@ async def test_every_task_runs_and_urgent_ones_first_although_a_worker_and_two_l
         first = await cluster.leader()
         first.kill()
         await asyncio.gather(*calls)
-        app.pool.force_close_all()
+        pools.reset()
     first.start()
     await cluster.wait_ready()
 

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from celery import Celery
+from kombu import pools
 
 from falconq_cluster.client import Client
 from tests.cluster.support.single import single_node
@@ -55,7 +56,7 @@ def application(node, tmp_path):
     url = f"{node.url}/{tmp_path.name}"
     with Celery(broker=url.replace("http", "falconq"), set_as_current=False) as app, Client(node.url) as client:
         yield Application(app, client, url, tmp_path)
-        app.pool.force_close_all()
+        pools.reset()
 
 
 @pytest.mark.parametrize(("pool", "acks"), [("gevent", "early"), ("eventlet", "late")])

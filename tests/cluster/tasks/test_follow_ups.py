@@ -8,6 +8,7 @@ from contextlib import closing
 import dramatiq
 import pytest
 from celery import Celery, chain, chord, group
+from kombu import pools
 from taskiq import SimpleRetryMiddleware, TaskiqMiddleware
 
 from falconq_cluster.client import Client
@@ -45,7 +46,7 @@ def app(url, client, tmp_path_factory):
         Celery(broker=url.replace("http", "falconq"), backend=f"file://{folder}", set_as_current=False) as app,
     ):
         yield app
-        app.pool.force_close_all()
+        pools.reset()
 
 
 CANVASES = {

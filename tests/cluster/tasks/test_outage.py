@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, suppress
 import dramatiq
 from celery import Celery
 from dramatiq.errors import BrokerConnectionError
+from kombu import pools
 from kombu.exceptions import OperationalError
 from taskiq.exceptions import SendTaskError
 from taskiq.kicker import AsyncKicker
@@ -72,7 +73,7 @@ async def test_every_task_that_was_sent_succeeds_or_is_a_dead_letter(cluster, tm
         url = stack.enter_context(nginx(tmp_path, nodes, PROXY))
         processes = [stack.enter_context(worker(command, url, tmp_path)) for command in WORKERS.values()]
         app = stack.enter_context(Celery(broker=url.replace("http", "falconq"), set_as_current=False))
-        stack.callback(app.pool.force_close_all)
+        stack.callback(pools.reset)
         actors, tasks = DramatiqBroker(url), TaskiqBroker(url)
         stack.callback(actors.close)
         stack.push_async_callback(tasks.shutdown)
