@@ -319,7 +319,7 @@ class Clients:
     async def record_stored(self, nodes: Sequence[str]) -> None:
         """Records the messages that each of these nodes stores."""
         for node in nodes:
-            for topic in (self.topic, self.jobs, self.jobs_dead):
+            for topic in (self.topic, self.jobs, self.jobs_dead, self.volatile):
                 await self._record_topic(node, topic)
 
     async def _record_topic(self, node: str, topic: str) -> None:

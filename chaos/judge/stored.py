@@ -18,14 +18,17 @@ def judge_stored(history: History) -> Iterator[Anomaly]:
     yield from _digests(history)
     found: dict[int, tuple[str, int, int]] = {}
     longest: dict[tuple[str, int], Stored] = {}
+    deleted = {deletion.topic for deletion in history.deletions}
     for (topic, partition), nodes in sorted(history.stored.items()):
+        if topic in deleted:
+            continue
         reference = max(nodes.values(), key=lambda stored: len(stored.offsets))
         longest[topic, partition] = reference
         yield from _differences(history, topic, partition, nodes, reference)
         yield from _gaps(topic, partition, reference)
         yield from _contents(history, topic, partition, reference, found)
         yield from _order(history, topic, partition, reference)
-    yield from _acknowledged(history, found, longest)
+    yield from _acknowledged(history, found, longest, deleted)
 
 
 def _digests(history: History) -> Iterator[Anomaly]:
@@ -144,12 +147,9 @@ def _misplaced(history: History, code: str, topic: str, partition: int, publish:
 
 
 def _acknowledged(
-    history: History, found: dict[int, tuple[str, int, int]], longest: dict[tuple[str, int], Stored]
+    history: History, found: dict[int, tuple[str, int, int]], longest: dict[tuple[str, int], Stored], deleted: set[str]
 ) -> Iterator[Anomaly]:
     """Checks that each acknowledged message is stored at the partition and offset of its response."""
-    removed: dict[str, int] = {}
-    for deletion in history.deletions:
-        removed[deletion.topic] = min(removed.get(deletion.topic, NEVER), deletion.start)
     answered: dict[tuple[str, int], set[int]] = {}
     for value, publish in history.publishes.items():
         if publish.end is None:
@@ -160,7 +160,7 @@ def _acknowledged(
                 f"{value} was acknowledged with offset {publish.offset} and with {publish.other_offset}",
                 (history.describe_publish(publish),),
             )
-        if removed and publish.topic in removed:
+        if publish.topic in deleted:
             continue
         place = found.get(value)
         if place is not None and place[1] == publish.partition and place[2] == publish.offset:

@@ -12,8 +12,11 @@ import trustme
 from typer.testing import CliRunner
 
 from chaos.__main__ import app
+from chaos.clients.workloads import Clients
 from chaos.discovery import Credentials, UnavailableError, call
-from chaos.judge.history import read_history
+from chaos.judge.coverage import Requirements
+from chaos.judge.history import HistoryWriter, read_history
+from chaos.judge.judge import judge as judge_history
 from chaos.judge.operations import fold
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
@@ -92,6 +95,24 @@ async def test_an_experiment_that_the_judge_is_told_of_counts_as_a_fault_only_if
         await judge.verdict()
     history = fold(read_history(next(judge.runs.glob("*/history.jsonl"))))
     assert [fault.mode for fault in history.faults] == ["time-back"]
+
+
+async def test_a_topic_whose_every_deletion_failed_is_read_after_the_run_like_the_others(tmp_path, make_cluster):
+    cluster = make_cluster(count=1)
+    cluster.start()
+    await cluster.wait_ready()
+    with HistoryWriter(tmp_path / "history.jsonl") as writer:
+        clients = Clients({"n1": cluster["n1"].url}, writer, seed=1)
+        clients.open()
+        try:
+            for topic in (clients.topic, clients.volatile):
+                assert (await clients.publish(clients.new_client(), 0, topic))[0] == "ok"
+            await clients.record_stored(["n1"])
+        finally:
+            await clients.close()
+    required = Requirements(acknowledged_min=2, faults_min=0)
+    verdict = judge_history(read_history(tmp_path / "history.jsonl"), required)
+    assert verdict.kind == "valid", "\n".join(verdict.describe())
 
 
 async def test_every_shard_of_a_secured_cluster_is_found_loaded_and_judged(tmp_path, http):

@@ -59,6 +59,12 @@ BAD: dict[str, Made] = {
 }
 
 
+@pytest.mark.parametrize(("outcome", "codes"), [("ok", set()), ("unknown", set()), ("fail", {"lost_on_one_node"})])
+def test_the_stores_of_a_topic_are_compared_unless_it_may_have_been_deleted(outcome, codes):
+    made = Made().publish(1, 0).add("invoke", "delete", p=1, topic="t").add(outcome, "delete", p=1)
+    assert made.store(1, node="n1").store(node="n2").codes() == codes
+
+
 @pytest.mark.parametrize("code", BAD)
 def test_the_smallest_history_with_an_anomaly_is_invalid_by_its_name(code: str) -> None:
     verdict = BAD[code].verdict()
