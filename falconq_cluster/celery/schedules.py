@@ -17,6 +17,7 @@ from numbers import Real
 from types import SimpleNamespace
 from typing import Any, Literal
 
+from celery import Task
 from celery.backends.base import DisabledBackend
 from celery.beat import BeatLazyFunc, ScheduleEntry
 from celery.schedules import crontab, maybe_schedule
@@ -39,6 +40,8 @@ SEARCH_S = 2.0
 """`put_schedule` looks this long for a schedule that an earlier route has left in another topic."""
 _OWN_OPTIONS = ("missed", "skip_if_unsettled")
 """An entry of `beat_schedule` may have these among its options."""
+_LOCKING_PACKAGES = ("celery_once", "celery_singleton")
+"""Their task classes take a lock when they send, which only a run frees. Other classes may choose a task's options."""
 _KEPT_HEADERS = frozenset(
     ("lang", "task", "shadow", "eta", "expires", "group", "group_index", "retries", "timelimit", "argsrepr",
      "kwargsrepr", "ignore_result", "replaced_task_nesting", "stamped_headers", "stamps", "compression", KEY_OPTION)
@@ -205,9 +208,20 @@ def _plan(app: Any, name: str, signature: Any, arguments: Mapping[str, Any]) -> 
         )
 
     # Tracers add to the dictionary of headers that they are given.
-    signature.apply_async(
-        headers=dict(own_headers), add_to_parent=False, event_dispatcher=_NO_EVENTS, **{SCHEDULE_OPTION: collect}
-    )
+    added = {
+        "headers": dict(own_headers),
+        "add_to_parent": False,
+        "event_dispatcher": _NO_EVENTS,
+        SCHEDULE_OPTION: collect,
+    }
+    overriding = [each for each in type(task).__mro__ if "apply_async" in vars(each) and each is not Task]
+    if overriding:
+        text = "The runs of the schedule %s are sent by the cluster, so %s.apply_async can't guard or change each one."
+        log.warning(text, name, overriding[0].__name__)
+    if any(each.__module__.partition(".")[0] in _LOCKING_PACKAGES for each in overriding):
+        Task.apply_async(task, signature.args, signature.kwargs, **{**options, **added})
+    else:
+        signature.apply_async(**added)
     if not planned:
         raise ValueError(f"the class of the task {signature.task} did not send it")
     return planned
