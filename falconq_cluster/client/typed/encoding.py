@@ -159,6 +159,8 @@ def _encode_record(record: Any, *, is_message: bool = False) -> bytes:
         reason = error if isinstance(error, Misfit) else f"decoding it raises {type(error).__name__}"
         _warn(kind, f"A typed worker could not decode this {kind.__name__}: {reason}")
         return raw
+    if _is_partial_update(record):
+        _log_partial_update(kind.__name__)
     for place, change in _differences(record, decoded, kind.__name__):
         if change is _Change.SECRET and _MASK in raw:
             raise ValueError(f"{place} would arrive masked; publish its get_secret_value(), or leave it out")
@@ -189,6 +191,24 @@ def own_decoder(kind: type) -> Decode | None:
 @lru_cache(maxsize=1024)
 def _log_once(place: str) -> None:
     log.warning("%s arrives as another type than it is published with, because its annotation does not say it.", place)
+
+
+def _is_partial_update(record: Any) -> bool:
+    """Returns whether this is a Pydantic model whose fields all default to None, and that leaves some of them unset."""
+    given, kind = getattr(record, "__pydantic_fields_set__", None), record.__class__
+    return given is not None and 0 < len(given) < _count_if_all_optional(kind)
+
+
+@lru_cache(maxsize=1024)
+def _count_if_all_optional(kind: Any) -> int:
+    fields = kind.model_fields.values()
+    return len(fields) if all(each.default is None for each in fields) else 0
+
+
+@lru_cache(maxsize=1024)
+def _log_partial_update(name: str) -> None:
+    advice = 'If it is a partial update, publish its model_dump(mode="json", exclude_unset=True)'
+    log.warning("The unset fields of %s arrive as set to None. %s.", name, advice)
 
 
 def _differences(sent: Any, got: Any, place: str) -> Iterator[tuple[str, _Change]]:

@@ -259,6 +259,16 @@ def test_a_value_whose_type_no_annotation_names_arrives_as_json_with_one_warning
     assert [each.args for each in caplog.records] == [("Event.payload[]",)]
 
 
+def test_a_partial_update_whose_unset_fields_arrive_as_set_is_logged_once(caplog):
+    change = pydantic.create_model("Change", name=(str | None, None), email=(str | None, None))
+    order = pydantic.create_model("Order", number=(int, ...), note=(str | None, None))
+    for each in (change(name="Ada", email=None), order(number=1), change(name="Ada"), change(name="Ada")):
+        make_job(each)
+    assert [each.args[0] for each in caplog.records] == ["Change"]
+    arrived = make_job(change(name="Ada").model_dump(mode="json", exclude_unset=True), message_type=change)
+    assert arrived.message.model_fields_set == {"name"}
+
+
 # Types.
 
 
