@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import re
 import signal
 import subprocess
@@ -837,6 +838,60 @@ def test_a_stopping_worker_releases_the_rest_of_a_key_while_its_handler_still_ru
 
 
 # Jobs and their results.
+
+
+def test_a_time_limit_captures_few_stacks_of_a_handler_that_mostly_awaits(script, client, topic):
+    """A capture costs as much as a hundred awaits. An earlier job that hangs keeps its place."""
+    client.put_topic(topic, {"maxDeliveries": 1})
+    client.publish_batch(topic, ["hangs", "awaits"])
+    text = """
+    let count = 0;
+    const capture = Error.captureStackTrace;
+    async function stuck(signal) { await new Promise((resolve) => signal.addEventListener("abort", resolve)); }
+    async function handle({ message, signal }) {
+      if (message === "hangs") return await stuck(signal);
+      Error.captureStackTrace = (...values) => (count++, capture(...values));
+      for (let line = 0; line < 200_000; line++) await line;
+      Error.captureStackTrace = capture;
+    }
+    await client.worker(topic, "c", handle, { timeLimitMs: 3000, logger: { warn() {}, error() {} } }).drain();
+    console.log(count);
+    """
+    assert 0 < int(script(text)) < 2_000
+    assert "at stuck" in dead_letter(client, topic).error
+
+
+def test_the_second_thread_keeps_the_network_options_and_warns_if_it_reaches_no_node(project, node, client, topic):
+    client.publish(topic, 1)
+    text = """
+    import threads from "node:worker_threads";
+    const [Thread, realFetch, closed] = [threads.Worker, fetch, process.env.CLOSED_URL];
+    threads.Worker = function (source, options) {
+      console.log(options.execArgv.join());
+      return new Thread(source, options);
+    };
+    // Only the main thread knows the way, as with a dispatcher that trusts a private authority.
+    globalThis.fetch = (address, init) => realFetch(String(address).replace(closed, url), init);
+    const worker = connect(closed).worker(topic, "c", () => {
+      void worker.stop();
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 5000);
+    }, { leaseMs: 1000 });
+    await worker.run();
+    """
+    variables = {"NODE_OPTIONS": "--tls-min-v1.3 --no-warnings", "CLOSED_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    command = program(text, url=node.url, topic=topic)
+    done = subprocess.run(
+        command,
+        cwd=project,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=DEADLINE_SECONDS,
+    )
+    assert (done.stdout, done.stderr.count("can't keep its leases: connect ECONNREFUSED")) == ("--tls-min-v1.3\n", 1), (
+        done.stderr
+    )
 
 
 def test_a_wait_returns_each_result_and_says_why_a_job_has_failed(script, client, topic):

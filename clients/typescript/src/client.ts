@@ -146,6 +146,7 @@ export class Client {
           .map((node) => ({ url: `${node.url}${path}/ack`, headers: { ...node.headers, ...headers } })),
       readTopic: (call) => read(topicPath(topic), call),
       readConsumer: (call) => read(path, call),
+      readJob: (id, call) => this.job(topic, id, { ...call, consumer }),
     };
     return new Worker(queue, handler, options);
   }

@@ -72,17 +72,23 @@ async function standIn(worker, { ids, states, until, startedAt, lost }) {
 
 /** Returns the leases that have failed, or nothing if no node has responded. */
 async function post(worker, settlement) {
+  let cause;
   for (const { url, headers } of worker.targets) {
     try {
       const signal = AbortSignal.timeout(Math.max(Math.ceil(worker.leaseMs / 8), 1000));
       const body = JSON.stringify(settlement);
       const response = await fetch(url, { method: "POST", headers, body, redirect: "manual", signal });
-      const { details, failed = details.failed } = await response.json();
+      cause = "a node responded with status " + response.status;
+      const { details, failed = details?.failed } = await response.json().catch(() => ({}));
       if (failed) return failed;
-    } catch {
-      // The next node may respond. The event loop reports a lost lease once it runs again.
+    } catch (error) {
+      cause = error.cause?.message || error.message; // The next node may respond.
     }
   }
+  if (now() - (worker.warnedAt ?? -Infinity) < worker.warnAfterMs) return;
+  worker.warnedAt = now();
+  warn("The worker of " + worker.name + " is blocked, and its second thread can't keep its leases: " + cause +
+    ". That thread does not use the program's dispatcher; for a private authority, set NODE_EXTRA_CA_CERTS.");
 }
 
 /** The first process of a container ignores its own SIGKILL, so the signal is only the last resort. */
@@ -113,6 +119,26 @@ async function interrupt(expression) {
   return value;
 }
 `;
+
+/** These say how to reach the nodes. The program's other options, such as its loaders, must not apply a second time. */
+const NETWORK_OPTION =
+  /^--(no-)?(use-(system-ca|env-proxy)|tls-(min|max)-v.*|network-family-autoselection)$|^--dns-result-order=/;
+
+/** Starts the thread with the process's network options. */
+function startWithOptions(start: (options: string[]) => Thread): Thread {
+  const given = [...(process?.env.NODE_OPTIONS ?? "").split(/\s+/), ...(process?.execArgv ?? [])];
+  const options = given.filter((each) => NETWORK_OPTION.test(each));
+  while (true) {
+    try {
+      return start(options);
+    } catch (error) {
+      // A thread refuses an option that its version of Node.js applies to the whole process, and names it.
+      const refused = options.findIndex((each) => String(error).includes(each));
+      if (refused < 0) throw error;
+      options.splice(refused, 1);
+    }
+  }
+}
 
 /** This is null if the runtime has no threads, or if the thread has failed. */
 let thread: Thread | null | undefined;
@@ -162,9 +188,9 @@ export class Guard {
       const threads = builtin("worker_threads");
       if (!threads || !process) return null;
       const workerData = { STATE, BEAT_MS, origin: Number(process.hrtime.bigint()) / 1e6 - performance.now() };
-      // The program's own loaders and preloaded modules must not run a second time.
-      const env = { ...process.env, NODE_OPTIONS: "" };
-      const started = new threads.Worker(SOURCE, { eval: true, execArgv: [], env, workerData });
+      const start = (execArgv: string[]) =>
+        new threads.Worker(SOURCE, { eval: true, execArgv, env: { ...process?.env, NODE_OPTIONS: "" }, workerData });
+      const started = startWithOptions(start);
       started.on("error", fail);
       started.unref();
       return started;

@@ -8,19 +8,21 @@
 
 import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
-import type { Lease } from "./lease.js";
+import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
 import { isDeliberate, outcomeOfError, outcomeOfResult } from "./outcomes.js";
 import { Pacer } from "./pacing.js";
 import type { LeaseAhead } from "./pull-size.js";
+import { inCopiesOfContext } from "./runtime.js";
 import { Awaits, callHandler } from "./stacks.js";
+import type { Suspects } from "./suspects.js";
 import type { Handler, Job, Options } from "./types.js";
 
 /** A job that was leased ahead is released after it has waited this long for a free handler. */
 const AHEAD_WAIT_MS = 50;
 const NAMED_JOBS_MAX = 5;
 
-interface Leased<T> {
+export interface Leased<T> {
   delivery: Delivery<T>;
   lease: Lease;
 }
@@ -47,6 +49,7 @@ export interface Surroundings {
   options: Options;
   leases: Leases;
   ahead: LeaseAhead;
+  suspects: Suspects;
   /** This is called whenever there is room for more jobs. */
   onRoom(): void;
 }
@@ -58,6 +61,7 @@ export class Handlers<T> {
   readonly #handler: Handler<T>;
   readonly #around: Surroundings;
   readonly #pacer: Pacer;
+  readonly #inOwnContext = inCopiesOfContext();
   /** The sequences that have one of the `concurrency` places. */
   readonly #active = new Set<Sequence<T>>();
   readonly #waiting: Sequence<T>[] = [];
@@ -77,17 +81,13 @@ export class Handlers<T> {
     return this.#active.size + this.#waiting.length;
   }
 
-  /** Takes the jobs of a pull that was sent at this time, and that may have asked for more than can start. */
-  receive(deliveries: Delivery<T>[], sentAt: number, isAhead: boolean): void {
-    const { leases, ahead } = this.#around;
+  /** Takes the jobs of a pull, which may have asked for more than can start. */
+  receive(leased: Leased<T>[], isAhead: boolean): void {
+    const { ahead } = this.#around;
     const receivedAt = performance.now();
-    const held = leases.hold(
-      deliveries.map(({ lease }) => lease.id),
-      sentAt,
-    );
     const jobs: Leased<T>[] = [];
-    for (const [index, delivery] of deliveries.entries()) {
-      const job = { delivery, lease: held[index] as Lease };
+    for (const job of leased) {
+      const { delivery } = job;
       const isSuspect = ahead.suspects(delivery.deliveryCount);
       if (isSuspect && isAhead && orderingKey(delivery) === undefined) this.#release([job]);
       else jobs.push(job);
@@ -180,7 +180,7 @@ export class Handlers<T> {
       else if (performance.now() >= job.lease.until) {
         if (!(await this.#around.leases.confirm(job.lease)) && jobs[0] === job) break;
       } else if (!job.lease.become("running")) break;
-      else if (!(await this.#handle(jobs.shift() as Leased<T>, sequence))) break;
+      else if (!(await this.#inOwnContext(() => this.#handle(jobs.shift() as Leased<T>, sequence)))) break;
     }
     this.#vacate(sequence);
   }
@@ -199,13 +199,14 @@ export class Handlers<T> {
   async #handle({ delivery, lease }: Leased<T>, sequence: Sequence<T>): Promise<boolean> {
     const { name, leases, options } = this.#around;
     const { keepsOutcome } = delivery;
-    const awaits = Number.isFinite(options.timeLimitMs) ? new Awaits() : undefined;
+    const awaits = Number.isFinite(options.timeLimitMs) ? Awaits.ifAffordable() : undefined;
     const running = { delivery, lease, sequence, awaits, startedAt: performance.now(), warnAtMs: options.warnAfterMs };
     const call = () => callHandler(this.#handler, jobOf(delivery, lease));
     this.#running.add(running);
     this.#checkLater(running);
     try {
       const value = await (awaits ? awaits.follow(call) : call());
+      if (value instanceof Error || isDeliberate(value)) throw value;
       // A handler that was told to end may have returned before its work was done.
       if (lease.isAborted) leases.release(lease);
       else if (leases.finish(lease, keepsOutcome ? this.#complete(lease, delivery, value) : { ack: [lease.id] })) {
@@ -216,15 +217,28 @@ export class Handlers<T> {
       if (lease.isAborted) leases.release(lease);
       else {
         leases.finish(lease, outcomeOfError(lease.id, error));
-        if (!isDeliberate(error))
-          options.logger.error(`The handler of ${name} failed for message ${delivery.id}.`, error);
+        if (!isDeliberate(error)) this.#logFailure(delivery, error);
       }
     } finally {
       if (this.#forget(running))
         this.#warnIfLong(running); // No timer runs while a handler blocks.
-      else this.lostCount--;
+      else {
+        this.lostCount--;
+        const age = seconds(performance.now() - running.startedAt);
+        options.logger.warn(
+          `The handler of ${name} has ended for message ${delivery.id} after ${age}, too late to count.`,
+        );
+      }
     }
     return false;
+  }
+
+  #logFailure(delivery: Delivery<T>, error: unknown): void {
+    const { name, options, suspects } = this.#around;
+    options.logger.error(
+      `The handler of ${name} failed for message ${delivery.id} in ${suspects.describe(delivery)}.`,
+      error,
+    );
   }
 
   #complete({ id }: Lease, delivery: Delivery<T>, value: unknown): Settlement {
@@ -255,7 +269,7 @@ export class Handlers<T> {
   }
 
   #giveUp(running: Running<T>): void {
-    const { name, leases, options } = this.#around;
+    const { leases, options } = this.#around;
     const { lease, delivery, awaits } = running;
     const places = awaits?.places() ?? [];
     const exceeded = `the handler exceeded its time limit of ${options.timeLimitMs} ms`;
@@ -264,7 +278,7 @@ export class Handlers<T> {
     // The error's own stack is that of the worker's timer.
     error.stack = [`${error.name}: ${exceeded}`, ...places].join("\n    ");
     leases.finish(lease, outcomeOfError(lease.id, error));
-    options.logger.error(`The handler of ${name} failed for message ${delivery.id}.`, error);
+    this.#logFailure(delivery, error);
     this.#forget(running);
     this.lostCount++;
     lease.abort(error);
@@ -288,12 +302,6 @@ function jobOf<T>(delivery: Delivery<T>, lease: Lease): Job<T> {
     configurable: true,
   });
   return job as Job<T>;
-}
-
-/** Returns a key that the delivery shares with those that must not be handled at the same time, if it has one. */
-function orderingKey({ ordering, partitionID, partitionKey }: Delivery): string | undefined {
-  if (ordering === "partition") return `partition ${partitionID}`;
-  return ordering && partitionKey !== null ? `key ${partitionKey}` : undefined;
 }
 
 function seconds(ms: number): string {

@@ -1,5 +1,7 @@
 /** One lease. Its state is in memory that is shared with the guard's thread, so only one of the two settles it. */
 
+import type { Delivery } from "../types.js";
+
 /**
  * `waiting` has a handler or an earlier job of its key, and `ahead` has neither. `succeeded` has an ack that the
  * cluster may not know yet. `ended` has another such outcome, or a result, which the guard's ack would lose.
@@ -39,6 +41,12 @@ export function newTable(ids: string[], until: number): LeaseTable {
     startedAt: new Float64Array(memory, 8 * count, count),
     states: new Int32Array(memory, 16 * count, count),
   };
+}
+
+/** Returns a key that the delivery shares with those that must not be handled at the same time, if it has one. */
+export function orderingKey({ ordering, partitionID, partitionKey }: Delivery): string | undefined {
+  if (ordering === "partition") return `partition ${partitionID}`;
+  return ordering && partitionKey !== null ? `key ${partitionKey}` : undefined;
 }
 
 export class Lease {

@@ -79,6 +79,11 @@ export class Leases {
     this.#timer = setInterval(() => void this.#extendDue(), leaseMs / EXTENSIONS_PER_LEASE / 2);
   }
 
+  /** Whether the cluster knows every outcome. */
+  get isSettled(): boolean {
+    return this.#unsettledCount === 0;
+  }
+
   /** Whether results are made faster than they are sent, so that more jobs would only fill the memory. */
   get hasResultBacklog(): boolean {
     return this.#resultBytes > 2 * REQUEST_BYTES_MAX;

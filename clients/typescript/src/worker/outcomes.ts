@@ -108,9 +108,9 @@ function withoutResult(id: string, why: string): Settlement {
 
 function chosenBy(error: unknown): unknown {
   try {
-    return (error as Record<symbol, unknown>)[OUTCOME];
+    return (error as Record<symbol, unknown> | undefined)?.[OUTCOME];
   } catch {
-    return undefined; // JavaScript can throw any value, such as null or a revoked proxy.
+    return undefined; // JavaScript can throw any value, such as a revoked proxy.
   }
 }
 

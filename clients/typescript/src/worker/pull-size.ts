@@ -8,7 +8,7 @@ export const AHEAD_MS = 20;
 /** The rate is measured over about this much time in which the worker had jobs. */
 const WINDOW_MS = 100;
 /** Settings count for this long after they were read, and are read again after half of it. */
-const SETTINGS_MS = 5000;
+export const SETTINGS_MS = 5000;
 const FORBIDDEN_MS = 60_000;
 /** From this delivery on, and in its last one, a job is not leased ahead, and pauses leasing ahead for a while. */
 const SUSPECT_COUNT = 3;
@@ -87,8 +87,13 @@ export class LeaseAhead {
     const isKnown = topic.status === "fulfilled" && consumer.status === "fulfilled";
     this.#allowed = { count: isKnown ? allowedBy(topic.value, consumer.value) : 0, at };
     const deliveriesMax = (isKnown && (consumer.value?.maxDeliveries ?? topic.value?.maxDeliveries)) || 0;
-    if (isKnown) this.#suspectCount = deliveriesMax > 1 ? Math.min(deliveriesMax, SUSPECT_COUNT) : SUSPECT_COUNT;
+    if (isKnown) this.#suspectCount = suspectCount(deliveriesMax);
   }
+}
+
+/** Returns the `deliveryCount` from which a job counts as one that keeps failing. */
+export function suspectCount(deliveriesMax: number): number {
+  return deliveriesMax > 1 ? Math.min(deliveriesMax, SUSPECT_COUNT) : SUSPECT_COUNT;
 }
 
 /** A job that waits in a worker would use up a rate or a limit, and a crash would use up its only delivery. */

@@ -2,6 +2,7 @@
  * One run of a worker: it pulls jobs for the handlers until it is stopped or drained, and then settles all of them.
  *
  * - It leases only what it will start now or very soon, which leaves the rest to other workers.
+ * - It runs a job alone if that may be killing its processes.
  * - It logs and retries transient errors. A refusal, such as a revoked token, ends it.
  * - A stop ends at most four seconds after `stopTimeoutMs`. It releases each job that has not ended by then.
  */
@@ -9,9 +10,11 @@
 import { describe, FalconQError, isTransient } from "../errors.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
 import { Guard } from "./guard.js";
-import { Handlers } from "./handlers.js";
+import { Handlers, type Leased } from "./handlers.js";
+import type { Lease } from "./lease.js";
 import { LEASES_MAX, Leases, PAUSE_MS } from "./leases.js";
 import { AHEAD_MS, ByteBudget, LeaseAhead } from "./pull-size.js";
+import { Suspects } from "./suspects.js";
 import type { Handler, Options, Pulled, Queue } from "./types.js";
 
 /** How long a handler may clean up after a stop has aborted its signal. */
@@ -22,6 +25,14 @@ const LIMIT_CODES = ["quota_exceeded", "leases_full"];
 const FIRST_LOOK_MS = 2000;
 /** When a stopping worker says what it waits for. */
 const REPORT_MS = { first: 1000, later: 5000 };
+/** A job that must run alone waits this long for the others to end. A job that hangs would otherwise halt the worker. */
+const ALONE_WAIT_MS = 60_000;
+const ALONE_LOOK_MS = 10;
+
+/** The runs of this process, which a job that kills it would all affect. */
+const runs = new Set<{ readonly isBusy: boolean }>();
+/** This is set while a job runs alone or waits to do so. Meanwhile no run takes another. */
+let isolation: Promise<void> | undefined;
 
 export class Run<T> {
   readonly #queue: Queue<T>;
@@ -29,6 +40,7 @@ export class Run<T> {
   readonly #leases: Leases;
   readonly #ahead: LeaseAhead;
   readonly #budget: ByteBudget;
+  readonly #suspects: Suspects;
   readonly #handlers: Handlers<T>;
   readonly #stopped = new AbortController();
   /** This ends the requests other than those for outcomes and extensions. */
@@ -47,14 +59,21 @@ export class Run<T> {
     this.#leases = new Leases(queue, options, new Guard(queue, options, mayExit));
     this.#ahead = new LeaseAhead(queue, options.concurrency, this.#abandoned.signal);
     this.#budget = new ByteBudget(options.leaseMs);
+    this.#suspects = new Suspects(queue);
     const onRoom = () => this.#wake();
     this.#handlers = new Handlers(handler, {
       name: queue.name,
       options,
       leases: this.#leases,
       ahead: this.#ahead,
+      suspects: this.#suspects,
       onRoom,
     });
+  }
+
+  /** Whether a job is unfinished, or the cluster has yet to learn an outcome. */
+  get isBusy(): boolean {
+    return this.#handlers.count > 0 || !this.#leases.isSettled;
   }
 
   /** Works until it is stopped, or with `isDrain` until nothing is left. It returns how many jobs have succeeded. */
@@ -62,6 +81,7 @@ export class Run<T> {
     const { name, urls } = this.#queue;
     const { logger, concurrency } = this.#options;
     logger.info(`The worker of ${name} has started at ${urls.join(", ")}, with a concurrency of ${concurrency}.`);
+    runs.add(this);
     const looked = this.#lookAtTopic();
     const pulled = this.#pullUntilStopped(isDrain).catch((error) => this.#fail(error));
     const stopped = new Promise((resolve) => this.#stopped.signal.addEventListener("abort", resolve));
@@ -70,6 +90,7 @@ export class Run<T> {
     if (!this.#stopped.signal.aborted) await looked;
     this.stop();
     await this.#finish(pulled);
+    runs.delete(this);
     logger.info(`The worker of ${name} has stopped. Its handlers succeeded ${this.#handlers.succeededCount} times.`);
     if (this.#failure) throw this.#failure.error;
     return this.#handlers.succeededCount;
@@ -132,7 +153,8 @@ export class Run<T> {
       // Without leasing ahead, an order or a limit may keep the next job back until an ack has arrived.
       this.#leases.lingerMs = aheadCount > 0 ? AHEAD_MS : 0;
       const room = concurrency + aheadCount - this.#handlers.count;
-      if (room < Math.max(aheadCount / 2, 1)) await this.#handlerEnded();
+      if (isolation !== undefined) await waitAtMost(PAUSE_MS, isolation);
+      else if (room < Math.max(aheadCount / 2, 1)) await this.#handlerEnded();
       else if (this.#leases.hasResultBacklog) await waitAtMost(AHEAD_MS, this.#leases.settled());
       else {
         // Only an empty pull that follows all outcomes shows that nothing is left.
@@ -185,13 +207,47 @@ export class Run<T> {
       this.#hasPulled = true;
       this.#isOrdered ||= pulled.deliveries.some(({ ordering }) => ordering);
       this.#budget.record(pulled.size, performance.now() - sentAt, waitMs);
-      if (pulled.deliveries.length > 0) this.#handlers.receive(pulled.deliveries, sentAt, isAhead);
+      if (pulled.deliveries.length > 0) await this.#receive(pulled.deliveries, sentAt, isAhead);
       // The jobs that come after a pause may be of another kind.
       else if (!hasAcks && this.#handlers.count === 0) this.#ahead.reset();
       return pulled;
     } finally {
       acks.end();
     }
+  }
+
+  /** Gives the jobs to the handlers, or runs a suspect alone and releases the others. */
+  async #receive(deliveries: Pulled<T>["deliveries"], sentAt: number, isAhead: boolean): Promise<void> {
+    const held = this.#leases.hold(
+      deliveries.map(({ lease }) => lease.id),
+      sentAt,
+    );
+    const jobs = deliveries.map((delivery, index) => ({ delivery, lease: held[index] as Lease }));
+    const suspect = await this.#suspects.firstOf(deliveries);
+    if (!suspect && isolation === undefined) return this.#handlers.receive(jobs, isAhead);
+    const alone = jobs.find(({ delivery }) => delivery === suspect && isolation === undefined);
+    for (const job of jobs) if (job !== alone) this.#leases.release(job.lease);
+    if (!alone) return;
+    isolation = this.#runAlone(alone);
+    await isolation;
+    isolation = undefined;
+  }
+
+  /** Waits until the process holds no other lease, and then until the job has ended. */
+  async #runAlone(job: Leased<T>): Promise<void> {
+    const { signal } = this.#stopped;
+    const { id } = job.delivery;
+    this.#options.logger.warn(
+      `Message ${id} of ${this.#queue.name} runs alone, because a process may have died of it.`,
+    );
+    const endsAt = performance.now() + ALONE_WAIT_MS;
+    while ([...runs].some(({ isBusy }) => isBusy) && !signal.aborted && performance.now() < endsAt) {
+      await sleep(ALONE_LOOK_MS, signal);
+    }
+    const otherCount = this.#handlers.count;
+    this.#handlers.receive([job], false);
+    while (this.#handlers.count > otherCount && !signal.aborted) await this.#handlerEnded();
+    this.#suspects.clear(job.delivery);
   }
 
   async #finish(pulled: Promise<void>): Promise<void> {

@@ -2,6 +2,7 @@
 
 interface Process {
   env: Record<string, string | undefined>;
+  execArgv?: string[];
   pid: number;
   hrtime: { bigint(): bigint };
   getBuiltinModule?(name: string): unknown;
@@ -17,6 +18,10 @@ export interface Thread {
 }
 
 interface Modules {
+  async_hooks: {
+    AsyncResource: new (type: string) => { runInAsyncScope<T>(call: () => T): T };
+  };
+  util: { inspect(value: unknown, options: object): string };
   os: { constants: { signals: Record<string, number> }; hostname(): string };
   v8: { promiseHooks: { createHook(hooks: object): () => void } };
   worker_threads: { Worker: new (source: string, options: object) => Thread };
@@ -27,4 +32,12 @@ export const { process } = globalThis as { process?: Process };
 /** Returns a module of Node.js, if this runtime has it. */
 export function builtin<Name extends keyof Modules>(name: Name): Modules[Name] | undefined {
   return process?.getBuiltinModule?.(`node:${name}`) as Modules[Name] | undefined;
+}
+
+/** Returns a function that makes each call with the present values of every `AsyncLocalStorage`, as its own copy. */
+export function inCopiesOfContext(): <T>(call: () => T) => T {
+  const Resource = builtin("async_hooks")?.AsyncResource;
+  if (!Resource) return (call) => call();
+  const original = new Resource("falconq.worker");
+  return (call) => original.runInAsyncScope(() => new Resource("falconq.job").runInAsyncScope(call));
 }

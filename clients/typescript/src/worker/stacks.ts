@@ -53,18 +53,40 @@ function framesOf(stack: unknown): string[] {
     .map((frame) => frame.trim().slice(0, FRAME_CHARS_MAX).toWellFormed());
 }
 
+/** The budget of the recording is counted in promises. Capturing a stack costs as much as following this many. */
+const STACK_COST = 30;
+/** This is about a thirtieth of the time that passes, and at most some milliseconds at once. */
+const BUDGET_PER_MS = 30;
+const BUDGET_MAX = 300 * STACK_COST;
+
 const owners = new WeakMap<object, Awaits>();
 let current: Awaits | undefined;
 let openCount = 0;
 let stopHooks: (() => void) | undefined;
+let budget = BUDGET_MAX;
+let budgetAt = 0;
+
+function refilledBudget(): number {
+  const now = performance.now();
+  budget = Math.min(budget + (now - budgetAt) * BUDGET_PER_MS, BUDGET_MAX);
+  budgetAt = now;
+  return budget;
+}
+
+function stopRecording(): void {
+  stopHooks?.();
+  stopHooks = current = undefined;
+}
 
 const HOOKS = {
   init(promise: object, parent: object | undefined) {
+    if (--budget < 0 && refilledBudget() < BUDGET_MAX / 10) stopRecording();
     if (!current?.pending) return;
     owners.set(promise, current);
     // Each `await` and `then` makes a promise that has a parent.
     if (!parent || current.pending.size >= PENDING_MAX) return;
-    const place = {};
+    budget -= STACK_COST;
+    const place = { awaited: parent };
     (Error as { captureStackTrace?(target: object, above: unknown): void }).captureStackTrace?.(place, HOOKS.init);
     current.pending.set(promise, place);
   },
@@ -77,17 +99,23 @@ const HOOKS = {
   },
 };
 
-/** Records where one handler awaits. This slows down its promises, so only a time limit turns it on. */
+/**
+ * Records where one handler awaits. This slows down all promises, so only a time limit turns it on, and it turns itself
+ * off when its budget is used up. The handlers that run at that moment keep only the places at which they then wait.
+ */
 export class Awaits {
   /** For each `await` that has not ended, its stack. This is undefined once the recording is closed. */
-  pending: Map<object, { stack?: string }> | undefined = new Map();
+  pending: Map<object, { awaited: object; stack?: string }> | undefined = new Map();
 
-  constructor() {
+  static ifAffordable(): Awaits | undefined {
+    if (!stopHooks && refilledBudget() < BUDGET_MAX / 2) return undefined;
     try {
-      if (openCount++ === 0) stopHooks = builtin("v8")?.promiseHooks.createHook(HOOKS);
+      stopHooks ??= builtin("v8")?.promiseHooks.createHook(HOOKS);
     } catch {
       // Some runtimes have the module without the hooks. The error of a time limit then names no place.
     }
+    openCount++;
+    return new Awaits();
   }
 
   /** Calls the function, and follows the promises that it makes. */
@@ -103,7 +131,8 @@ export class Awaits {
 
   /** Returns the places in the program at which the handler waits. */
   places(): string[] {
-    const frames = [...(this.pending?.values() ?? [])].map(({ stack }) =>
+    const waiting = [...(this.pending?.values() ?? [])].filter(({ awaited }) => isPending(awaited));
+    const frames = waiting.map(({ stack }) =>
       String(stack)
         .split("\n")
         .map((line) => line.trim())
@@ -114,7 +143,12 @@ export class Awaits {
   }
 
   close(): void {
-    if (this.pending && --openCount === 0) stopHooks?.();
+    if (this.pending && --openCount === 0) stopRecording();
     this.pending = undefined;
   }
+}
+
+/** An `await` may have ended while the recording was off. */
+function isPending(promise: object): boolean {
+  return /^[^{]*{\s*<pending>/.test(builtin("util")?.inspect(promise, { depth: 0, customInspect: false }) ?? "");
 }

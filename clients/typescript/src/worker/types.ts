@@ -10,7 +10,7 @@ export interface Job<T = unknown> extends Delivery<T> {
 
 /**
  * The message is acknowledged when the handler returns, or when the promise that it returns is fulfilled. The value is
- * the job's result, if it was published with `keepOutcomeMs`.
+ * the job's result, if it was published with `keepOutcomeMs`. An error that it returns counts as thrown.
  */
 export type Handler<T = unknown> = (job: Job<T>) => unknown;
 
@@ -80,4 +80,5 @@ export interface Queue<T = unknown> {
   settleTargets(): Target[];
   readTopic(options: CallOptions): Promise<Settings>;
   readConsumer(options: CallOptions): Promise<Settings>;
+  readJob(id: string, options: CallOptions): Promise<{ error?: string | null }>;
 }

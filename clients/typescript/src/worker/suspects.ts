@@ -1,0 +1,79 @@
+/**
+ * Finds the jobs that may be killing their processes. Such a job runs alone, so that no other shares its failures.
+ *
+ * The cluster does not say why a job's earlier deliveries have failed. But a worker reports an error with each failure,
+ * and a process that dies reports nothing. So a job that keeps returning and has no error is a suspect. Its neighbours
+ * of those deliveries are suspects too, and succeed once they run alone.
+ */
+
+import type { Delivery } from "../types.js";
+import { orderingKey } from "./lease.js";
+import { SETTINGS_MS, suspectCount } from "./pull-size.js";
+import type { Queue } from "./types.js";
+
+/** The jobs of a pull wait for their lookups at most this long. */
+const LOOKUP_MS = 1000;
+/** So many jobs are looked up at a time. */
+const LOOKUPS_MAX = 10;
+const CLEARED_MAX = 1000;
+
+/** It makes requests only for the first job, and for jobs that have failed before or can fail only once. */
+export class Suspects {
+  readonly #queue: Queue;
+  /** The topic's `maxDeliveries`. It is 0 if there is none, and undefined until it is known. */
+  #deliveriesMax: number | undefined;
+  #readAt = Number.NEGATIVE_INFINITY;
+  /** The jobs that have run alone here and done no harm. One that is postponed would otherwise do so forever. */
+  #cleared: string[] = [];
+
+  constructor(queue: Queue) {
+    this.#queue = queue;
+  }
+
+  /** Takes a job that has run alone without harm. */
+  clear({ id }: Delivery): void {
+    this.#cleared = [...this.#cleared, id].slice(-CLEARED_MAX);
+  }
+
+  /** Returns which delivery of its job this is, for the log of a failure. */
+  describe({ deliveryCount }: Delivery): string {
+    const most = this.#deliveriesMax;
+    if (!most) return `delivery ${deliveryCount}`;
+    return `delivery ${deliveryCount} of ${most}${deliveryCount >= most ? ", so it becomes a dead letter" : ""}`;
+  }
+
+  /** Returns a job of this pull that must run alone, if there is one. */
+  async firstOf<T>(deliveries: Delivery<T>[]): Promise<Delivery<T> | undefined> {
+    const hasRetries = deliveries.some(({ deliveryCount }) => deliveryCount > 1);
+    if (hasRetries || (this.#deliveriesMax ?? 1) === 1) await this.#readLimit();
+    if (!hasRetries) return undefined;
+    const heads = new Map<string, Delivery<T>>(); // A job can't run before an earlier one of its ordered key.
+    for (const each of deliveries) {
+      const key = orderingKey(each) ?? each.id;
+      if (!heads.has(key)) heads.set(key, each);
+    }
+    const least = suspectCount(this.#deliveriesMax ?? 0);
+    const returning = [...heads.values()].filter(
+      ({ id, deliveryCount }) => deliveryCount >= least && !this.#cleared.includes(id),
+    );
+    const endsAt = performance.now() + LOOKUP_MS;
+    while (returning.length > 0 && performance.now() < endsAt) {
+      const part = returning.splice(0, LOOKUPS_MAX);
+      const call = { timeoutMs: Math.max(Math.ceil(endsAt - performance.now()), 1) };
+      const found = await Promise.allSettled(part.map(({ id }) => this.#queue.readJob(id, call)));
+      const index = found.findIndex((each) => each.status === "fulfilled" && !each.value.error);
+      if (index >= 0) return part[index];
+    }
+    return undefined;
+  }
+
+  async #readLimit(): Promise<void> {
+    if (performance.now() - this.#readAt < SETTINGS_MS) return;
+    this.#readAt = performance.now();
+    try {
+      this.#deliveriesMax = (await this.#queue.readTopic({ timeoutMs: LOOKUP_MS })).maxDeliveries ?? 0;
+    } catch {
+      // The pulls report an outage, and the limit stays as it was.
+    }
+  }
+}
