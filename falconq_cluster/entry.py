@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 
+from falconq_cluster import __version__, exit_codes, installation
 from falconq_cluster.config.platform import why_no_node
 
 
@@ -25,13 +26,33 @@ def main() -> None:
         signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     if hasattr(signal, "pthread_sigmask"):  # Windows has no signal mask.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-    if is_node:
+    if warning := installation.double_installation():
+        sys.stderr.write(f"falconq: {warning}\n")
+    if installation.is_client_alone():
+        sys.exit(_run_with_client_alone(sys.argv[1:]))
+    elif is_node:
         import_node()
         importlib.import_module("falconq_cluster.cli.commands.serve").main()
     else:
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(errors="backslashreplace")  # A pipe on Windows can't encode every character.
         importlib.import_module("falconq_cluster.cli.main").app()
+
+
+def _run_with_client_alone(arguments: list[str]) -> int:
+    """Runs `worker`, and leaves the other commands to a whole installation, which this one may hide on the PATH."""
+    if arguments[:1] == ["worker"]:
+        return int(importlib.import_module("falconq_cluster.supervisor.command").main(arguments[1:]))
+    if arguments == ["--version"]:
+        sys.stdout.write(f"falconq {__version__} {installation.CLIENT_ALONE}\n")
+        return 0
+    if (command := installation.whole_command()) is not None:
+        if sys.platform == "win32":  # Its `exec` would return to the shell at once.
+            return int(importlib.import_module("subprocess").call([command, *arguments]))
+        os.execv(command, [command, *arguments])  # noqa: S606  # nosec B606
+    advice = f"for the other commands, {installation.HOW_TO_GET_THE_WHOLE}"
+    sys.stderr.write(f"falconq: only the client is installed, which has 'falconq worker'; {advice}\n")
+    return 0 if arguments == ["--help"] else exit_codes.USAGE
 
 
 def import_node() -> None:

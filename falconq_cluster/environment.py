@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+PREFIX = "FALCONQ_"
 URL = "FALCONQ_URL"
 TOKEN, TOKEN_FILE, CA_FILE = "FALCONQ_TOKEN", "FALCONQ_TOKEN_FILE", "FALCONQ_CA_FILE"
 

@@ -221,7 +221,9 @@ def test_the_manuals_programs_pass_a_strict_type_check(tutorial, tmp_path):
             if re.search(r"^from falconq_cluster\.(client|testing)", text, re.MULTILINE):
                 whole = text
                 (shop / f"{page.stem.replace('-', '_')}_{number}.py").write_text(text)
-    (shop / "mypy.ini").write_text("[mypy]\n[mypy-django.*]\nignore_missing_imports = true\n")
+    (shop / "mypy.ini").write_text(
+        "[mypy]\n[mypy-asgiref.*,django.*,sentry_sdk.*,sqlalchemy.*]\nignore_missing_imports = true\n"
+    )
     (shop / "mistakes.py").write_text(
         "from billing import bill\nfrom falconq_cluster.client import Client\n"
         "Client().worker('a', 'b', message_type=int).handler(bill)  # type: ignore[type-var]\n"

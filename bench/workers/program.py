@@ -1,4 +1,7 @@
-"""One turn of a Python worker: `program.py threads|asyncio|dramatiq ARGUMENT`. The package describes the argument."""
+"""One turn of a Python worker: `program.py threads|asyncio|dramatiq ARGUMENT`. The package describes the argument.
+
+Our workers run under `falconq worker`, which imports this module again in its child.
+"""
 
 # ruff: noqa: PLC0415 (each kind imports only its own library)
 
@@ -52,7 +55,7 @@ def measure(stop: Callable[[], object]) -> None:
     stop()
 
 
-def ours() -> None:
+def ours() -> object:
     from falconq_cluster.client import Client, Job
 
     async def handle_async(job: Job) -> None:
@@ -65,7 +68,7 @@ def ours() -> None:
     worker = client.worker(ARGUMENT["topic"], ARGUMENT["consumer"], lease_ahead=ARGUMENT["leasesAhead"])
     worker.handler(handle_async if KIND == "asyncio" else lambda job: handle(job.message))
     threading.Thread(target=measure, args=(worker.stop,), daemon=True).start()
-    worker.run()
+    return worker
 
 
 def dramatiq_on_redis() -> None:
@@ -83,4 +86,9 @@ def dramatiq_on_redis() -> None:
     measure(worker.stop)
 
 
-dramatiq_on_redis() if KIND == "dramatiq" else ours()
+if KIND == "dramatiq":
+    dramatiq_on_redis()
+elif __name__ == "__main__":
+    from falconq_cluster.supervisor import command
+
+    sys.exit(command.main(["program:ours", "--log-level", "warning"]))

@@ -20,9 +20,10 @@ import typer
 from falconq_cluster import environment
 from falconq_cluster.cli import targets
 from falconq_cluster.cli.options import duration_option
-from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, EXIT_USAGE, stop, warn
+from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, stop, warn
 from falconq_cluster.cli.targets import Target
 from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.exit_codes import exit_code_of
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 TIMEOUT_S = 30.0
 TIMEOUT_S_MAX = 365 * 86_400
 COMPLETION_TIMEOUT_S = 1.0
-REFUSALS = range(400, 429)
 PANEL = "Connection options"
 URL_HELP = (
     f"Comma-separated addresses of nodes. Defaults to {environment.URL}, the current context, or a local cluster."
@@ -144,13 +144,6 @@ class Connection:
             reason
             and f"can't connect to {targets.without_passwords(self.located.url)} (from {self.located.source}): {reason}"
         )
-
-
-def exit_code_of(error: FalconQError) -> int:
-    """Returns the exit code for an error. The less that is known about the outcome, the higher it is."""
-    if error.code.code == "unknown_outcome":
-        return EXIT_UNKNOWN
-    return EXIT_REFUSED if error.code.status in REFUSALS else EXIT_UNAVAILABLE
 
 
 def _locate(target: Target) -> Target | None:

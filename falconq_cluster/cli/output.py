@@ -12,21 +12,17 @@ import sys
 import msgspec
 import typer
 
+from falconq_cluster import exit_codes
 from falconq_cluster.text import printable
 
 EXIT_NOTHING = 1
 """There was nothing to deliver, a job has not ended in time, a dry run found changes, or the user declined."""
-EXIT_USAGE = 2
+EXIT_USAGE = exit_codes.USAGE
 EXIT_JOB_FAILED = 3
 """The job that was waited for has ended without success."""
 EXIT_NO_RESULT = 4
 """The job has succeeded, but its result was not stored, or several consumers have one."""
-EXIT_REFUSED = 65
-"""The cluster refused the request, and will refuse it again."""
-EXIT_UNAVAILABLE = 69
-"""No node handled the request in time, and nothing was changed."""
-EXIT_UNKNOWN = 75
-"""The request may have been carried out, or may still be."""
+EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN = exit_codes.REFUSED, exit_codes.UNAVAILABLE, exit_codes.UNKNOWN
 
 _CONTROL_IN_JSON = re.compile(rb"\x7f|\xc2[\x80-\x9f]")
 """JSON allows these control characters in strings without an escape."""

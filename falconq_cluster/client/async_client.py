@@ -42,7 +42,7 @@ from falconq_cluster.client.producers.accumulator import OnDelivery, log_failure
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
 from falconq_cluster.client.values import Duration, Key, milliseconds, seconds
-from falconq_cluster.client.waiting import Waiting
+from falconq_cluster.client.waiting import Connections, Waiting
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
@@ -117,6 +117,7 @@ class AsyncClient:
         )
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
+        self._wait_connections = Connections()
         self._unfinished: dict[AsyncProducer, asyncio.AbstractEventLoop] = {}
 
     @classmethod
@@ -279,13 +280,15 @@ class AsyncClient:
         timeout_s = self._timeout_s if timeout_s is None else seconds(timeout_s)
         waiting = Waiting(topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s)
         while True:
-            poll = waiting.next_poll(self._timeout_s)
-            await asyncio.sleep(poll.pause_s)
+            await asyncio.sleep(waiting.pause_s)
             response: JobInfo | ProblemError
-            try:
-                response = await self._transport.ask(poll.call, poll.timeout_s)
-            except ProblemError as error:
-                response = error
+            with self._wait_connections.take() as is_long:
+                if (poll := waiting.next_poll(self._timeout_s, is_long=is_long)) is None:
+                    continue
+                try:
+                    response = await self._transport.ask(poll.call, poll.timeout_s)
+                except ProblemError as error:
+                    response = error
             if (job := waiting.take(response)) is not None:
                 return job
 
@@ -369,8 +372,9 @@ class AsyncClient:
         With a `message_type`, such as a Pydantic model, a dataclass or a `msgspec.Struct`, each job's `message` is
         decoded into it. A message that does not fit becomes a dead letter with the reason.
 
-        A delivery fails if its handler runs for `time_limit_s`, and a job is logged if it runs for `warn_after_s`. With
-        `lease_ahead`, a worker with quick jobs also leases those that it will start within about 20 ms.
+        A handler that runs for `time_limit_s` is cancelled, and its delivery fails. Only `falconq worker` can end one
+        that goes on. A job is logged if it runs for `warn_after_s`. With `lease_ahead`, a worker with quick jobs also
+        leases those that it will start within about 20 ms.
 
         Lists of workers and running jobs show the `name`, such as a version, beside the worker's host and process.
         """
@@ -393,6 +397,7 @@ class AsyncClient:
             timeout_s=self._timeout_s,
             handling=Handling(message_type),
             cluster=self._transport.nodes.names,
+            transport=self._transport,
         )
 
     async def events(

@@ -42,7 +42,7 @@ from falconq_cluster.client.producers.accumulator import OnDelivery, log_failure
 from falconq_cluster.client.producers.producer import Producer, Sender
 from falconq_cluster.client.spread import Spread, SpreadProducer
 from falconq_cluster.client.values import Duration, Key, milliseconds, seconds
-from falconq_cluster.client.waiting import Waiting
+from falconq_cluster.client.waiting import Connections, Waiting
 from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import CONCURRENCY, LEASE_MS, WAIT_MS, WARN_AFTER_S, WorkerOptions
@@ -104,6 +104,7 @@ class Client:
         self._transport = Transport(nodes, Credentials(token, ca_file), direct=direct)
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
+        self._wait_connections = Connections()
         self._unfinished: dict[Sender, None] = {}
 
     @classmethod
@@ -259,13 +260,15 @@ class Client:
         timeout_s = self._timeout_s if timeout_s is None else seconds(timeout_s)
         waiting = Waiting(topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s)
         while True:
-            poll = waiting.next_poll(self._timeout_s)
-            time.sleep(poll.pause_s)
+            time.sleep(waiting.pause_s)
             response: JobInfo | ProblemError
-            try:
-                response = self._transport.ask(poll.call, poll.timeout_s)
-            except ProblemError as error:
-                response = error
+            with self._wait_connections.take() as is_long:
+                if (poll := waiting.next_poll(self._timeout_s, is_long=is_long)) is None:
+                    continue
+                try:
+                    response = self._transport.ask(poll.call, poll.timeout_s)
+                except ProblemError as error:
+                    response = error
             if (job := waiting.take(response)) is not None:
                 return job
 
@@ -345,8 +348,9 @@ class Client:
         With a `message_type`, such as a Pydantic model, a dataclass or a `msgspec.Struct`, each job's `message` is
         decoded into it. A message that does not fit becomes a dead letter with the reason.
 
-        A delivery fails if its handler runs for `time_limit_s`, and a job is logged if it runs for `warn_after_s`. With
-        `lease_ahead`, a worker with quick jobs also leases those that it will start within about 20 ms.
+        A handler that runs for `time_limit_s` is cancelled, and its delivery fails. Only `falconq worker` can end one
+        that goes on. A job is logged if it runs for `warn_after_s`. With `lease_ahead`, a worker with quick jobs also
+        leases those that it will start within about 20 ms.
 
         Lists of workers and running jobs show the `name`, such as a version, beside the worker's host and process.
         """

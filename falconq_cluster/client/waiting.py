@@ -3,12 +3,16 @@
 Rules:
 - Each lookup is linearizable. A node that is behind could call a new job unknown, or one that was just retried dead.
 - An outage never ends a wait before its deadline, and says nothing about the job.
+- A client's waits share a bounded number of connections. Those that get no long poll ask once a second.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from falconq_cluster.client.calls import jobs
@@ -31,19 +35,44 @@ GRACE_S = 5.0
 """How long after the deadline the last response may arrive. A wait of no time must still get one."""
 INTERVAL_S = 0.2
 """The least time between two requests, since a node that is stopping or busy may respond without waiting."""
+LONG_POLLS_MAX, LOOKUPS_MAX = 100, 10
+"""So many waits of a client have a long poll, and so many others a lookup that returns at once."""
+CROWDED_INTERVAL_S, TURN_S = 1.0, 0.05
+"""The time between the lookups of a wait without a long poll, and after which it tries again to get a connection."""
 _UNKNOWN = "it was published without keeping its outcome, that time is over, or the id is wrong"
 
 
 class Poll(NamedTuple):
-    """Tells the client to pause, and then to send the call with this timeout."""
+    """Tells the client to send the call with this timeout."""
 
-    pause_s: float
     call: Call[JobInfo]
     timeout_s: float
 
 
+class Connections:
+    """Counts the requests of one client's waits. It has no lock, so that any thread and any event loop can use it."""
+
+    def __init__(self) -> None:
+        self._free = {True: deque([None] * LONG_POLLS_MAX), False: deque([None] * LOOKUPS_MAX)}
+
+    @contextmanager
+    def take(self) -> Iterator[bool | None]:
+        """Yields whether the request may be a long poll, or None if there may be no request now."""
+        for is_long, free in self._free.items():
+            try:
+                free.pop()
+            except IndexError:
+                continue
+            try:
+                yield is_long
+            finally:
+                free.append(None)
+            return
+        yield None
+
+
 class Waiting:
-    """One wait. The client sends each `next_poll`, and passes its result to `take` until that returns the job."""
+    """One wait. The client pauses, sends the `next_poll`, and passes its result to `take`, until that has the job."""
 
     def __init__(self, topic: str, job_id: str, *, consumer: str | None, result_type: Any, timeout_s: float) -> None:
         if not timeout_s >= 0:
@@ -55,13 +84,24 @@ class Waiting:
         self._next_at = 0.0
         self._last: JobInfo | None = None
 
-    def next_poll(self, request_timeout_s: float) -> Poll:
+    @property
+    def pause_s(self) -> float:
+        return max(self._next_at - time.monotonic(), 0.0)
+
+    def next_poll(self, request_timeout_s: float, *, is_long: bool | None = True) -> Poll | None:
+        """Takes what `Connections.take` has yielded, and returns None without a connection. Raises: WaitTimeout."""
         now = time.monotonic()
-        sent_at = max(now, min(self._next_at, self._deadline))
-        self._next_at, left_s = sent_at + INTERVAL_S, max(self._deadline - sent_at, 0.0)
-        wait_ms = min(left_s * 1000, self._poll_ms)
+        if is_long is None:
+            if now > self._deadline + GRACE_S:
+                text = f"{self._name} was not seen to end within {self._timeout_s:g} s: the client has too many waits"
+                raise WaitTimeout(text, self._last)
+            self._next_at = now + TURN_S
+            return None
+        self._next_at = min(now + (INTERVAL_S if is_long else CROWDED_INTERVAL_S), self._deadline)
+        left_s = max(self._deadline - now, 0.0)
+        wait_ms = min(left_s * 1000, self._poll_ms if is_long else 0)
         call = jobs.job(self._topic, self._id, consumer=self._consumer, result_type=self._result_type, wait_ms=wait_ms)
-        return Poll(sent_at - now, call, min(left_s - wait_ms / 1000, request_timeout_s) + GRACE_S)
+        return Poll(call, min(left_s - wait_ms / 1000, request_timeout_s) + GRACE_S)
 
     def take(self, response: JobInfo | ProblemError) -> JobInfo | None:
         """Returns the job if it has succeeded, and None if the wait goes on. Raises: JobError, ProblemError."""

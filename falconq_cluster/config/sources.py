@@ -16,6 +16,7 @@ from pydantic import AfterValidator, PlainValidator, ValidationError, Validation
 from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource, SettingsConfigDict
 from pydantic_settings.sources import InitSettingsSource
 
+from falconq_cluster import environment
 from falconq_cluster.config.addresses import Address, check_name, parse_peers
 from falconq_cluster.config.hosts import read_hosts, read_origins
 from falconq_cluster.config.jwt import ClaimRule, read_rules
@@ -24,7 +25,7 @@ from falconq_cluster.config.units import parse_duration_ms, parse_size
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.text import EncodingError, read_text
 
-ENVIRONMENT_PREFIX = "FALCONQ_"
+ENVIRONMENT_PREFIX = environment.PREFIX
 
 
 def _read_address(value: object) -> Address:

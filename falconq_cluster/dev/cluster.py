@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.config.sources import ENVIRONMENT_PREFIX
 from falconq_cluster.dev.http import call
+from falconq_cluster.environment import PREFIX
 
 READY_SECONDS = 30.0
 STOP_SECONDS = 15.0
@@ -77,7 +77,7 @@ class LocalNode:
     def start(self) -> None:
         """Starts the process; it is not ready yet."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
         with self.log_file.open("ab") as log:
             self.log_start = log.tell()
             # In its own session, Ctrl-C reaches only this process, which then stops the nodes.

@@ -10,6 +10,7 @@ from falconq_cluster.testing.fixtures import (
     falconq_node,
     falconq_sqs_url,
     falconq_url,
+    pytest_terminal_summary,
 )
 from falconq_cluster.testing.jobs import as_result, make_job
 from falconq_cluster.testing.node import NodeAddresses
@@ -23,4 +24,5 @@ __all__ = (
     "falconq_sqs_url",
     "falconq_url",
     "make_job",
+    "pytest_terminal_summary",
 )

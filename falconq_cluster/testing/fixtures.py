@@ -11,9 +11,16 @@ import pytest
 from falconq_cluster import environment
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.declaring import DeclarationSource
+from falconq_cluster.installation import double_installation
 from falconq_cluster.testing.node import NodeAddresses, NoNode, empty, running_node
 
 DECLARATION = "falconq_declaration"
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """A line warns without failing the sessions that turn warnings into errors."""
+    if warning := double_installation():
+        terminalreporter.write_line(warning, yellow=True)
 
 
 @pytest.fixture(scope="session")

@@ -15,13 +15,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from falconq_cluster.client import Client
 from falconq_cluster.config.platform import why_no_node
-
-if TYPE_CHECKING:
-    from falconq_cluster.dev.cluster import LocalNode
+from falconq_cluster.dev.cluster import POLL_SECONDS, READY_SECONDS, LocalNode
+from falconq_cluster.dev.http import call
+from falconq_cluster.installation import HOW_TO_GET_THE_WHOLE, is_client_alone, whole_command
 
 _WATCHDOG = 'read _; kill -KILL "$1"; rm -rf "$2" || { sleep 1; rm -rf "$2"; }'
 """A node that is still dying may create a file while the first `rm` runs."""
@@ -41,16 +41,12 @@ class NoNode(Exception):
 @contextmanager
 def running_node() -> Iterator[NodeAddresses]:
     """Yields the addresses of a node that is ready. Raises: NoNode."""
-    if (reason := why_no_node()) is not None:
-        advice = "run these tests in Docker or WSL, or override the fixture falconq_node"
-        raise NoNode(reason if sys.platform == "linux" else f"a node runs only on Linux; {advice}")
-    from falconq_cluster.dev.cluster import LocalNode  # noqa: PLC0415 (the client alone lacks its libraries)
-
+    command = _command()
     with ExitStack() as stack:
         folder = Path(tempfile.mkdtemp(prefix="falconq-test-"))
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
         node = LocalNode("n1", 0, 0, folder / "data")
-        node.command = [sys.executable, "-m", "falconq_cluster", "serve", "--node-id", node.name]
+        node.command = [*command, "serve", "--node-id", node.name]
         node.command += ["--data-dir", str(node.directory), "--http-address", "127.0.0.1:0"]
         node.command += ["--sqs-address", "127.0.0.1:0"]
         node.start()
@@ -75,9 +71,22 @@ def empty(url: str) -> None:
                 client.delete_topic(topic.name)
 
 
-def _wait_for_addresses(node: LocalNode) -> NodeAddresses:
-    from falconq_cluster.dev.cluster import POLL_SECONDS, READY_SECONDS  # noqa: PLC0415 (as above)
+def _command() -> list[str]:
+    """Returns the `falconq` command of this environment, or of a separate one if this has only the client."""
+    if (reason := why_no_node()) is None:
+        return [sys.executable, "-m", "falconq_cluster"]
+    if sys.platform != "linux":
+        raise NoNode(
+            "a node runs only on Linux; run these tests in Docker or WSL, or override the fixture falconq_node"
+        )
+    if not is_client_alone():
+        raise NoNode(reason)
+    if (command := whole_command()) is None:
+        raise NoNode(f"only the client is installed; {HOW_TO_GET_THE_WHOLE}")
+    return [command]
 
+
+def _wait_for_addresses(node: LocalNode) -> NodeAddresses:
     deadline = time.monotonic() + READY_SECONDS
     while (started := node.started_event()) is None or not _is_ready(str(started["http"])):
         if node.exit_code is not None:
@@ -89,8 +98,6 @@ def _wait_for_addresses(node: LocalNode) -> NodeAddresses:
 
 
 def _is_ready(url: str) -> bool:
-    from falconq_cluster.dev.http import call  # noqa: PLC0415 (as above)
-
     return call("GET", int(url.rpartition(":")[2]), "/readyz").status == HTTPStatus.OK
 
 

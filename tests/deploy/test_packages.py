@@ -58,6 +58,7 @@ def test_the_client_alone_has_the_bounds_of_the_whole_and_neither_names_the_othe
     assert {*client["dependencies"], *extras.pop("apply")} <= set(whole["dependencies"])
     assert extras.items() <= whole["optional-dependencies"].items()
     assert (client["entry-points"], client["requires-python"]) == (whole["entry-points"], whole["requires-python"])
+    assert client["scripts"] == whole["scripts"]
     assert not [each for each in whole["dependencies"] if "falconq" in each]
 
 

@@ -22,9 +22,11 @@ LAYERS = (
     # From the lowest to the highest; a module imports from its own layer or from those before it. Anything new has to
     # be placed here.
     "errors",
+    "exit_codes",
     "text",
     "times",
     "environment",
+    "installation",
     "client",
     "tasks",
     "celery",
@@ -32,6 +34,7 @@ LAYERS = (
     "tls",
     "telemetry",
     "config",
+    "supervisor",
     "storage",
     "machine/times",
     "machine/limits",
@@ -83,7 +86,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pydantic_settings": ("config",),
     "uvloop": ("app", "bench/load"),
     "yaml": ("declarations/topic_file",),
-    "watchfiles": ("cli/worker_processes",),
+    "watchfiles": ("supervisor/supervisor",),
     "cronsim": ("broker/schedules/cron",),
     "cryptography": ("cli/certificate_authority",),
     "opentelemetry": ("gateway/telemetry/tracing", "client/tracing"),
@@ -138,7 +141,7 @@ CLOCK_READERS = (
     "cli/message_check",
     "cli/commands/publish",
     "cli/commands/shard_split",
-    "cli/worker_processes",
+    "supervisor",
     "bench/load",
     "dev",
     "testing",
@@ -146,8 +149,8 @@ CLOCK_READERS = (
     "node/probe",
     "storage/lock",
 )
-"""`node/probe`, `storage/lock`, `dev` and `testing` wait for other processes, `raft/disk_worker` times a job on another
-thread, `client`, `celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
+"""`node/probe`, `storage/lock`, `supervisor`, `dev` and `testing` wait for other processes, `raft/disk_worker` times a
+job on another thread, `client`, `celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
 ELSEWHERE = re.compile(r"/work/|/tmp/venv|/root/|/home/\w|\bTODO\b|\bFIXME\b|\bXXX\b")
 METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
 

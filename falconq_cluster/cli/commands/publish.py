@@ -22,13 +22,14 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.commands.wait import print_result
-from falconq_cluster.cli.connection import Connection, Topic, exit_code_of, with_connection
+from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.message_input import Entry, NotJsonError, read_argument, read_entries
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_UNKNOWN, EXIT_USAGE, as_text, counted, echo, show, stop, warn
 from falconq_cluster.declarations.values import priority_among
 from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.exit_codes import exit_code_of
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, NewMessage

@@ -44,7 +44,8 @@ class Credentials:
                 token = self.token()
                 if not isinstance(token, str):
                     raise TypeError(f"it returned {type(token).__name__}, not a string")
-                result.set_result(_header(token))
+                self._last_read.update(headers := _header(token))
+                result.set_result(headers)
             except BaseException as error:  # noqa: BLE001 (the request fails, and is retried)
                 result.set_result(OSError(f"the token function failed: {error!r}"))
 
@@ -62,9 +63,18 @@ class Credentials:
             if not self._last_read:
                 raise ValueError(f"the token in {self.token} can't be read: {error.strerror}") from error
             words = []
-        if words or not self._last_read:
-            self._last_read.update(_header(words[0] if words else ""))
+        if words:
+            self._last_read.update(_header(words[0]))
+        elif not self._last_read:
+            raise ValueError(f"the token file {self.token} is empty")
         return dict(self._last_read)
+
+    @property
+    def last_token(self) -> str | None:
+        """A fixed token, or the one that the file or the function has last given."""
+        if isinstance(self.token, str):
+            return self.token
+        return self._last_read.get("Authorization", "").removeprefix("Bearer ") or None
 
     @cached_property
     def _fixed(self) -> Mapping[str, str]:

@@ -109,13 +109,17 @@ class Ahead:
         """Returns None for a topic of a `Spread` that has had no message yet."""
         try:
             topic = await self._ask(topics.topic(source.topic), SETTINGS_S)
-            deliveries_max = topic.settings.get("maxDeliveries") or 0
-            self._suspect_counts[source] = deliveries_max if 1 < deliveries_max < SUSPECT_COUNT else SUSPECT_COUNT
+            self._suspect_counts[source] = suspect_count(topic.settings.get("maxDeliveries") or 0)
             return allowed_count(topic, await self._ask(consumers.consumer(*source), SETTINGS_S))
         except (TopicNotFound, ConsumerNotFound):
             return None
         except ProblemError:
             return 0
+
+
+def suspect_count(deliveries_max: int) -> int:
+    """Returns the `delivery_count` from which a job counts as one that keeps failing."""
+    return deliveries_max if 1 < deliveries_max < SUSPECT_COUNT else SUSPECT_COUNT
 
 
 def allowed_count(topic: Topic, consumer: Consumer) -> int:

@@ -7,6 +7,7 @@ import signal
 from collections.abc import Awaitable, Generator, Iterable, Sequence
 from typing import Any
 
+from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.client.workers.engine import Engine, Plan
@@ -31,8 +32,11 @@ class AsyncWorker(BaseWorker[Body]):
         timeout_s: float,
         handling: Handling | None = None,
         cluster: str = "the cluster",
+        transport: AsyncTransport | None = None,
     ) -> None:
-        super().__init__(Plan(ask, cluster, topic, consumer, options, timeout_s, timeout_s, handling or Handling()))
+        super().__init__(
+            Plan(ask, cluster, topic, consumer, options, timeout_s, timeout_s, handling or Handling(), transport)
+        )
 
     def stop(self) -> Awaitable[None]:
         """Ends `run` or `drain` once the running handlers finish. Awaiting the result waits until all is settled.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
@@ -9,6 +10,7 @@ from typing import Any, Generic, Protocol, TypeVar, overload
 
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.workers.engine import Engine, Plan
+from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Body, Job
 from falconq_cluster.client.workers.middleware import Handle
 from falconq_cluster.client.workers.process import run_engines
@@ -18,6 +20,9 @@ Member = TypeVar("Member")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
 BatchHandler = TypeVar("BatchHandler", bound=Callable[[list[Job[Any]]], Any])
 Middleware = TypeVar("Middleware", bound=Callable[[Job, Callable[[Any], Any]], Any])
+
+UNNAMED_LOG = logging.getLogger("falconq.client.unnamed")
+"""Nothing uses or names this logger. If it is disabled, so were all others, and the client's was not meant."""
 
 
 class BaseWorker(ABC, Generic[Body]):
@@ -98,23 +103,25 @@ async def run_workers(
     *,
     is_draining: bool = False,
     heeds_earlier_stop: bool = True,
-    is_stop_limited: bool = False,
+    host: Host[Engine] | None = None,
 ) -> int:
     """Runs the workers until one ends, which stops the others. Returns how many messages were handled successfully.
 
-    Their `async` handlers run in the caller's event loop. With `is_stop_limited`, the default `stop_s` also applies to
-    plain handlers. Raises: ProblemError, HandlersStuck, TypeError.
+    Their `async` handlers run in the caller's event loop. Raises: ProblemError, HandlersStuck, TypeError.
     """
     # ruff: disable[SLF001]
-    runs = [(each, Engine(each._plan, is_draining=is_draining, is_stop_limited=is_stop_limited)) for each in workers]
+    host = host or Host()
+    runs = [(each, Engine(each._plan, host, is_draining=is_draining)) for each in workers]
+    host.engines += [engine for _, engine in runs]
     for worker, engine in runs:
         worker._engines.append(engine)
         if worker._is_stopped and heeds_earlier_stop:
             engine.stop()
     try:
-        await run_engines([engine for _, engine in runs], signals)
+        await run_engines(host, signals)
     finally:
         for worker, engine in runs:
             worker._engines.remove(engine)
+            worker._is_stopped = False
     # ruff: enable[SLF001]
     return sum(engine.done_count for _, engine in runs)

@@ -5,7 +5,6 @@ A message that does not fit can never succeed, so it becomes a dead letter at on
 
 from __future__ import annotations
 
-import contextvars
 from collections.abc import Callable
 from typing import Any
 
@@ -48,7 +47,6 @@ def decoding(handle: Callable[[Job], Any], decode: DecodeJob, *, is_async: bool)
 
 def decoding_batches(handle: Callable[[Any], Any], decode: DecodeJob | None, *, is_async: bool) -> Callable[[Any], Any]:
     """Wraps a batch handler. A message that can't be decoded fails alone, and the handler gets the others."""
-    context = contextvars.copy_context()
 
     def fitting(jobs: list[Job]) -> list[Job]:
         if decode is not None:
@@ -61,7 +59,7 @@ def decoding_batches(handle: Callable[[Any], Any], decode: DecodeJob | None, *, 
 
     def handled(jobs: list[Job]) -> None:
         if batch := fitting(jobs):
-            context.copy().run(handle, batch)
+            handle(batch)
 
     async def awaited(jobs: list[Job]) -> None:
         if batch := fitting(jobs):

@@ -4,6 +4,7 @@
 - It leases only what it can start now or within milliseconds, which leaves the rest to other workers.
 - It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
 - It extends a lease while the handler runs, and cancels a handler whose lease is lost.
+- It runs a job alone if that may be killing its processes.
 - When it stops, it lets handlers finish and releases the other messages, so that none waits for its lease to expire.
 - It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
 """
@@ -14,7 +15,8 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,22 +25,27 @@ from typing import TypeVar
 
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls import topics
+from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import forward_encoded
+from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, TopicNotFound
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.ahead import AHEAD_S, OVERDUE_S, REFUSED_S, SETTINGS_S, SUSPECT_S, Ahead
-from falconq_cluster.client.workers.job import Job, encoded_forward
+from falconq_cluster.client.workers.failures import Sweeper, conclude
+from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.job import Job, encoded_forward, jobs_of
 from falconq_cluster.client.workers.key_order import KeyOrder
-from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, SpreadLeases, is_transient, lease_of
+from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, is_transient, lease_of
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import STOP_S, WAIT_MS, WorkerOptions
-from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Failed, Released
+from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.client.workers.pulls import Ask, Pulled, Pulls
-from falconq_cluster.client.workers.runners import Ended, Runner, Tasks, Threads
-from falconq_cluster.client.workers.watch import HandlersStuck, Watch, jobs_of
+from falconq_cluster.client.workers.runners import Duty, Ended, Runner, Tasks, Threads
+from falconq_cluster.client.workers.suspects import Suspects
+from falconq_cluster.client.workers.watch import CANCEL_S, HandlersStuck, Watch
 
 T = TypeVar("T")
 
@@ -49,13 +56,13 @@ GATHER_S = 0.003
 handlers split their batch into ever smaller pulls and acks."""
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""
-CANCEL_S = 2.0
-"""How long a cancelled handler may clean up."""
 SETTLE_S = 2.0
 """How long a worker whose `stop_s` is over tries to send its last outcomes."""
 FIRST_REPORT_S, REPORT_S = 1.0, 5.0
 """When a stopping worker says what it waits for."""
-_UNLOGGED = (*CHOSEN_OUTCOMES, Failed)
+ALONE_WAIT_S = 60.0
+"""A job that must run alone waits this long for the others to end. A job that hangs would otherwise halt the worker."""
+ALONE_LOOK_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,41 +80,54 @@ class Plan:
     run_timeout_s: float
     """The time for each request of a run, which logs the failure and tries again."""
     handling: Handling
+    transport: AsyncTransport | None = None
+    """The transport of `ask`, from which a supervisor learns how to reach the cluster."""
 
 
 class Engine:
     """It is created in the application's event loop, and runs once in another. Any thread may stop or abort it."""
 
-    def __init__(self, plan: Plan, *, is_draining: bool = False, is_stop_limited: bool = False) -> None:
+    def __init__(self, plan: Plan, host: Host[Engine], *, is_draining: bool = False) -> None:
         """Raises: TypeError if the handlers and the middleware don't fit together."""
         topic, options = plan.topic, plan.options
-        self._plan, self._options, self._is_draining = plan, options, is_draining
-        self._header = worker_header(options.name)
+        self.plan, self._host, self._options, self._is_draining = plan, host, options, is_draining
+        self.header = worker_header(options.name)
         self._is_spread, self._takes_batches = isinstance(topic, Spread), plan.handling.takes_batches
         self._source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer)
-        self._sources = [Source(each, plan.consumer) for each in getattr(topic, "topics", [topic])]
+        self.sources = [Source(each, plan.consumer) for each in getattr(topic, "topics", [topic])]
 
         handle, is_async = plan.handling.chained()
         if not self._takes_batches:
             handle = in_trace_of_message(handle, *self._source, is_async=is_async)
-        kind = Tasks if is_async else Threads
-        self.runner: Runner = kind(handle, count=options.concurrency, on_ended=partial(self._call, self._collect))
+        self._suspects = Suspects(self._ask, host, self._source_of)
+        duty = Duty(
+            handle=handle,
+            conclude=partial(conclude, self._source.topic, self._suspects.delivery_of),
+            on_ended=partial(self._call, self._collect),
+            host=host,
+            count=options.concurrency,
+            has_time_limit=options.time_limit_s is not None,
+        )
+        self.runner: Runner = Tasks(duty) if is_async else Threads(duty)
         # A thread can't be cancelled, so giving up on it cuts its job off at any point, without cleaning up.
-        default_stop_s = STOP_S if is_async or is_stop_limited else math.inf
-        self._stop_s = default_stop_s if options.stop_s is None else options.stop_s
-        self._watch = Watch(self.runner, self._source.topic, options)
+        default_stop_s = STOP_S if is_async or host.is_supervised else math.inf
+        self.stop_s = default_stop_s if options.stop_s is None else options.stop_s
+        self.watch = Watch(self.runner, host, self._source.topic, options)
+        self._sweeper = Sweeper()
         self._order = KeyOrder(options.lease_ms)
-        self._leases = Leases(options.lease_ms, linger_s=AHEAD_S)
-        if self._is_spread:
-            self._leases = SpreadLeases(options.lease_ms, self._sources)
+        linger_s = 0.0 if self._is_spread else AHEAD_S  # The pulls of a spread carry no acks.
+        self._leases = {
+            each: Leases(options.lease_ms, linger_s=linger_s, on_settled=host.settled) for each in self.sources
+        }
+        """Each topic has its own requests, so one whose shard is down delays no other."""
         may_lease_ahead = options.lease_ahead and not self._takes_batches
-        self._ahead = Ahead(plan.ask, self._sources, concurrency=options.concurrency, is_enabled=may_lease_ahead)
+        self._ahead = Ahead(plan.ask, self.sources, concurrency=options.concurrency, is_enabled=may_lease_ahead)
         # One of several pulls could not tell whether the others are about to bring more work.
         self._pull_count = 1 if is_draining else math.ceil(options.concurrency / options.pull_max)
         self._timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s
         self._pulls = Pulls(
             self._ask,
-            self._sources,
+            self.sources,
             is_spread=self._is_spread,
             lease_ms=options.lease_ms,
             timeout_s=self._timeout_s,
@@ -129,7 +149,9 @@ class Engine:
         self._stopped = asyncio.Event()
         self._is_aborted = False
         self._is_connected = False
-        self._stuck: HandlersStuck | None = None
+        self.has_finished = False
+        """Whether it waits for no handler and no outcome any more."""
+        self.stuck: HandlersStuck | None = None
         self.done_count = 0
         """The number of messages whose handlers have succeeded."""
         self.ended: Future[None] = Future()
@@ -140,6 +162,15 @@ class Engine:
     def is_ready(self) -> bool:
         """Whether the cluster has responded to the last pull, and the worker is not stopping."""
         return self._is_connected and not self.runner.is_stopped
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job is unfinished, or the cluster has yet to learn an outcome."""
+        return bool(self._unfinished) or not self._is_settled
+
+    @property
+    def _is_settled(self) -> bool:
+        return all(leases.is_settled for leases in self._leases.values())
 
     def stop(self) -> None:
         """Starts no further handler, and ends the run when the running ones have ended."""
@@ -153,7 +184,7 @@ class Engine:
         self._call(self._has_moved.set)
 
     async def _ask(self, call: Call[T], timeout_s: float) -> T:
-        return await self._plan.ask(with_header(call, self._header), timeout_s)
+        return await self.plan.ask(with_header(call, self.header), timeout_s)
 
     def _call(self, function: Callable[[], object]) -> None:
         if self._loop is not None:
@@ -163,13 +194,14 @@ class Engine:
     async def run(self) -> None:
         """Raises: ProblemError for an error that a retry can't fix, and HandlersStuck."""
         self._loop = asyncio.get_running_loop()
-        if self.runner.is_stopped:
-            return
         name, options = "The worker of topic {} and consumer {}".format(*self._source), self._options
-        log.info("%s has started with concurrency %d at %s.", name, options.concurrency, self._plan.cluster)
+        if self.runner.is_stopped:
+            log.info("%s does not start, because it was stopped before.", name)
+            self.has_finished = True
+            return
+        log.info("%s has started with concurrency %d at %s.", name, options.concurrency, self.plan.cluster)
         greeting = asyncio.create_task(self._greet())
-        parts = self._leases.parts.values() if isinstance(self._leases, SpreadLeases) else [self._leases]
-        keeping = [asyncio.create_task(self._keep(leases)) for leases in parts]
+        keeping = [asyncio.create_task(self._keep(leases)) for leases in self._leases.values()]
         pulls = [asyncio.create_task(self._pull()) for _ in range(self._pull_count)]
         others = (self._watch_handlers(), self._ahead.follow_settings(), self._stopped.wait())
         tasks = [*pulls, *keeping, *map(asyncio.create_task, others)]
@@ -181,6 +213,7 @@ class Engine:
                 await greeting  # It may explain why there was nothing to do.
             await self._finish(pulls, keeping)
         finally:
+            self.has_finished = True
             self.runner.close()
             for task in (greeting, *tasks, *self._forwards):
                 task.cancel()
@@ -188,17 +221,17 @@ class Engine:
         for end in await asyncio.gather(*tasks, greeting, return_exceptions=True):
             if isinstance(end, Exception):
                 raise end
-        if self._stuck is not None:
-            raise self._stuck
+        if self.stuck is not None:
+            raise self.stuck
 
     async def _greet(self) -> None:
         """Warns of a wrong address or topic, since a pull takes long to fail for the one and works for the other."""
-        topic = self._sources[0].topic
+        topic = self.sources[0].topic
         try:
             await self._ask(topics.topic(topic), min(GREETING_S, self._timeout_s))
         except TopicNotFound:
             text = "Topic %s does not exist at %s. Unless its name is mistyped, the first publish will create it."
-            log.warning(text, topic, self._plan.cluster)
+            log.warning(text, topic, self.plan.cluster)
         except ProblemError as error:
             if is_transient(error) and not self._is_connected:
                 log.warning("The worker of topic %s can't reach the cluster yet: %s", topic, error)
@@ -207,16 +240,16 @@ class Engine:
 
     async def _pull(self) -> None:
         last = Pulled()
-        lease_ids: list[str] = []
         while not self.runner.is_stopped:
             count, ahead_count = self._room()
             if not count:
                 await self._wait_for_move()
                 continue
-            was_idle, sent_at = self._is_idle, time.monotonic()
+            was_idle = self._is_idle
             self._requested_count += count
             try:
-                last = await self._next_jobs(last, lease_ids, count, is_ahead=ahead_count > 0)
+                last = await self._next_jobs(last, count, is_ahead=ahead_count > 0)
+                jobs, suspect = await self._screen(last.jobs)
             except ProblemError as error:
                 self._is_connected = False
                 if self._is_draining or not is_transient(error):
@@ -227,9 +260,10 @@ class Engine:
             finally:
                 self._requested_count -= count
             self._is_connected = True
-            lease_ids = [job.lease.id for job in last.jobs]
-            if lease_ids:
-                self._receive(last.jobs, lease_ids, sent_at, is_ahead=ahead_count > 0)
+            if suspect is not None:
+                await self._run_alone(suspect)
+            elif last.jobs:
+                self._receive(jobs, is_ahead=ahead_count > 0)
                 self._has_moved.clear()
                 self._gather()
                 await self._has_moved.wait()  # Quick handlers end meanwhile, and then the next pull carries their acks.
@@ -242,39 +276,99 @@ class Engine:
 
     @property
     def _is_idle(self) -> bool:
-        return not self._unfinished and not self._leases
+        return not self._unfinished and not any(self._leases.values())
 
     def _room(self) -> tuple[int, int]:
         """Returns how many jobs to pull now, and how many the worker may hold beyond its concurrency."""
         options, ahead_count = self._options, self._ahead.count(time.monotonic())
         count = options.concurrency + ahead_count - len(self._unfinished) - self._requested_count
         # It pulls when half of what it leased ahead has started. The rest keeps the handlers busy until the response.
-        is_enough = count >= min(ahead_count // 2, options.pull_max) and not self._leases.is_congested
-        return min(count, options.pull_max) if is_enough else 0, ahead_count
+        is_enough = count >= min(ahead_count // 2, options.pull_max) and not self._host.is_isolating
+        for leases in self._leases.values():
+            # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
+            if leases.is_congested and not (leases.is_failing and self._is_spread):
+                is_enough = False
+        return min(count, options.pull_max, self._host.jobs_left) if is_enough else 0, ahead_count
 
-    async def _next_jobs(self, last: Pulled, last_ids: Sequence[str], count: int, *, is_ahead: bool) -> Pulled:
+    async def _next_jobs(self, last: Pulled, count: int, *, is_ahead: bool) -> Pulled:
         """Pulls, with the acks of the last jobs if all have just succeeded. Leasing ahead, it takes any acks along."""
-        source, done = self._source, list[str]()
+        source, done = self.sources[0], list[str]()
+        leases = self._leases[source]
         ack: Sequence[str] = ()
-        if last.leases and (done := self._leases.take_acks(source, last_ids)):
+        if self._is_spread:
+            pass
+        elif last.leases and (done := leases.take_acks(source, [job.lease.id for job in last.jobs])):
             ack = last.leases
-        elif is_ahead and not self._is_spread:
-            ack = done = self._leases.take_acks(source)
+        elif is_ahead:
+            ack = done = leases.take_acks(source)
         if not done:
             wait_ms = self._options.wait_ms
             if self._is_draining:
                 wait_ms = (wait_ms or WAIT_MS) if last.is_rate_limited else 0
-            return await self._pulls.pull(count, wait_ms=wait_ms)
+            return await self._lease(count, wait_ms=wait_ms)
         has_failed = True
         try:
-            pulled = await self._pulls.pull(count, wait_ms=0, ack=ack)
+            pulled = await self._lease(count, wait_ms=0, ack=ack)
             has_failed = pulled.has_failed_acks
             return pulled
         finally:
-            self._leases.acks_sent(source, done, failed=done if has_failed else ())
+            leases.acks_sent(source, done, failed=done if has_failed else ())
             self._has_moved.set()
             if has_failed:
                 self._has_outcomes.set()
+
+    async def _lease(self, count: int, *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
+        """Sends one pull, and holds its leases. The host knows of them at any moment, at first by the pull's id."""
+        host, pull_id, sent_at = self._host, new_key(), time.monotonic()
+        if not self._is_spread:
+            host.pull_sent(self, self._source, pull_id, count)
+        try:
+            pulled = await self._pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id)
+        except ProblemError:
+            host.pull_ended(pull_id)
+            raise
+        for source, jobs in self._by_source(pulled.jobs).items():
+            lease_ids = [job.lease.id for job in jobs]
+            host.received(self, source, jobs, lease_ids)
+            self._leases[source].hold(source, lease_ids, since=sent_at)
+        if host.pull_ended(pull_id):
+            return pulled
+        self._release_now(pulled.jobs)
+        return Pulled(has_failed_acks=pulled.has_failed_acks)
+
+    async def _screen(self, jobs: Sequence[Job]) -> tuple[Sequence[Job], Job | None]:
+        """Returns the jobs that may begin, or else one that must run alone. It releases the others."""
+        try:
+            suspect = await self._suspects.first_of(jobs)
+        except asyncio.CancelledError:
+            self._release_now(jobs)
+            raise
+        if self._host.is_isolating:
+            suspect = None
+        elif suspect is None:
+            return jobs, None
+        self._release_now([job for job in jobs if job is not suspect])
+        return (), suspect
+
+    async def _run_alone(self, job: Job) -> None:
+        """Waits until the process holds no other lease, and keeps it so until the job has ended."""
+        host, deadline = self._host, time.monotonic() + ALONE_WAIT_S
+        text = "Message %s of topic %s runs alone, because a process may have died or frozen of it."
+        log.warning(text, job.id, self._source.topic)
+        host.is_isolating = True
+        try:
+            while any(engine.is_busy for engine in host.engines) and not self.runner.is_stopped:
+                if time.monotonic() > deadline:
+                    break
+                await asyncio.sleep(ALONE_LOOK_S)
+            self._receive([job], is_ahead=False)
+            while job.lease.id in self._unfinished and not self.runner.is_stopped:
+                await self._wait_for_move()
+            self._suspects.clear(job)
+        finally:
+            host.is_isolating = False
+            for engine in host.engines:
+                engine.wake()
 
     def _gather(self) -> None:
         """Wakes the pulls and the settlement when all handlers have ended, or after `GATHER_S`.
@@ -282,7 +376,7 @@ class Engine:
         While the worker leases ahead, it wakes a pull as soon as there is room, and leaves the acks to it.
         """
         if not self._unfinished:
-            self._wake()
+            self.wake()
             return
         count, ahead_count = self._room()
         if ahead_count and not self.runner.is_stopped:
@@ -290,15 +384,20 @@ class Engine:
             if count:
                 self._has_moved.set()
         elif self._gathering is None:
-            self._gathering = asyncio.get_running_loop().call_later(GATHER_S, self._wake)
+            self._gathering = asyncio.get_running_loop().call_later(GATHER_S, self.wake)
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Lets the pulls and the settlement go on. Only the engines' loop may call it."""
         if self._gathering is not None:
             self._gathering.cancel()
             self._gathering = None
-        self._leases.flush()
+        self._flush()
         self._has_moved.set()  # The pull wakes first, so that it can carry the acks.
         self._has_outcomes.set()
+
+    def _flush(self) -> None:
+        for leases in self._leases.values():
+            leases.flush()
 
     async def _wait_for_move(self, timeout_s: float | None = None) -> None:
         self._has_moved.clear()
@@ -308,12 +407,9 @@ class Engine:
 
     # Handling.
 
-    def _receive(self, jobs: Sequence[Job], lease_ids: Sequence[str], sent_at: float, *, is_ahead: bool) -> None:
-        if self._is_spread:
-            for lease_id, job in zip(lease_ids, jobs, strict=True):
-                self._leases.hold(self._source_of(job), [lease_id], since=sent_at)
-        else:
-            self._leases.hold(self._source, lease_ids, since=sent_at)
+    def _receive(self, jobs: Sequence[Job], *, is_ahead: bool) -> None:
+        if not jobs:
+            return
         if jobs[0].ordering is not None:
             self._ahead.pause(SETTINGS_S)
         elif self._ahead.is_enabled:
@@ -332,23 +428,35 @@ class Engine:
         if suspects := [job for job in jobs if job.delivery_count >= suspect_count]:
             self._ahead.pause(SUSPECT_S)
             if is_ahead:
-                self._release(suspects)
-                self._leases.flush()
-                self._has_outcomes.set()
+                self._release_now(suspects)
                 return [job for job in jobs if job.delivery_count < suspect_count]
         return jobs
 
     def _source_of(self, job: Job) -> Source:
         return self._source._replace(topic=str(job.topic)) if self._is_spread else self._source
 
+    def _by_source(self, jobs: Sequence[Job]) -> Mapping[Source, Sequence[Job]]:
+        if not self._is_spread:
+            return {self._source: jobs} if jobs else {}
+        groups: defaultdict[Source, list[Job]] = defaultdict(list)
+        for job in jobs:
+            groups[self._source_of(job)].append(job)
+        return groups
+
+    def _leases_of(self, job: Job) -> Leases:
+        return self._leases[self._source_of(job)]
+
     def _begin(self, jobs: Sequence[Job]) -> None:
         if not jobs:
             return
         now = time.monotonic()
         self._unfinished.update(dict.fromkeys([job.lease.id for job in jobs], now))
-        if self.runner.is_stopped:
-            self._ended([(job, Released()) for job in jobs])
-            return
+        count = 0 if self.runner.is_stopped else min(len(jobs), self._host.jobs_left)
+        self._host.jobs_left -= count
+        if count < len(jobs):
+            self._ended([(job, Released()) for job in jobs[count:]])
+            if not (jobs := jobs[:count]):
+                return
         self._ahead.pace.begun(now)
         self.runner.begin([list(jobs)] if self._takes_batches else jobs)
         if self._overdue is None and len(self._unfinished) > self._options.concurrency:
@@ -356,7 +464,12 @@ class Engine:
 
     def _release(self, jobs: Iterable[Job]) -> None:
         for job in jobs:
-            self._leases.finish(lease_of(job), Released())
+            self._leases_of(job).finish(lease_of(job), Released())
+
+    def _release_now(self, jobs: Iterable[Job]) -> None:
+        self._release(jobs)
+        self._flush()
+        self._has_outcomes.set()
 
     def _release_overdue(self) -> None:
         """Releases the jobs that were leased ahead if the first of them has waited for too long."""
@@ -380,36 +493,38 @@ class Engine:
             is_busy = bool(self.runner.waiting or self.runner.running)
             self._ahead.pace.ended(len(ended), time.monotonic(), is_busy=is_busy)
             self._ended(ended)
+        if self.watch.given_up and (ended := self.watch.take_ended()):
+            self._ended(ended)
 
     def _ended(self, ended: Iterable[Ended]) -> None:
         """Records the outcomes of handlers, and begins the jobs that have waited for them."""
         if self._takes_batches:
             ended = [(job, error) for work, error in ended for job in jobs_of(work)]
-        topic, acks, logged = self._source.topic, [], None
+        topic = self._source.topic
+        acks: defaultdict[str | None, list[str]] = defaultdict(list)
         following: list[Job] = []
         for job, raised in ended:
             state = job.__dict__  # Its properties would cost as much as the rest of this loop.
             lease_id, error = job.lease.id, state.get("failure", raised)
-            if error is None and state["forwarded"] is not None and lease_id in self._leases:
+            if error is None and state["forwarded"] is not None and lease_id in self._leases_of(job):
                 self._begin_forward(job)
                 continue
             del self._unfinished[lease_id]
             if job.ordering is not None:
-                following += self._following(job, is_done=error is None and lease_id in self._leases)
+                following += self._following(job, is_done=error is None and lease_id in self._leases_of(job))
             self.done_count += error is None
             if job.keeps_outcome and error is None and (completion := state.get("completion")) is not None:
                 if completion.result_error is not None:
                     log.warning("Message %s of topic %s has succeeded, but %s", job.id, topic, completion.result_error)
-                self._leases.finish_with(completion)
-                continue
-            if error is None and not self._is_spread:
-                acks.append(lease_id)
-                continue
-            if isinstance(error, Exception) and not isinstance(error, _UNLOGGED) and error is not logged:
-                logged = error  # The jobs of a batch share their error.
-                log.error("The handler of topic %s failed for message %s.", topic, job.id, exc_info=error)
-            self._leases.finish(lease_id, error)
-        self._leases.acknowledge(self._source, acks)
+                self._leases_of(job).finish_with(completion)
+            elif error is None:
+                acks[job.topic].append(lease_id)
+            else:
+                self._leases_of(job).finish(lease_id, error)
+                self._sweeper.is_due |= isinstance(error, Exception)
+        for name, lease_ids in acks.items():
+            source = self._source if name is None else self._source._replace(topic=name)
+            self._leases[source].acknowledge(source, lease_ids)
         self._begin(following)
         self._gather()
 
@@ -429,7 +544,7 @@ class Engine:
 
         if job.keeps_outcome and job.result is not None:
             log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
-        self._leases.forget(job.lease.id)  # An extension would find the lease gone, and report it as lost.
+        self._leases_of(job).forget(job.lease.id)  # An extension would find the lease gone, and report it as lost.
         task = asyncio.create_task(forward())
         self._forwards.add(task)
         task.add_done_callback(partial(self._forward_ended, job))
@@ -437,24 +552,32 @@ class Engine:
     def _forward_ended(self, job: Job, task: asyncio.Task[None]) -> None:
         self._forwards.remove(task)
         if (error := Released() if task.cancelled() else task.exception()) is not None:
-            self._leases.hold(self._source_of(job), [job.lease.id])
+            self._leases_of(job).hold(self._source_of(job), [job.lease.id])
+            if isinstance(error, Exception):
+                log.error("Message %s of topic %s could not be forwarded.", job.id, self._source.topic, exc_info=error)
             self._ended([(job, error)])
             return
         del self._unfinished[job.lease.id]
+        self._host.settled([job.lease.id])
         self._begin(self._following(job, is_done=True))
         self.done_count += 1
         self._gather()
 
     async def _watch_handlers(self) -> None:
         while True:
-            await asyncio.sleep(self._watch.interval_s)
-            # This comes first, because handlers that were just cancelled have had no time to end.
-            if not self.runner.is_stopped and (stuck := self._watch.stuck()) is not None:
+            await asyncio.sleep(self.watch.interval_s)
+            self._sweeper.sweep()
+            if due := self.watch.take_ended():
+                self._ended(due)
+            # This comes before the look, because handlers that were just cancelled have had no time to end.
+            if not self.runner.is_stopped and (stuck := self.watch.stuck()) is not None:
                 log.error("The worker stops, because %s.", stuck)
-                self._stuck = stuck
+                self.stuck = stuck
                 self.stop()
-            if late := self._watch.look():
-                self._ended(late)
+            if due := self.watch.look():
+                self._ended(due)
+            if self.runner.is_stopped:
+                self._has_moved.set()  # A stop waits for the clock too, and for other engines.
 
     # Keeping leases.
 
@@ -492,11 +615,11 @@ class Engine:
 
     async def _finish(self, pulls: Sequence[asyncio.Task[None]], keeping: Sequence[asyncio.Task[None]]) -> None:
         """Lets handlers end, releases the jobs of those that take too long, and waits until everything is settled."""
-        self.runner.is_stopped = True
-        deadline = time.monotonic() + self._stop_s
+        self._host.stop()
+        deadline = time.monotonic() + self.stop_s
         self._release(self._order.take_all_waiting())
         self._ended([(work, Released()) for work in self.runner.take_waiting()])
-        self._wake()
+        self.wake()
         last_pulls = asyncio.create_task(self._end_pulls(pulls, deadline))
         last_pulls.add_done_callback(lambda _: self._has_moved.set())
         await self._wait_for_handlers(deadline)
@@ -504,14 +627,21 @@ class Engine:
         await self._wait_until(lambda: last_pulls.done() or self._is_aborted, math.inf)
 
         def is_over() -> bool:
-            is_settled = self._leases.is_settled and last_pulls.done() and not self._forwards
+            is_settled = self._is_settled and last_pulls.done() and not self._forwards
             return is_settled or any(task.done() for task in keeping)
 
         patience_s = min(deadline + CANCEL_S + SETTLE_S - time.monotonic(), self._timeout_s + PAUSE_S)
         await self._wait_until(lambda: is_over() or self._is_aborted, patience_s - SETTLE_S)
         await self._wait_until(is_over, SETTLE_S)
         last_pulls.cancel()
-        if count := len(self._leases) + len(self._forwards):
+        if self._host.is_supervised and not self._is_aborted:
+            # The supervisor settles the rest once it has killed this process. Until then, the leases must last.
+            self.has_finished = True
+            engines = self._host.engines
+            await self._wait_until(
+                lambda: not self.watch.pending_count or all(each.has_finished for each in engines), math.inf
+            )
+        elif count := sum(map(len, self._leases.values())) + len(self._forwards):
             topic = self._source.topic
             log.warning("%d messages of topic %s were not settled; their leases will expire.", count, topic)
 
@@ -527,30 +657,31 @@ class Engine:
     async def _wait_for_handlers(self, deadline: float) -> None:
         wait_s = FIRST_REPORT_S
         while not await self._wait_until(
-            lambda: not self._unfinished or self._is_aborted, min(wait_s, deadline - time.monotonic())
+            lambda: len(self._unfinished) == self.watch.pending_count or self._is_aborted,
+            min(wait_s, deadline - time.monotonic()),
         ):
             if (left_s := deadline - time.monotonic()) <= 0:
                 return
             if running := self.runner.running.copy().values():
                 limit = "without a limit, which stop_s would set," if left_s == math.inf else f"up to {left_s:.0f} s"
                 text = "The worker of topic %s is stopping, and waits %s for %s."
-                log.warning(text, self._source.topic, limit, self._watch.described(running))
+                log.warning(text, self._source.topic, limit, self.watch.described(running))
             wait_s = REPORT_S
 
     async def _end_handlers(self) -> None:
-        """Cancels the handlers that still run, and releases their jobs whether they end or not."""
+        """Cancels the handlers that still run, and releases their jobs, unless a supervisor must end their work."""
         if running := self.runner.running.copy().values():
-            why = "must end now" if self._is_aborted else f"has waited for its stop_s of {self._stop_s:g} s"
+            why = "must end now" if self._is_aborted else f"has waited for its stop_s of {self.stop_s:g} s"
             text = "The worker of topic %s %s, and releases %s."
-            log.warning(text, self._source.topic, why, self._watch.described(running))
-        if self.runner.can_cancel and not self._is_aborted:
-            for each in running:
-                self.runner.cancel(each)
-            await self._wait_until(lambda: not self.runner.running or self._is_aborted, CANCEL_S)
-        abandoned = filter(self.runner.abandon, self.runner.running.copy().values())
-        self._ended([(work, Released()) for work, _, _ in abandoned])
+            log.warning(text, self._source.topic, why, self.watch.described(running))
+        for each in running:
+            self.watch.give_up(each, Released())
+        if self.runner.can_cancel or self._host.is_supervised:
+            await self._wait_until(lambda: not self.watch.is_patient or self._is_aborted, CANCEL_S)
+        if self._is_aborted or not self._host.is_supervised:
+            self._ended(self.watch.take_pending())
         self._collect()
-        self._wake()
+        self.wake()
 
     async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         with suppress(TimeoutError):

@@ -97,6 +97,14 @@ class Job(Message, Generic[Body], frozen=True):
             vars(self)["completion"] = completion
 
     @property
+    def is_cancelled(self) -> bool:
+        """Whether the handler should end now: it has passed its time limit or a stop's `stop_s`, or lost its lease.
+
+        What it then returns or raises is ignored. An `async` handler is also cancelled.
+        """
+        return "is_cancelled" in vars(self)
+
+    @property
     def result(self) -> Any:
         """What the handler has passed to `set_result`, or None."""
         return vars(self).get("result")
@@ -112,6 +120,14 @@ class Job(Message, Generic[Body], frozen=True):
         """What the handler has passed to `forward`, as `(topic, messages)`, or None."""
         forward: Forward | None = vars(self).get("forwarded")
         return forward
+
+
+Work = Any
+"""The argument of one call of the handler: a job, or a list of jobs for a batch handler."""
+
+
+def jobs_of(work: Work) -> Sequence[Job]:
+    return work if type(work) is list else (work,)
 
 
 def job_of(message: Message) -> Job:

@@ -13,7 +13,7 @@ import logging
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -53,8 +53,14 @@ class LeaseRequest(NamedTuple):
 class Leases:
     """Leases from their delivery until the cluster knows their outcome. Every method is thread-safe."""
 
-    def __init__(self, lease_ms: int, *, linger_s: float = 0.0) -> None:
-        """Outcomes wait for `linger_s`, so that they share a request or a pull can carry them."""
+    def __init__(
+        self, lease_ms: int, *, linger_s: float = 0.0, on_settled: Callable[[Iterable[str]], None] = lambda _: None
+    ) -> None:
+        """Outcomes wait for `linger_s`, so that they share a request or a pull can carry them.
+
+        `on_settled` gets the leases whose outcomes need not be sent, or not again.
+        """
+        self._on_settled = on_settled
         self._lease_ms = lease_ms
         self._linger_s = linger_s
         self._interval_s = lease_ms / 1000 / EXTENSIONS_PER_LEASE
@@ -111,6 +117,8 @@ class Leases:
             if (source := self._held.pop(lease_id, None)) is not None:
                 self._outcomes[source].add(lease_id, error)
                 self._add_unsettled(1)
+            else:
+                self._on_settled([lease_id])
 
     def finish_with(self, completion: Completion) -> None:
         """Works like `finish` without an error, for a job that has a result."""
@@ -119,13 +127,17 @@ class Leases:
                 self._outcomes[source].complete.append(completion)
                 self._result_bytes += completion.size
                 self._add_unsettled(1)
+            else:
+                self._on_settled([completion.id])
 
-    def acknowledge(self, source: Source, lease_ids: Iterable[str]) -> None:
+    def acknowledge(self, source: Source, lease_ids: Sequence[str]) -> None:
         """Works like `finish` without an error for each of these leases of one source."""
         with self._lock:
             if held := [lease_id for lease_id in lease_ids if self._held.pop(lease_id, None) is not None]:
                 self._outcomes[source].ack += held
                 self._add_unsettled(len(held))
+            if len(held) < len(lease_ids):
+                self._on_settled(set(lease_ids).difference(held))
 
     def forget(self, lease_id: str) -> None:
         """Stops extending a lease that another request settles."""
@@ -155,6 +167,7 @@ class Leases:
         """Ends `take_acks`. Failed acks get a request of their own, which finds out whether their leases are lost."""
         with self._lock:
             self._unsettled_count -= len(acks) - len(failed)
+            self._on_settled(set(acks).difference(failed) if failed else acks)
             if failed:
                 self._outcomes[source].ack += failed
                 self._settle_at = 0.0
@@ -249,45 +262,7 @@ class Leases:
             else:
                 self._unsettled_count -= len(outcomes)
                 self._result_bytes -= result_bytes
-
-
-class SpreadLeases(Leases):
-    """The leases of several topics. Each has its own requests, so a topic whose shard is down delays no other."""
-
-    def __init__(self, lease_ms: int, sources: Iterable[Source]) -> None:
-        super().__init__(lease_ms)
-        self.parts = {source: Leases(lease_ms) for source in sources}
-
-    def __len__(self) -> int:
-        return sum(map(len, self.parts.values()))
-
-    def __contains__(self, lease_id: str) -> bool:
-        return any(lease_id in part for part in self.parts.values())
-
-    @property
-    def is_settled(self) -> bool:
-        return all(part.is_settled for part in self.parts.values())
-
-    @property
-    def is_congested(self) -> bool:
-        # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
-        return any(part.is_congested and not part.is_failing for part in self.parts.values())
-
-    def finish_with(self, completion: Completion) -> None:
-        for part in self.parts.values():
-            part.finish_with(completion)
-
-    def hold(self, source: Source, lease_ids: Iterable[str], *, since: float | None = None) -> None:
-        self.parts[source].hold(source, lease_ids, since=since)
-
-    def finish(self, lease_id: str, error: BaseException | None) -> None:
-        for part in self.parts.values():
-            if lease_id in part:
-                part.finish(lease_id, error)
-
-    def forget(self, lease_id: str) -> None:
-        for part in self.parts.values():
-            part.forget(lease_id)
+                self._on_settled(outcomes.lease_ids)
 
 
 def is_transient(error: ProblemError) -> bool:

@@ -4,12 +4,14 @@ Calling an `async` or generator function runs none of its code, and a decorator 
 So the result of every layer is kept until the outermost has returned. An `async` chain awaits the coroutines that its
 layers return. Whatever nobody has started by the end fails the delivery, because an ack would lose the message.
 
-A job's result is the outermost value other than None, so middleware need not pass on what the handler returns.
+A job's result is the outermost value other than None, so middleware need not pass on what the handler returns. An
+exception that a layer returns counts as raised.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
 import logging
 from collections.abc import Callable, Coroutine, Sequence
@@ -20,7 +22,7 @@ from typing import Any
 from falconq_cluster.client.typed.decoders import tag_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
 from falconq_cluster.client.workers.decoding import decoding, decoding_batches, job_decoder
-from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.job import Job, Work
 
 Handle = Callable[[Job], Any]
 Around = Callable[[Job, Handle], Any]
@@ -112,36 +114,60 @@ class _Chain:
     async def handle_async(self, message: Job) -> None:
         results: list[object] = []
         await self._await(results, 0, message)
-        if results and any(map(_is_unstarted, results)):
-            await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
-        _check_started(results, "middleware must await handle(job), and no handler may yield or return a generator")
+        if results:
+            if any(map(_is_unstarted, results)):
+                await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
+            advice = "middleware must await handle(job), and no handler may yield or return a generator"
+            _check_started(results, advice)
         if self._takes_results and message.keeps_outcome:
             _keep_result(message, results)
 
     def _call(self, results: list[object], layer: int, message: Job) -> Any:
-        if layer == len(self._middleware):
-            result = self._handler(message)
-        else:
-            result = self._middleware[layer](message, partial(self._call, results, layer + 1))
-        if result is not None:
-            results.append(result)
+        try:
+            if layer == len(self._middleware):
+                result = self._handler(message)
+            else:
+                result = self._middleware[layer](message, partial(self._call, results, layer + 1))
+            if result is not None:
+                _add_result(results, result)
+        except BaseException:
+            _keep_context(message)
+            raise
         return result
 
     async def _await(self, results: list[object], layer: int, message: Job) -> Any:
-        if layer == len(self._middleware):
-            result = await self._handler(message)
-        else:
-            result = await self._middleware[layer](message, partial(self._coroutine, results, layer + 1))
-        while result is not None and isinstance(result, Coroutine | asyncio.Future):
-            result = await result
-        if result is not None:
-            results.append(result)
+        try:
+            if layer == len(self._middleware):
+                result = await self._handler(message)
+            else:
+                result = await self._middleware[layer](message, partial(self._coroutine, results, layer + 1))
+            while result is not None and isinstance(result, Coroutine | asyncio.Future):
+                result = await result
+            if result is not None:
+                _add_result(results, result)
+        except Exception:
+            _keep_context(message)
+            raise
         return result
 
     def _coroutine(self, results: list[object], layer: int, message: Job) -> Coroutine[Any, Any, Any]:
         coroutine = self._await(results, layer, message)
         results.append(coroutine)
         return coroutine
+
+
+def _add_result(results: list[object], result: object) -> None:
+    if isinstance(result, BaseException):
+        raise result
+    if isinstance(result, type) and issubclass(result, BaseException):
+        raise TypeError(f"the handler returned the class {result.__name__}; raise an instance of it")
+    results.append(result)
+
+
+def _keep_context(work: Work) -> None:
+    """Keeps the context variables of the innermost layer that has failed, for the log of the failure."""
+    if isinstance(work, Job) and "context" not in vars(work):
+        vars(work)["context"] = contextvars.copy_context()
 
 
 def _keep_result(job: Job, results: Sequence[object]) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 
 from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Nack, Postponement, Reject, after_refusal
-from falconq_cluster.client.tracebacks import traceback_of
+from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.values import Duration, seconds
 
 REASON_CHARS_MAX = 1_024
@@ -82,6 +82,18 @@ class Released(BaseException):
     """The outcome of a message that was not processed. Its redelivery does not count as a failure."""
 
 
+def detached(error: Exception) -> Exception:
+    """Returns the outcome of an exception in a form that refers to none of its frames."""
+    if isinstance(error, RejectMessage):
+        return Rejected(_text_of(error), error.traceback if isinstance(error, Rejected) else traceback_of(error))
+    if isinstance(error, Postpone):
+        return Postpone(error.delay_s)
+    if isinstance(error, Failed):
+        return Failed(str(error), delay_s=error.delay_s, traceback=error.traceback)
+    cause, delay_s = (error.__cause__ or error, error.delay_s) if isinstance(error, RetryLater) else (error, None)
+    return Failed(describe(cause), delay_s=delay_s, traceback=traceback_of(cause))
+
+
 @dataclass(slots=True)
 class Outcomes:
     """Leases that are waiting to be settled."""
@@ -100,6 +112,13 @@ class Outcomes:
         return len(self.ack) + len(self.complete) + failed_count + sum(map(len, self.parts))
 
     @property
+    def lease_ids(self) -> list[str]:
+        """The leases of outcomes that `take` has returned."""
+        others: tuple[Nack | Reject | Postponement | Completion, ...]
+        others = (*self.nack, *self.reject, *self.postpone, *self.complete)
+        return [*self.ack, *self.release, *(each.id for each in others)]
+
+    @property
     def result_bytes(self) -> int:
         return sum(each.size for each in self.complete)
 
@@ -108,21 +127,18 @@ class Outcomes:
 
         Reasons and delays are made valid here, because one invalid value would fail the whole request.
         """
+        if isinstance(error, Exception):
+            error = detached(error)
         if error is None:
             self.ack.append(lease_id)
-        elif isinstance(error, RejectMessage):
+        elif isinstance(error, Rejected):
             reason = str(error)[:REASON_CHARS_MAX].encode(errors="replace").decode()
-            traceback = error.traceback if isinstance(error, Rejected) else traceback_of(error)
-            self.reject.append(Reject(lease_id, reason or None, traceback))
-        elif isinstance(error, RetryLater):
-            self.nack.append(Nack(lease_id, _delay_ms(error.delay_s), error=error.__cause__ or error))
+            self.reject.append(Reject(lease_id, reason or None, error.traceback))
         elif isinstance(error, Postpone):
             self.postpone.append(Postponement(lease_id, _delay_ms(error.delay_s)))
         elif isinstance(error, Failed):
             delay_ms = None if error.delay_s is None else _delay_ms(error.delay_s)
             self.nack.append(Nack(lease_id, delay_ms, error=str(error), traceback=error.traceback))
-        elif isinstance(error, Exception):
-            self.nack.append(Nack(lease_id, error=error))
         else:
             # A cancelled handler does not count as a failed delivery.
             self.release.append(lease_id)
@@ -160,6 +176,13 @@ class Outcomes:
             return []
         self.ack = [each for each in self.ack if each not in wanted]
         return list(only)
+
+
+def _text_of(error: Exception) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001 (an application's subclass may have any `__str__`)
+        return describe(error)
 
 
 def _delay_ms(delay_s: float) -> int:

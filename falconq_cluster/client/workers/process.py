@@ -1,7 +1,8 @@
 """Runs the engines of workers in a thread of their own, and connects them with the application and its signals.
 
-A worker that handles signals is responsible for the end of its process. So it ends the process itself after a second
-signal, and when `async` handlers ignore their cancellation, since `asyncio.run` would wait for them forever.
+A worker that handles signals, and has no supervisor, is responsible for the end of its process. So it ends the process
+itself after a second signal, and when work that it has given up could keep the process alive: `asyncio.run` waits for
+every task, and Python for the threads of every pool.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
 from falconq_cluster.client.workers.engine import Engine
+from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.signals import StopSignals
 
 T = TypeVar("T")
@@ -28,35 +30,30 @@ log = logging.getLogger("falconq.client")
 
 LAST_CHANCE_S = 0.8
 """How long abandoned `async` handlers may still take to end before their process does."""
+EXIT_S = 4.0
+"""How long a program may take to exit after its worker got stuck, or was stopped by a signal and has left work."""
 POLL_S = 0.25
 """Python runs a signal's handler only while the main thread is awake, and another thread may have got the signal."""
 
 
-async def run_engines(engines: Sequence[Engine], signals: Iterable[signal.Signals] = ()) -> None:
+async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()) -> None:
     """Runs the engines until all have ended. The end of one stops the others, and so does a cancellation.
 
     Raises: the first error of an engine.
     """
-
-    def stop() -> None:
-        for engine in engines:
-            engine.stop()
-
-    def abort() -> None:
-        for engine in engines:
-            engine.abort()
-
-    numbers, handler = tuple(signals), StopSignals(stop, abort)
+    engines, numbers, handler = host.engines, tuple(signals), StopSignals(host.stop, host.abort)
     ended: Future[BaseException | None] = Future()
     ended.set_running_or_notify_cancel()
 
     async def run_all() -> BaseException | None:
+        accompanying = asyncio.create_task(host.accompany())
         tasks = [asyncio.create_task(engine.run()) for engine in engines]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        stop()
+        host.stop()
         errors = await asyncio.gather(*tasks, return_exceptions=True)
+        accompanying.cancel()
         if handler.second is not None:
-            _exit(128 + handler.second)
+            exit_now(128 + handler.second)
         return next(filter(None, errors), None)
 
     def work() -> None:
@@ -66,9 +63,10 @@ async def run_engines(engines: Sequence[Engine], signals: Iterable[signal.Signal
             error = raised
         for engine in engines:
             engine.ended.set_result(None)
+        host.run_ended(error)
         ended.set_result(error)
-        if numbers:
-            _exit_if_stuck(engines)
+        if numbers and not host.is_supervised:
+            _exit_if_stuck(engines, is_ending=handler.has_come or any(engine.stuck for engine in engines))
 
     with handler.installed(numbers):
         in_context = contextvars.copy_context().run
@@ -77,11 +75,11 @@ async def run_engines(engines: Sequence[Engine], signals: Iterable[signal.Signal
         try:
             await _until_done(waiting)
         except asyncio.CancelledError:
-            stop()
+            host.stop()
             await _until_done(waiting)
             raise
         finally:
-            abort()  # This matters only after a second cancellation, or after Ctrl-C in a loop without a handler.
+            host.abort()  # This matters only after a second cancellation, or Ctrl-C in a loop without a handler.
             waiting.cancel()
     if (error := ended.result()) is not None:
         raise error
@@ -101,19 +99,27 @@ def _run(work: Coroutine[Any, Any, T]) -> T:
     return asyncio.run(work) if loop is None else asyncio.run_coroutine_threadsafe(work, loop).result()
 
 
-def _exit_if_stuck(engines: Sequence[Engine]) -> None:
-    def is_stuck() -> bool:
+def _exit_if_stuck(engines: Sequence[Engine], *, is_ending: bool) -> None:
+    def has_tasks() -> bool:
         return any(engine.runner.can_cancel and engine.runner.lost for engine in engines)
 
-    if is_stuck():
+    def has_work() -> bool:
+        return any(not engine.runner.has_ended(each.running) for engine in engines for each in engine.watch.given_up)
+
+    if has_tasks():
         time.sleep(LAST_CHANCE_S)
-    if is_stuck():
+    if has_tasks():
         log.error("The process exits, because async handlers block its event loop or ignore their cancellation.")
-        _exit(1)
+        exit_now(1)
+    if is_ending and has_work():
+        time.sleep(EXIT_S)
+        if has_work():
+            log.error("The process exits, because the work of handlers that were given up would keep it alive.")
+            exit_now(1)
 
 
-def _exit(code: int) -> NoReturn:
-    """Ends the process without waiting for anything that a stuck handler may hold."""
+def flush_output() -> None:
+    """Writes what the standard streams have buffered, without waiting for a stuck handler that holds one."""
 
     def flush() -> None:
         for stream in (sys.stdout, sys.stderr):
@@ -123,4 +129,9 @@ def _exit(code: int) -> NoReturn:
     flushing = threading.Thread(target=flush, daemon=True)
     flushing.start()
     flushing.join(POLL_S)
+
+
+def exit_now(code: int) -> NoReturn:
+    """Ends the process without waiting for anything that a stuck handler may hold."""
+    flush_output()
     os._exit(code)

@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from falconq_cluster.client.answers import Batch
+from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import COMPACT
 from falconq_cluster.client.calls.queues import next_batch, next_of_topics
 from falconq_cluster.client.connections.exchange import Call, Reply
@@ -72,8 +73,11 @@ class Pulls:
         self.heard_at = -math.inf
         """The monotonic time at which a part of a response has last arrived."""
 
-    async def pull(self, count: int, *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
-        """Acknowledges these leases, which a spread can't, and leases up to `count` jobs. Raises: ProblemError."""
+    async def pull(self, count: int, *, wait_ms: int, ack: Sequence[str] = (), pull_id: str | None = None) -> Pulled:
+        """Acknowledges these leases, and leases up to `count` jobs. A spread takes neither `ack` nor `pull_id`.
+
+        Raises: ProblemError.
+        """
         first, bytes_max, lease_ms = self._sources[0], self._bytes_max, self._lease_ms
         if self._is_spread:
             topics = [source.topic for source in self._sources]
@@ -82,7 +86,7 @@ class Pulls:
             )
         else:
             call = next_batch(*first, ack=ack, count=count, wait_ms=wait_ms, lease_ms=lease_ms, bytes_max=bytes_max)
-            call = replace(call, headers={**call.headers, "Prefer": "compact"})
+            call = replace(call, headers={**call.headers, "Prefer": "compact", "Pull-Id": pull_id or new_key()})
         sent_at = time.monotonic()
         pulled = await self._ask(self._reading(call), self._timeout_s)
         took_s = time.monotonic() - sent_at

@@ -5,6 +5,8 @@ stays in the first queue until the moment it starts, so the engine can take back
 
 There is no lock. Each flag is cleared before its queue is read, and checked after that queue is appended to. When a
 handler ends while the engine abandons it, the one who removes it from `running` decides its outcome.
+
+Each call starts from a copy of the context in which the runner was created.
 """
 
 from __future__ import annotations
@@ -21,20 +23,37 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any
 
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
+from falconq_cluster.client.workers import offloads
+from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.job import Work, jobs_of
+from falconq_cluster.client.workers.offloads import Offloads
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.client.workers.signals import StopSignals
 
-Work = Any
-"""The argument of one call of the handler: a job, or a list of jobs for a batch handler."""
 Ended = tuple[Work, BaseException | None]
 """The work, and the exception of its handler if there was one."""
-Running = tuple[Work, float, Any]
-"""The work, the monotonic time of its start, and the id of its thread or its task."""
+Running = tuple[Work, float, Any, Offloads]
+"""The work, the monotonic time of its start, the id of its thread or its task, and what that task has offloaded."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Duty:
+    """What a runner calls."""
+
+    handle: Callable[[Work], Any]
+    conclude: Callable[[Work, Exception | None], Exception | None]
+    """Takes what a handler has raised, in its thread and context, and returns the outcome."""
+    on_ended: Callable[[], None]
+    """Is called, in the handler's thread, when a call has ended since the last `take_ended`."""
+    host: Host[Any]
+    count: int
+    has_time_limit: bool
 
 
 class Runner(ABC):
@@ -42,9 +61,10 @@ class Runner(ABC):
 
     can_cancel = False
 
-    def __init__(self, handle: Callable[[Work], Any], *, count: int, on_ended: Callable[[], None]) -> None:
-        """`on_ended` is called, in the handler's thread, when `take_ended` has something new."""
-        self._handle, self._count, self._on_ended = handle, count, on_ended
+    def __init__(self, duty: Duty) -> None:
+        self._handle, self._conclude, self._on_ended = duty.handle, duty.conclude, duty.on_ended
+        self._host, self._count = duty.host, duty.count
+        self._context = contextvars.copy_context()
         self.waiting: deque[Work] = deque()
         self.running: dict[int, Running] = {}
         """The calls in progress, by the `id` of their work."""
@@ -72,7 +92,7 @@ class Runner(ABC):
         return [self._ended.popleft() for _ in range(len(self._ended))]
 
     def abandon(self, running: Running) -> bool:
-        """Gives the call's place to other work, and ignores its result. Returns False if it has just ended."""
+        """Cancels the call, gives its place to other work, and ignores its result. Returns False if it has ended."""
         key = id(running[0])
         self.lost.add(key)
         if self.running.pop(key, None) is None:
@@ -81,24 +101,38 @@ class Runner(ABC):
         self._replace(running)
         return True
 
+    def has_ended(self, running: Running) -> bool:
+        """Returns whether nothing of an abandoned call runs any more."""
+        return id(running[0]) not in self.lost and offloads.have_ended(running[3])
+
     def is_in_handler(self) -> bool:
         """Returns whether the calling thread or task is that of a running handler."""
         callers: list[object] = [threading.get_ident()]
         with suppress(RuntimeError):  # This thread has no event loop.
             callers.append(asyncio.current_task())
-        return any(place in callers for _, _, place in self.running.copy().values())
+        return any(place in callers for _, _, place, _ in self.running.copy().values())
 
     def stack(self, running: Running) -> traceback.StackSummary:
         """Returns where the handler is, the outermost frame first, and without the client's own frames."""
         frames = [each for each in self._frames(running) if not each.f_code.co_filename.startswith(OWN_FOLDER)]
         return traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames)
 
-    def cancel(self, running: Running) -> None:  # noqa: B027 (a thread can't be cancelled)
+    def cancel(self, running: Running) -> None:
         """Asks the handler to end."""
+        for job in jobs_of(running[0]):
+            vars(job)["is_cancelled"] = True
 
     def blocked_s(self) -> float:
-        """Returns for how long it has been impossible to replace an abandoned call."""
+        """Returns for how long no handler could start or go on, as far as the earlier calls of this method show."""
         return 0.0
+
+    def is_executing(self, running: Running) -> bool:  # noqa: ARG002
+        """Returns whether the call has a thread at this moment. A task that awaits something has none."""
+        return True
+
+    def has_been_told(self, running: Running) -> bool:  # noqa: ARG002
+        """Returns whether an abandoned call has had the chance to end."""
+        return True
 
     def close(self) -> None:
         self.is_stopped = True
@@ -115,14 +149,16 @@ class Runner(ABC):
 
     def _end(self, work: Work, error: BaseException | None) -> bool:
         """Reports the result of a call, unless it was abandoned. Returns whether it did."""
-        if self.running.pop(id(work), None) is None:
+        is_wanted = self.running.pop(id(work), None) is not None
+        if is_wanted:
+            self._host.ended(work, error)
+            self._ended.append((work, error))
+        else:
             self.lost.discard(id(work))
-            return False
-        self._ended.append((work, error))
         if not self._is_engine_called:
             self._is_engine_called = True
             self._on_ended()
-        return True
+        return is_wanted
 
 
 class Threads(Runner):
@@ -132,12 +168,12 @@ class Threads(Runner):
     handler that returns at once causes no thread switch.
     """
 
-    def __init__(self, handle: Callable[[Work], Any], *, count: int, on_ended: Callable[[], None]) -> None:
-        super().__init__(handle, count=count, on_ended=on_ended)
+    def __init__(self, duty: Duty) -> None:
+        super().__init__(duty)
         self._calls: SimpleQueue[bool] = SimpleQueue()
         """Idle threads wait here. False ends them."""
         self._idle: deque[None] = deque()
-        self._unstarted: deque[None] = deque([None] * count)
+        self._unstarted: deque[None] = deque([None] * duty.count)
         """These two are counters that threads can lower without a lock."""
         self._is_thread_called = False
 
@@ -157,7 +193,8 @@ class Threads(Runner):
                 self._unstarted.pop()
                 self._start_thread()
 
-    def _replace(self, running: Running) -> None:  # noqa: ARG002
+    def _replace(self, running: Running) -> None:
+        self.cancel(running)
         if not self.is_stopped:
             self._calls.put(True)
             self._start_thread()
@@ -170,6 +207,7 @@ class Threads(Runner):
 
     def _serve(self) -> None:
         thread_id = threading.get_ident()
+        no_offloads: Offloads = {}
         while self._calls.get():
             self._is_thread_called = False
             while not self.is_stopped:
@@ -177,18 +215,23 @@ class Threads(Runner):
                     work = self.waiting.popleft()
                 except IndexError:
                     break
-                self.running[id(work)] = work, time.monotonic(), thread_id
-                error: BaseException | None = None
-                try:
-                    if not self._is_thread_called:
-                        self._call()
-                    self._handle(work)
-                except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
-                    error = _as_outcome(raised)
-                if not self._end(work, error):
+                now = time.monotonic()
+                self._host.started(work, now)
+                self.running[id(work)] = work, now, thread_id, no_offloads
+                if not self._end(work, self._context.copy().run(self._outcome_of, work)):
                     return
+                del work
             self._idle.append(None)
         self._calls.put(False)
+
+    def _outcome_of(self, work: Work) -> Exception | None:
+        try:
+            if not self._is_thread_called:
+                self._call()
+            self._handle(work)
+        except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
+            return self._conclude(work, _as_outcome(raised))
+        return self._conclude(work, None) if type(work) is list or "failure" in work.__dict__ else None
 
 
 class Tasks(Runner):
@@ -196,21 +239,37 @@ class Tasks(Runner):
 
     can_cancel = True
 
-    def __init__(self, handle: Callable[[Work], Any], *, count: int, on_ended: Callable[[], None]) -> None:
-        super().__init__(handle, count=count, on_ended=on_ended)
-        self._loop, self._context = asyncio.get_running_loop(), contextvars.copy_context()
+    def __init__(self, duty: Duty) -> None:
+        super().__init__(duty)
+        self._loop = asyncio.get_running_loop()
+        offloads.follow(self._loop)
+        self._common: Offloads | None = None if duty.has_time_limit else {}
+        """Without a time limit, only a stop gives calls up, and all at once. Their offloads need not be told apart."""
+        self._context.run(offloads.current.set, self._common)
         self._thread_id = threading.get_ident()
         self._tasks: set[asyncio.Task[None]] = set()
         """The tasks that occupy one of the `count` places. Only the handler's loop uses this."""
         self._abandoned: set[asyncio.Task[None]] = set()
         self._is_loop_called = False
-        self._blocked_since = math.inf
+        self._asked_at = math.inf
+        """When the loop was asked for a sign of life that it has not given yet."""
 
     def cancel(self, running: Running) -> None:
+        super().cancel(running)
         self._in_loop(running[2].cancel)
 
     def blocked_s(self) -> float:
-        return max(time.monotonic() - self._blocked_since, 0.0)
+        now, asked_at = time.monotonic(), self._asked_at
+        if asked_at == math.inf:
+            self._asked_at = now
+            self._in_loop(setattr, self, "_asked_at", math.inf)
+        return max(now - asked_at, 0.0)
+
+    def is_executing(self, running: Running) -> bool:
+        return bool(running[2].get_coro().cr_running)
+
+    def has_been_told(self, running: Running) -> bool:
+        return running[2] not in self._tasks
 
     def _call(self) -> None:
         if self.waiting and not self._is_loop_called:
@@ -219,14 +278,12 @@ class Tasks(Runner):
 
     def _replace(self, running: Running) -> None:
         def replace(task: asyncio.Task[None]) -> None:
-            self._blocked_since = math.inf
             self._tasks.discard(task)
             self._abandoned.add(task)  # The loop keeps only a weak reference to a task.
             task.add_done_callback(self._abandoned.discard)
-            task.cancel()
             self._start_tasks()
 
-        self._blocked_since = min(self._blocked_since, time.monotonic())
+        self.cancel(running)
         self._in_loop(replace, running[2])
 
     def _frames(self, running: Running) -> list[FrameType]:
@@ -264,19 +321,25 @@ class Tasks(Runner):
         if work is None:
             self._leave(task)
             return
-        self.running[id(work)] = work, time.monotonic(), task
+        now = time.monotonic()
+        if (own := self._common) is None:
+            offloads.current.set(own := {})
+        self._host.started(work, now)
+        self.running[id(work)] = work, now, task, own
         error: BaseException | None = None
         try:
             await self._handle(work)
+            if type(work) is list or "failure" in work.__dict__:
+                self._conclude(work, None)
         except asyncio.CancelledError:
             # A release would redeliver the message at once and forever, because it does not count as a failure.
-            is_meant = self.is_stopped or task.cancelling()
-            error = Released() if is_meant else RuntimeError("the handler awaited something that was cancelled")
+            stray = RuntimeError("the handler awaited something that was cancelled")
+            error = Released() if self.is_stopped or task.cancelling() else self._conclude(work, stray)
         except BaseException as raised:
             if isinstance(raised, KeyboardInterrupt) and _may_be_ctrl_c():
                 error = Released()
                 raise
-            error = _as_outcome(raised)
+            error = self._conclude(work, _as_outcome(raised))
         finally:
             if self._end(work, error):
                 self._leave(task)

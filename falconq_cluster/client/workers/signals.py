@@ -22,6 +22,11 @@ class StopSignals:
         self.second: int | None = None
         """The number of the second signal, once it has come."""
 
+    @property
+    def has_come(self) -> bool:
+        """Whether there was a signal."""
+        return self._first_at is not None
+
     def __call__(self, number: int, _frame: object) -> None:
         if os.getpid() != self._process_id:  # A process that a handler has forked must end as any other does.
             signal.signal(number, signal.SIG_DFL)

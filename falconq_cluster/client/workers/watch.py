@@ -1,22 +1,33 @@
-"""Watches a worker's running handlers: it logs long ones, and abandons those that exceed the time limit."""
+"""Watches a worker's running handlers: it logs long ones, and gives up those that exceed the time limit or a stop.
+
+A call that was given up is cancelled, and its outcome is fixed. Under a supervisor, that outcome is held back until the
+call's work has ended, so that a job never runs beside its own retry. Without one, nothing can end the work, so the
+delivery fails at its time limit, and the work is counted for as long as it goes on.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import PurePath
 from traceback import StackSummary
+from typing import Any
 
 from falconq_cluster.client.tracebacks import Frame, format_frames
-from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.job import Work, jobs_of
+from falconq_cluster.client.workers.offloads import waits_behind
 from falconq_cluster.client.workers.options import WorkerOptions
-from falconq_cluster.client.workers.outcomes import Failed
-from falconq_cluster.client.workers.runners import Ended, Runner, Running, Work
+from falconq_cluster.client.workers.outcomes import Failed, Released
+from falconq_cluster.client.workers.runners import Ended, Runner, Running
 
 log = logging.getLogger("falconq.client")
 
 LOOK_S_MIN, LOOK_S_MAX = 0.01, 0.25
+CANCEL_S = 2.0
+"""How long a cancelled handler may clean up."""
 BLOCKED_S_MIN = 5.0
 """An event loop counts as lost if it stays blocked for this long, and for another time limit, after the first."""
 NAMED_MAX = 5
@@ -27,66 +38,162 @@ class HandlersStuck(RuntimeError):
     """A worker has stopped, because too many of its handlers did not end after their time limit. Restart it."""
 
 
+@dataclass(slots=True)
+class GivenUp:
+    """A call that was cancelled, and whose work has not ended."""
+
+    running: Running
+    outcome: Failed | Released
+    at: float
+    is_pending: bool = True
+    """Whether the engine has yet to get the outcome."""
+
+
 class Watch:
     """The engine calls `look` every `interval_s`."""
 
-    def __init__(self, runner: Runner, topic: str, options: WorkerOptions) -> None:
-        self._runner, self._topic, self._options = runner, topic, options
+    def __init__(self, runner: Runner, host: Host[Any], topic: str, options: WorkerOptions) -> None:
+        self._runner, self._host, self._topic, self._options = runner, host, topic, options
         shortest_s = min(options.warn_after_s, options.time_limit_s or options.warn_after_s)
         self.interval_s = min(max(shortest_s / 10, LOOK_S_MIN), LOOK_S_MAX)
-        self._warned: dict[int, Running] = {}
-        """The calls that were logged, by the `id` of their work, each with the time at which to log it again."""
+        self.given_up: list[GivenUp] = []
+        self._warned: dict[int, tuple[float, float]] = {}
+        """The calls that were logged, by the `id` of their work: their start, and when to log them again."""
+        self._is_starved = False
+        """Whether a job has waited in vain for a pool that calls which were given up occupy."""
+
+    @property
+    def pending_count(self) -> int:
+        """The number of jobs whose outcomes are held back."""
+        return sum(len(jobs_of(each.running[0])) for each in self.given_up if each.is_pending)
+
+    @property
+    def is_patient(self) -> bool:
+        """Whether an outcome is held back for a call that still has time to clean up."""
+        return any(each.is_pending and time.monotonic() - each.at < CANCEL_S for each in self.given_up)
 
     def look(self) -> list[Ended]:
-        """Returns the work that has now failed by its time limit."""
+        """Gives up the calls that have reached their time limit, and returns the outcomes that are now due."""
         now, limit_s = time.monotonic(), self._options.time_limit_s
         running = self._runner.running.copy()
         self._log_long(running, now)
-        if limit_s is None:
-            return []
-        late = [(each, self._runner.stack(each)) for each in running.values() if now - each[1] >= limit_s]
-        return [(each[0], self._failure(each, stack)) for each, stack in late if self._runner.abandon(each)]
+        due: list[Ended] = []
+        if limit_s is not None and running:
+            is_blocked = self._runner.blocked_s() > limit_s / 2
+            for each in running.values():
+                if now - each[1] >= limit_s:
+                    self._end_late(each, running.values(), is_blocked=is_blocked)
+                    due += [] if self._host.is_supervised else self.take_pending()
+        return due
+
+    def give_up(self, running: Running, outcome: Failed | Released) -> bool:
+        """Returns False if the call has just ended by itself."""
+        if is_abandoned := self._runner.abandon(running):
+            self.given_up.append(GivenUp(running, outcome, time.monotonic()))
+        return is_abandoned
+
+    def take_ended(self) -> list[Ended]:
+        """Forgets the calls whose work has ended, and returns the outcomes that were held back for them."""
+        ended = [each for each in self.given_up if self._runner.has_ended(each.running)]
+        for each in ended:
+            self.given_up = [other for other in self.given_up if other is not each]
+            if isinstance(each.outcome, Failed):
+                text = "The handler of topic %s has ended for %s, %.1f s after it was cancelled. Its result is ignored."
+                log.warning(text, self._topic, _named(each.running[0]), time.monotonic() - each.at)
+        return self._outcomes(ended)
+
+    def take_pending(self) -> list[Ended]:
+        """Returns the outcomes that are held back, although their work goes on."""
+        return self._outcomes(self.given_up)
+
+    def verdicts(self) -> dict[str, Failed | Released]:
+        """Returns the outcomes that are held back, by lease. A task that can't run may be no culprit, and has none."""
+        runner = self._runner
+        return {
+            job.lease.id: each.outcome
+            for each in self.given_up
+            if isinstance(each.outcome, Released)
+            or runner.has_been_told(each.running)
+            or runner.is_executing(each.running)
+            for job in jobs_of(each.running[0])
+        }
 
     def stuck(self) -> HandlersStuck | None:
-        """Returns the error if the worker can't or shouldn't go on replacing its handlers."""
-        count, limit_s = len(self._runner.lost), self._options.time_limit_s or 0
+        """Returns the error if the worker can't or shouldn't go on in this process."""
+        count, of_topic = len(self.given_up), f"of topic {self._topic}"
+        if not count:
+            return None
+        waited_s = time.monotonic() - self.given_up[0].at
+        if self._host.is_supervised:
+            name = _named(self.given_up[0].running[0])
+            is_over = waited_s > CANCEL_S
+            return HandlersStuck(f"the work of {name} {of_topic} goes on after its time limit") if is_over else None
         if count > self._options.concurrency:
-            return HandlersStuck(f"{count} handlers of topic {self._topic} still run after their time limit")
-        if self._runner.blocked_s() > max(limit_s, BLOCKED_S_MIN):
-            return HandlersStuck(f"the event loop of the handlers of topic {self._topic} stays blocked")
+            return HandlersStuck(f"{count} handlers {of_topic} still run after their time limit")
+        if self._is_starved:
+            return HandlersStuck(f"calls that handlers {of_topic} have left after their time limit fill a pool")
+        if min(self._runner.blocked_s(), waited_s) > max(self._options.time_limit_s or 0, BLOCKED_S_MIN):
+            return HandlersStuck(f"the event loop of the handlers {of_topic} stays blocked")
         return None
 
     def described(self, running: Iterable[Running]) -> str:
         """Returns the ids, ages and places of the oldest few of these calls."""
         now, oldest = time.monotonic(), sorted(running, key=lambda each: each[1])
         texts = [
-            f"{_named(each[0])} for {now - each[1]:.0f} s in {_place(self._runner.stack(each))}"
+            f"{_named(each[0])} for {now - each[1]:.0f} s in {place_of(_frames(self._runner.stack(each)))}"
             for each in oldest[:NAMED_MAX]
         ]
         return "; ".join(texts) + (f"; and {len(oldest) - NAMED_MAX} more" if len(oldest) > NAMED_MAX else "")
 
     def _log_long(self, running: dict[int, Running], now: float) -> None:
         """A call is logged again each time its age has doubled."""
-        self._warned = {key: each for key, each in self._warned.items() if key in running}
+        self._warned = {
+            key: each for key, each in self._warned.items() if key in running and running[key][1] == each[0]
+        }
         due = [
             each
             for key, each in running.items()
             if now >= (self._warned[key][1] if key in self._warned else each[1] + self._options.warn_after_s)
         ]
         if due:
-            self._warned |= {id(work): (work, now + now - started_at, None) for work, started_at, _ in due}
+            self._warned |= {id(work): (started_at, now + now - started_at) for work, started_at, _, _ in due}
             log.warning("Handlers of topic %s take long: %s.", self._topic, self.described(due))
 
-    def _failure(self, running: Running, stack: StackSummary) -> Failed:
-        what = f"exceeded its time limit of {self._options.time_limit_s:g} s"
-        lines = "".join(stack.format()).rstrip()
-        log.error("The handler of topic %s %s for %s. It is here:\n%s", self._topic, what, _named(running[0]), lines)
-        frames = [Frame(each.filename, each.lineno or 0, each.name) for each in stack]
-        return Failed(f"the handler {what} in {_place(stack)}", traceback=format_frames(frames))
+    def _end_late(self, running: Running, neighbours: Iterable[Running], *, is_blocked: bool) -> None:
+        """Fails a call that has reached its time limit, or releases it if another job has held it up."""
+        runner, name, limit_s = self._runner, _named(running[0]), self._options.time_limit_s or 0
+        lost = [each.running for each in self.given_up]
+        is_starved = any(waits_behind(running[3], each[3]) for each in lost)
+        is_shut_out = (
+            is_blocked and not runner.is_executing(running) and any(map(runner.is_executing, [*neighbours, *lost]))
+        )
+        self._is_starved |= is_starved
+        if is_starved or is_shut_out:
+            if self.give_up(running, Released()):
+                text = "The worker of topic %s releases %s at its time limit, because another job has blocked its %s."
+                log.warning(text, self._topic, name, "pool" if is_starved else "event loop")
+            return
+        stack = runner.stack(running)
+        if self.give_up(running, time_limit_failure(limit_s, _frames(stack))):
+            text = "The handler of topic %s exceeded its time limit of %g s for %s. It is here:\n%s"
+            log.error(text, self._topic, limit_s, name, "".join(stack.format()).rstrip())
+
+    def _outcomes(self, calls: Iterable[GivenUp]) -> list[Ended]:
+        pending = [each for each in calls if each.is_pending]
+        for each in pending:
+            each.is_pending = False
+            self._host.ended(each.running[0], each.outcome)
+        return [(each.running[0], each.outcome) for each in pending]
 
 
-def jobs_of(work: Work) -> Sequence[Job]:
-    return work if type(work) is list else (work,)
+def time_limit_failure(limit_s: float, frames: list[Frame]) -> Failed:
+    """Returns the outcome of a handler that has reached its time limit in these frames, the outermost first."""
+    text = f"the handler exceeded its time limit of {limit_s:g} s in {place_of(frames)}"
+    return Failed(text, traceback=format_frames(frames))
+
+
+def _frames(stack: StackSummary) -> list[Frame]:
+    return [Frame(each.filename, each.lineno or 0, each.name) for each in stack]
 
 
 def _named(work: Work) -> str:
@@ -94,9 +201,9 @@ def _named(work: Work) -> str:
     return f"message {first.id}" + (f" and {len(others)} more" if others else "")
 
 
-def _place(stack: StackSummary) -> str:
+def place_of(frames: list[Frame]) -> str:
     """Returns the innermost frames, which show what the handler waits for, and the outermost, which are its own."""
-    texts = [f"{each.name} ({PurePath(each.filename).name}:{each.lineno})" for each in reversed(stack)]
+    texts = [f"{each.function} ({PurePath(each.filename).name}:{each.line_number})" for each in reversed(frames)]
     if len(texts) > 2 * FRAMES_AT_EACH_END:
         texts[FRAMES_AT_EACH_END:-FRAMES_AT_EACH_END] = ["..."]
     return ", called from ".join(texts) or "an unknown place"

@@ -37,9 +37,11 @@ class Worker(BaseWorker[Body]):
         handling: Handling | None = None,
     ) -> None:
         nodes = Nodes(urls, now=time.monotonic, chance=random.SystemRandom().random)
-        ask = AsyncTransport(nodes, credentials, direct=direct).ask
+        transport = AsyncTransport(nodes, credentials, direct=direct)
         handling = handling or Handling()
-        super().__init__(Plan(ask, nodes.names, topic, consumer, options, timeout_s, TIMEOUT_S, handling))
+        super().__init__(
+            Plan(transport.ask, nodes.names, topic, consumer, options, timeout_s, TIMEOUT_S, handling, transport)
+        )
 
     def stop(self, *, wait: bool = False) -> None:
         """Ends `run` or `drain` once the running handlers finish. Any thread may call it, also before `run`.
@@ -68,7 +70,4 @@ class Worker(BaseWorker[Body]):
         return self._work((), is_draining=True)
 
     def _work(self, signals: Iterable[signal.Signals], *, is_draining: bool) -> int:
-        try:
-            return asyncio.run(run_workers([self], signals, is_draining=is_draining))
-        finally:
-            self._is_stopped = False
+        return asyncio.run(run_workers([self], signals, is_draining=is_draining))

@@ -5,7 +5,7 @@ A program gets one argument, a JSON object:
 | field | meaning |
 |---|---|
 | `url`, `topic`, `consumer` | What the worker pulls from. |
-| `mode` | `run` or `drain`. |
+| `mode` | `run`, `drain`, or `twice`, which runs the same worker again after its first run. |
 | `options` | `concurrency`, `leaseMs`, `waitMs`, `stopTimeoutMs`, `timeLimitMs`, `warnAfterMs`, `leaseAhead`, `name`. |
 | `timeoutMs` | The client's timeout, if it is not the default. |
 | `tokenCalls` | If present, the token is a function. Its first calls do what this list says: `raise` or `hang`. |
@@ -15,10 +15,13 @@ It prints one JSON object on each line, whose `event` is one of these:
 
 | event | when | other fields |
 |---|---|---|
-| `started`, `ended` | A handler begins, and it is about to return. | the message's `name` |
+| `started`, `ended` | A handler begins, and it is about to return. | the message's `name`, and at first the `tenant` |
+| `told`, `freed` | The step `heed` has ended, and the variable of `keep` was freed. | none |
 | `blocking` | A handler begins the step `block`. | none |
-| `log` | The worker logs something, at level `info` or above. | `level` (`info`, `warn` or `error`), `text` |
+| `log` | The worker logs at level `info` or above. | `level` (`info`, `warn` or `error`), `text`, `tenant` |
 | `returned` | `run` or `drain` has returned. | the `count` that `drain` has returned |
+
+The `tenant` is a variable of the context, and `nobody` when the worker starts.
 
 SIGINT and SIGTERM stop the worker in the way that the manual shows. The line `stop` on the standard input makes the
 program wait for `stop`, and then end its process at once with code 0. If `run` raises, the exit code is not 0.
@@ -32,6 +35,13 @@ A message is `{"name": …, "steps": [[step, argument], …]}`, and its handler 
 | `wait` | waits for the gate, lets other handlers run, and can be cancelled if the language allows it. |
 | `hang` | waits for the gate in a function named `hang`, lets other handlers run, and ignores cancellation. |
 | `freeze` | waits for the gate in a function named `freeze`, without yielding to the event loop. |
+| `offload` | waits for a thread of a pool, which waits for the gate. |
+| `heed` | waits until the job says that it is cancelled, and goes on. |
+| `tenant` | sets the tenant. |
+| `keep` | has a variable that reports when it is freed. |
+| `stop` | stops its worker. |
+| `die` | kills its process. |
+| `give` | will return an exception: `retry`, `postpone`, `reject` or `error`. |
 | `exit` | calls the language's function that ends a program by an exception, with code 0. |
 | `raise` | raises the oddity with this number, from 0 to `ODDITY_COUNT - 1`. Each language has its own list. |
 | `return` | will return this JSON value. Without such a step, it returns nothing. |
@@ -44,6 +54,8 @@ A message is `{"name": …, "steps": [[step, argument], …]}`, and its handler 
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
 import threading
 from collections import Counter
@@ -63,6 +75,14 @@ ODDITY_COUNT = 6
 ODD_RESULT_COUNT = 3
 NO_RETRY = {"retry": {"minMs": 3_600_000, "maxMs": 3_600_000}}
 """A failed message stays away for the rest of the scenario."""
+
+
+def children_of(process_id: int) -> list[int]:
+    found = []
+    for each in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            found += [int(each.parent.name)] * (int(each.read_bytes().rpartition(b")")[2].split()[1]) == process_id)
+    return found
 
 
 class Program:
@@ -118,7 +138,11 @@ class Program:
 
     def close(self) -> None:
         """Ends the process, and prints what pytest shows if the scenario has failed."""
+        children = children_of(self.process.pid) if self.process.poll() is None else []
         self.process.kill()
+        for child in children:  # Those of a supervisor would first let their handlers finish.
+            with suppress(ProcessLookupError):
+                os.killpg(child, signal.SIGKILL)
         self.exit_code()
         with suppress(OSError), self.process:
             print(*self._events[-60:], self._errors.read_text()[-4000:], sep="\n")

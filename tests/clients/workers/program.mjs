@@ -1,21 +1,27 @@
 // The TypeScript worker of the scenarios: `node program.mjs ARGUMENT`. harness.py describes what it does.
 
+import { AsyncLocalStorage } from "node:async_hooks";
+import { once } from "node:events";
 import { existsSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, RejectMessage } from "falconq-cluster";
+import { Client, Postpone, RejectMessage, RetryLater } from "falconq-cluster";
 
 const { url, topic, consumer, mode, options, timeoutMs, tokenCalls, gate } = JSON.parse(process.argv[2]);
 const POLL_MS = 20;
+const tenants = new AsyncLocalStorage();
+const tenant = () => tenants.getStore() ?? "nobody";
 
 const revoked = Proxy.revocable({}, {});
 revoked.revoke();
 const circular = new AggregateError([], "\ud83d\0".repeat(100_000));
 circular.cause = circular;
 const ODDITIES = [undefined, "", Symbol("odd"), Object.create(null), revoked.proxy, circular];
-const ODD_RESULTS = [circular, new Map(), NaN];
+const loop = [];
+loop.push(loop);
+const ODD_RESULTS = [loop, new Map(), NaN];
 
 const report = (event, fields) => writeSync(1, `${JSON.stringify({ event, ...fields })}\n`);
-const log = (level) => (text) => report("log", { level, text });
+const log = (level) => (text) => report("log", { level, text, tenant: tenant() });
 const block = (ms) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
 
 async function token() {
@@ -31,6 +37,9 @@ function origin(depth, fail) {
 }
 
 const results = { return: (value) => value, large: (count) => "x".repeat(count), odd: (number) => ODD_RESULTS[number] };
+const GIVEN = { retry: new RetryLater(3_600_000), reject: new RejectMessage("it is hopeless"), error: new Error("it has failed") };
+GIVEN.postpone = new Postpone(50);
+results.give = (kind) => GIVEN[kind];
 
 const steps = {
   sleep: (ms) => sleep(ms),
@@ -47,6 +56,12 @@ const steps = {
   freeze() {
     while (!existsSync(gate)) block(POLL_MS);
   },
+  async heed(_, signal) {
+    await once(signal, "abort");
+    report("told");
+  },
+  tenant: (name) => tenants.enterWith(name),
+  die: () => process.kill(process.pid, "SIGKILL"),
   raise(number) {
     throw ODDITIES[number];
   },
@@ -55,7 +70,7 @@ const steps = {
 };
 
 async function handle({ message, signal }) {
-  report("started", { name: message.name });
+  report("started", { name: message.name, tenant: tenant() });
   let result;
   for (const [step, argument] of message.steps) {
     if (step in results) result = results[step](argument);

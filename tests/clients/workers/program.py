@@ -1,4 +1,7 @@
-"""The Python worker of the scenarios: `program.py threads|asyncio ARGUMENT`. harness.py describes what it does."""
+"""The Python worker of the scenarios: `program.py threads|asyncio ARGUMENT`. harness.py describes what it does.
+
+With `supervised` before the kind, it runs under `falconq worker`.
+"""
 
 import asyncio
 import json
@@ -8,14 +11,23 @@ import signal
 import sys
 import threading
 import time
+import weakref
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 
-from falconq_cluster.client import AsyncClient, Client, RejectMessage
+from falconq_cluster.client import AsyncClient, Client, Postpone, RejectMessage, RetryLater
+from falconq_cluster.supervisor import command
 
-KIND, ARGUMENT = sys.argv[1], json.loads(sys.argv[2])
+KIND, ARGUMENT = sys.argv[-2], json.loads(sys.argv[-1])
+TENANT = ContextVar("tenant", default="nobody")
+POOL = ThreadPoolExecutor(100)
+GIVEN = {"retry": RetryLater(3600), "reject": RejectMessage("it is hopeless"), "error": ValueError("it has failed")}
 GATE = Path(ARGUMENT["gate"])
+GIVEN["postpone"] = Postpone(0.05)
 POLL_S = 0.02
+WORKERS = []
 NAMES = {"concurrency": "concurrency", "leaseMs": "lease_ms", "waitMs": "wait_ms", "leaseAhead": "lease_ahead"}
 NAMES["name"] = "name"
 SECONDS = {"stopTimeoutMs": "stop_s", "timeLimitMs": "time_limit_s", "warnAfterMs": "warn_after_s"}
@@ -49,6 +61,7 @@ def origin(depth, error):
 
 def result_of(job):
     makers = {"return": lambda value: value, "large": lambda count: "x" * count, "odd": ODD_RESULTS.__getitem__}
+    makers["give"] = GIVEN.get
     return next((makers[step](*arguments) for step, *arguments in job.message["steps"] if step in makers), None)
 
 
@@ -58,7 +71,8 @@ def report(event, **fields):
 
 class Log(logging.Handler):
     def emit(self, record):
-        report("log", level=record.levelname.lower().removesuffix("ing"), text=record.getMessage())
+        level = record.levelname.lower().removesuffix("ing")
+        report("log", level=level, text=record.getMessage(), tenant=TENANT.get())
 
 
 def token():
@@ -88,17 +102,39 @@ def take(step, argument=None):
         origin(argument, ValueError("it has failed"))
     elif step == "reject":
         origin(0, RejectMessage("it is hopeless"))
-    elif step not in ("return", "large", "odd"):
+    elif step == "offload":
+        POOL.submit(freeze).result()
+    elif step == "tenant":
+        TENANT.set(argument)
+    elif step == "stop":
+        WORKERS[0].stop()
+    elif step == "die":
+        os.kill(os.getpid(), signal.SIGKILL)
+    elif step not in ("return", "large", "odd", "give", "keep"):
         freeze()
+
+
+def begin(job):
+    """Returns the variable of the step `keep`."""
+    report("started", name=job.message["name"], tenant=TENANT.get())
+    if ["keep"] in job.message["steps"]:
+        weakref.finalize(kept := threading.Event(), report, "freed").atexit = False
+        return kept
+    return None
 
 
 def handle(job):
     def hang():
         freeze()
 
-    report("started", name=job.message["name"])
+    _kept = begin(job)
     for step in job.message["steps"]:
-        hang() if step == ["hang"] else take(*step)
+        if step == ["heed"]:
+            while not job.is_cancelled:
+                time.sleep(POLL_S)
+            report("told")
+        else:
+            hang() if step == ["hang"] else take(*step)
     report("ended", name=job.message["name"])
     return result_of(job)
 
@@ -115,10 +151,17 @@ async def hang():
 
 
 async def handle_async(job):
-    report("started", name=job.message["name"])
+    _kept = begin(job)
     for step, *arguments in job.message["steps"]:
         if step == "sleep":
             await asyncio.sleep(arguments[0] / 1000)
+        elif step == "offload":
+            await asyncio.to_thread(freeze)
+        elif step == "heed":
+            while not job.is_cancelled:
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(POLL_S)
+            report("told")
         elif step in ("wait", "hang"):
             await (wait() if step == "wait" else hang())
         else:
@@ -132,7 +175,13 @@ def worker_of(kind):
     client = kind(ARGUMENT["url"], token=token if "tokenCalls" in ARGUMENT else None, timeout_s=timeout_s)
     options = {NAMES[name]: value for name, value in ARGUMENT["options"].items() if name in NAMES}
     options |= {SECONDS[name]: value / 1000 for name, value in ARGUMENT["options"].items() if name not in NAMES}
-    return client.worker(ARGUMENT["topic"], ARGUMENT["consumer"], **options)
+    WORKERS.append(worker := client.worker(ARGUMENT["topic"], ARGUMENT["consumer"], **options))
+    worker.handler(handle if kind is Client else handle_async)
+    return worker
+
+
+def supervised():
+    return worker_of(Client if KIND == "threads" else AsyncClient)
 
 
 def when_told_to_stop(stop):
@@ -146,23 +195,26 @@ def when_told_to_stop(stop):
 
 def main():
     worker = worker_of(Client)
-    worker.handler(handle)
     when_told_to_stop(lambda: worker.stop(wait=True))
-    report("returned", count=worker.drain() if ARGUMENT["mode"] == "drain" else worker.run())
+    for _ in range(1 + (ARGUMENT["mode"] == "twice")):
+        report("returned", count=worker.drain() if ARGUMENT["mode"] == "drain" else worker.run())
 
 
 async def main_async():
     worker, loop = worker_of(AsyncClient), asyncio.get_running_loop()
-    worker.handler(handle_async)
 
     async def stop():
         await worker.stop()
         os._exit(0)
 
     when_told_to_stop(lambda: asyncio.run_coroutine_threadsafe(stop(), loop).result())
-    work = worker.drain() if ARGUMENT["mode"] == "drain" else worker.run(signals=[signal.SIGINT, signal.SIGTERM])
-    report("returned", count=await work)
+    for _ in range(1 + (ARGUMENT["mode"] == "twice")):
+        work = worker.drain() if ARGUMENT["mode"] == "drain" else worker.run(signals=[signal.SIGINT, signal.SIGTERM])
+        report("returned", count=await work)
 
 
 logging.basicConfig(level=logging.INFO, handlers=[Log()])
-main() if KIND == "threads" else asyncio.run(main_async())
+if __name__ == "__main__":
+    if sys.argv[1] == "supervised":
+        sys.exit(command.main(["program:supervised"]))
+    main() if KIND == "threads" else asyncio.run(main_async())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import shutil
 import signal
 import socket
@@ -22,10 +23,9 @@ from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 HERE = Path(__file__).parent
-KINDS = ("threads", "asyncio", "typescript")
+SUPERVISED = ("supervised_threads", "supervised_asyncio")
+KINDS = ("threads", "asyncio", "typescript", *SUPERVISED)
 """Each has a fixture `NAME_program`, which returns a command and its working directory."""
-IMPOSSIBLE = {("typescript", "test_a_handler_that_exits_fails_alone"): "`process.exit` raises no exception."}
-"""For a kind and a scenario, the reason why the language can't keep that promise."""
 LEASE_MS = 2_000
 NEVER_MS = 3_600_000
 _numbers = itertools.count()
@@ -41,6 +41,16 @@ def asyncio_program():
     return (sys.executable, str(HERE / "program.py"), "asyncio"), HERE
 
 
+@pytest.fixture
+def supervised_threads_program():
+    return (sys.executable, str(HERE / "program.py"), "supervised", "threads"), HERE
+
+
+@pytest.fixture
+def supervised_asyncio_program():
+    return (sys.executable, str(HERE / "program.py"), "supervised", "asyncio"), HERE
+
+
 @pytest.fixture(scope="module")
 def typescript_program(tmp_path_factory):
     project = install(tmp_path_factory.mktemp("typescript"))
@@ -53,9 +63,22 @@ def node(tmp_path_factory):
         yield started
 
 
+def not_for(*kinds, because):
+    """Marks a scenario that does not apply to these kinds of worker."""
+
+    def mark(scenario):
+        scenario.excluded = dict.fromkeys(kinds, because) | getattr(scenario, "excluded", {})
+        return scenario
+
+    return mark
+
+
+without_supervisor = not_for(*SUPERVISED, because="A supervisor ends the work, as test_supervisor.py shows.")
+own_program = not_for(*SUPERVISED, because="The command only runs a worker, once.")
+
+
 def pytest_generate_tests(metafunc):
-    scenario = metafunc.function.__name__
-    metafunc.parametrize("kind", [kind for kind in KINDS if (kind, scenario) not in IMPOSSIBLE])
+    metafunc.parametrize("kind", [kind for kind in KINDS if kind not in getattr(metafunc.function, "excluded", ())])
 
 
 @pytest.fixture
@@ -110,6 +133,7 @@ def test_a_token_function_that_fails_or_hangs_only_delays_the_worker(stage):
 # A handler's failure is that of its own delivery.
 
 
+@not_for("typescript", because="`process.exit` raises no exception.")
 def test_a_handler_that_exits_fails_alone(stage):
     stage.publish(["wait"], count=4)
     stage.publish(["exit"])
@@ -136,6 +160,7 @@ def test_whatever_a_handler_raises_fails_its_delivery_with_an_error(stage):
     assert worker.names("started") == Counter(stage.names)
 
 
+@without_supervisor
 def test_a_handler_beyond_its_time_limit_fails_and_is_replaced(stage):
     stage.publish(["hang"])
     worker = stage.start(concurrency=1, timeLimitMs=1_000)
@@ -147,6 +172,7 @@ def test_a_handler_beyond_its_time_limit_fails_and_is_replaced(stage):
     # The late end of the first handler changes nothing.
     stage.open_gate()
     worker.wait_for("the first handler has ended", lambda: worker.names("ended")["m0"])
+    worker.wait_for("its late end is logged", lambda: worker.logged("has ended for message"))
     worker.process.terminate()
     assert worker.exit_code() == 0
     seen = stage.consumer()
@@ -168,6 +194,7 @@ def test_a_handler_that_blocks_for_good_fails_at_its_time_limit(stage):
     assert "freeze" in stage.errors()
 
 
+@without_supervisor
 def test_a_worker_that_has_lost_more_handlers_than_its_concurrency_exits(stage):
     stage.publish(["hang"], count=10)
     worker = stage.start(concurrency=1, timeLimitMs=200)
@@ -175,6 +202,135 @@ def test_a_worker_that_has_lost_more_handlers_than_its_concurrency_exits(stage):
     seen = stage.consumer()
     assert seen.in_flight == 0
     assert 2 <= seen.failed <= len(worker.events("started"))
+
+
+def test_a_handler_is_told_of_its_time_limit_and_its_early_return_is_no_success(stage):
+    stage.publish(["heed"])
+    worker = stage.start(timeLimitMs=300)
+    worker.wait_for("the delivery has failed", lambda: stage.consumer().failed)
+    worker.wait_for("the handler was told", lambda: worker.events("told"))
+    assert "time limit" in stage.errors()
+    stage.publish()
+    worker.wait_for("the next job has ended", lambda: worker.names("ended")["m1"])
+    assert len(worker.logged("has started", levels=["info"])) == 1
+
+
+def test_a_handler_is_told_of_a_stop_that_it_outlasts_and_its_early_return_is_no_success(stage):
+    stage.publish(["heed"])
+    worker = stage.start(stopTimeoutMs=100)
+    worker.wait_for_starts(1)
+    worker.process.terminate()
+    assert worker.exit_code() == 0
+    stage.assert_released(1)
+
+
+@without_supervisor
+@not_for("typescript", because="It has no pools, and the program ends its own process.")
+def test_a_worker_whose_handlers_have_left_too_many_calls_in_a_pool_ends_its_process(stage):
+    stage.publish(["offload"], count=10)
+    worker = stage.start(concurrency=1, timeLimitMs=200)
+    assert worker.exit_code() != 0
+    assert stage.consumer().in_flight == 0
+
+
+@not_for("threads", "typescript", "supervised_threads", because="Only asyncio has a default pool.")
+def test_jobs_that_wait_for_a_pool_which_hung_calls_have_filled_do_not_fail(stage):
+    count = min(32, getattr(os, "process_cpu_count", os.cpu_count)() + 4)
+    stage.publish(["offload"], count=count)
+    worker = stage.start(concurrency=count + 1, timeLimitMs=1_000)
+    worker.wait_for_starts(count)
+    [sound] = stage.publish(["offload"])
+    worker.wait_for("it is released", lambda: worker.logged(sound, "releases"))
+    worker.wait_for("the worker gives up", lambda: worker.logged("The worker stops"))
+    stage.open_gate()
+    wait_for("the hung jobs have failed", lambda: stage.consumer().failed >= count and not stage.consumer().in_flight)
+    assert stage.consumer().failed == count
+
+
+@pytest.mark.parametrize(("given", "says"), [("retry", "retried"), ("reject", "hopeless"), ("error", "it has failed")])
+def test_a_returned_exception_counts_as_raised(stage, given, says):
+    stage.declare({"maxDeliveries": 1})
+    [job_id] = stage.publish(["give", given], is_kept=True)
+    stage.start()
+    with pytest.raises(JobFailed, match=says):
+        stage.client.wait(stage.topic, job_id)
+
+
+def test_the_log_of_a_failure_says_which_delivery_it_was_and_that_it_was_the_last(stage):
+    stage.declare({"maxDeliveries": 2, "retry": {"minMs": 0, "maxMs": 0}})
+    [job_id] = stage.publish(["fail", 0])
+    worker = stage.start()
+    worker.wait_for("both are logged", lambda: len(worker.logged(job_id, "failed")) == 2)
+    first, last = worker.logged(job_id, "failed")
+    assert ("1 of 2" in first, "dead" in first, "2 of 2" in last, "dead" in last) == (True, False, True, True)
+
+
+def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage):
+    stage.declare({"maxDeliveries": 3, "retry": {"minMs": 0, "maxMs": 0}})
+    stage.publish(["sleep", 300], count=2)
+    [killer] = stage.publish(["sleep", 100], ["die"])
+    stage.publish(["sleep", 300], count=2)
+    workers = [stage.start(leaseMs=LEASE_MS)]
+
+    def is_over():
+        seen = stage.consumer()
+        if workers[-1].process.poll() is not None and not seen.in_flight:  # A slow restart finds all the jobs due.
+            workers.append(stage.start(leaseMs=LEASE_MS))
+        return not seen.lag_count + seen.in_flight + seen.returned and stage.client.topic(stage.topic).dead_letter_count
+
+    wait_for("each job has succeeded or is dead", is_over)
+    assert [each.message["name"] for each in stage.client.dead_letters(stage.topic).dead_letters] == ["m2"]
+    assert any(each.logged(killer, "alone") for each in workers)
+
+
+def test_a_suspect_that_does_no_harm_runs_alone_only_once(stage):
+    stage.declare({"retry": {"minMs": 0, "maxMs": 0}})
+    [job_id] = stage.publish(["give", "postpone"])
+    for _ in range(2):
+        stage.client.pull(stage.topic, CONSUMER)[0].nack()
+    worker = stage.start()
+    worker.wait_for_starts(3)
+    assert len(worker.logged(job_id, "alone")) == 1
+
+
+def test_jobs_that_keep_failing_with_an_error_still_run_side_by_side(stage):
+    stage.declare({"retry": {"minMs": 0, "maxMs": 0}})
+    stage.publish(["wait"], count=3)
+    for _ in range(3):
+        pulled = stage.client.pull(stage.topic, CONSUMER, count=3)
+        stage.client.settle(stage.topic, CONSUMER, nack=[Nack(each.lease.id, error="refused") for each in pulled])
+    stage.start().wait_for_starts(3)
+
+
+# Nothing passes from one job to the next.
+
+
+def test_each_job_starts_from_the_same_context(stage):
+    for number in range(10):
+        stage.publish(["tenant", f"tenant {number}"])
+    worker = stage.start(concurrency=1)
+    stage.assert_each_ran_once(worker)
+    assert {each["tenant"] for each in worker.events("started")} == {"nobody"}
+
+
+@not_for("typescript", because="A store that a function enters is gone once its caller has awaited it.")
+def test_a_failure_is_logged_in_the_context_of_its_job(stage):
+    ids = {name: stage.publish(["tenant", name], ["wait"], ["fail", 0])[0] for name in ("ada", "grace", "edsger")}
+    worker = stage.start()
+    worker.wait_for_starts(3)
+    stage.open_gate()
+    worker.wait_for("all are logged", lambda: len(worker.logged("failed")) == 3)
+    assert all(ids[each["tenant"]] in each["text"] for each in worker.events("log") if each["level"] == "error")
+
+
+@not_for("typescript", because="JavaScript frees nothing at a known time.")
+@pytest.mark.parametrize("end", [["fail", 3], ["reject"], ["exit"], ["give", "error"]])
+def test_the_variables_of_a_failed_handler_are_freed(stage, end):
+    stage.publish(["keep"], end)
+    worker = stage.start()
+    worker.wait_for_starts(1)
+    stage.wait_until_settled(worker)
+    worker.wait_for("the variable is freed", lambda: worker.events("freed"))
 
 
 def test_a_failure_says_where_it_was_raised(stage):
@@ -220,6 +376,7 @@ def test_results_that_together_exceed_the_limit_of_a_request_are_all_stored(stag
     assert {stage.client.wait(stage.topic, each).result for each in ids} == {"x" * 60_000}
 
 
+@not_for(*SUPERVISED, because="The process is a child of the command.")
 def test_a_worker_names_itself_to_the_cluster(stage):
     [job_id] = stage.publish(["wait"])
     worker = stage.start(name="büro; v=2")
@@ -233,12 +390,30 @@ def test_a_worker_names_itself_to_the_cluster(stage):
 # Stops.
 
 
-@pytest.mark.parametrize("way", ["signal", "awaited"])
-def test_a_stop_says_what_it_waits_for_and_lets_it_finish(stage, way):
+@own_program
+@not_for("typescript", because="Its `stop` is documented to be for good.")
+def test_a_worker_that_was_stopped_can_run_again(stage):
+    stage.publish(["stop"])
+    worker = stage.start(mode="twice")
+    worker.wait_for("the first run has ended", lambda: worker.events("returned"))
+    stage.publish()
+    stage.assert_each_ran_once(worker)
+
+
+def test_a_stop_by_a_signal_says_what_it_waits_for_and_lets_it_finish(stage):
+    check_stop_lets_job_finish(stage, lambda worker: worker.process.send_signal(signal.SIGINT))
+
+
+@own_program
+def test_an_awaited_stop_says_what_it_waits_for_and_lets_it_finish(stage):
+    check_stop_lets_job_finish(stage, lambda worker: worker.tell("stop"))
+
+
+def check_stop_lets_job_finish(stage, stop):
     [message_id] = stage.publish(["wait"])
     worker = stage.start(stopTimeoutMs=NEVER_MS)
     worker.wait_for_starts(1)
-    worker.process.send_signal(signal.SIGINT) if way == "signal" else worker.tell("stop")
+    stop(worker)
     worker.wait_for("the worker names the job", lambda: worker.logged(message_id))
     stage.publish()
     stage.open_gate()
@@ -258,6 +433,16 @@ def test_a_stop_releases_the_jobs_that_outlast_it(stage):
 
 def test_a_stop_ends_the_process_although_a_handler_ignores_it(stage):
     stage.publish(["hang"])
+    worker = stage.start(stopTimeoutMs=100)
+    worker.wait_for_starts(1)
+    worker.process.terminate()
+    worker.exit_code()
+    stage.assert_released(1)
+
+
+@not_for("typescript", because="It has no pools, and the program ends its own process.")
+def test_a_stop_ends_the_process_although_a_handler_has_left_a_call_in_a_pool(stage):
+    stage.publish(["offload"])
     worker = stage.start(stopTimeoutMs=100)
     worker.wait_for_starts(1)
     worker.process.terminate()
@@ -294,6 +479,7 @@ def test_a_worker_warns_of_a_wrong_address_before_its_timeout(stage):
     worker.wait_for("the warning", lambda: worker.logged(port))
 
 
+@own_program
 @pytest.mark.parametrize("setting", ["rate", "ratePerKey"])
 def test_drain_waits_for_a_rate(stage, setting):
     stage.declare(consumer={setting: {"messages": 10, "perMs": 1_000}})

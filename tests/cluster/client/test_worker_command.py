@@ -6,13 +6,16 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
-from http.client import HTTPConnection
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
+from falconq_cluster.supervisor.command import parser
+from tests.clients.workers.harness import children_of
+from tests.cluster.support.probes import status
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -65,8 +68,9 @@ def start(node, topic, tmp_path):
     (tmp_path / "app.py").write_text(APP)
 
     def kill_group(process):
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+        for each in (process.pid, *children_of(process.pid)) if process.poll() is None else ():
+            with suppress(ProcessLookupError):
+                os.killpg(each, signal.SIGKILL)
         process.wait()
         print((tmp_path / "output").read_text())
 
@@ -95,23 +99,12 @@ def printed(tmp_path):
     return wait
 
 
-def status(port, path):
-    connection = HTTPConnection("127.0.0.1", port, timeout=DEADLINE_SECONDS)
-    try:
-        connection.request("GET", path)
-        return connection.getresponse().status
-    except ConnectionError:
-        return None
-    finally:
-        connection.close()
-
-
 def test_plain_and_async_workers_share_a_process_which_logs_and_stops(start, printed, client, topic):
     [port] = free_ports(1)
     process = start("app:billing", "app:mail", "--health-address", f"127.0.0.1:{port}")
     wait_for("the workers are ready", lambda: status(port, "/readyz") == 200)
     client.publish(topic, 1)
-    printed(f"billed 1 in {process.pid}")
+    printed("billed 1")
     printed("mailed 1")
     process.terminate()
     assert process.wait(DEADLINE_SECONDS) == 0
@@ -134,11 +127,12 @@ def test_processes_share_the_jobs_and_a_second_signal_to_their_parent_releases_t
 
 
 @pytest.mark.parametrize("victim", ["parent", "child"])
-def test_the_other_processes_stop_when_one_is_killed(start, printed, client, topic, victim):
+def test_the_other_processes_stop_when_one_is_killed_outside_a_job(start, printed, client, topic, victim):
     process = start("app:billing", "--processes", "2")
     printed("has started", 2)
     client.publish(topic, 1)
     child = int(printed("billed 1 in ").partition("billed 1 in ")[2].split()[0])
+    wait_for("the job is settled", lambda: not client.consumer(topic, "billing").in_flight)
     os.kill(child if victim == "child" else process.pid, signal.SIGKILL)
     assert process.wait(DEADLINE_SECONDS) != 0
     printed("has stopped", 1 if victim == "child" else 2)
@@ -154,6 +148,24 @@ def test_reload_runs_the_changed_code_even_after_an_error(start, printed, client
     printed("invoiced 1")
     process.terminate()
     assert process.wait(DEADLINE_SECONDS) == 0
+
+
+def test_reload_and_a_stop_work_while_another_file_keeps_changing(start, printed, tmp_path):
+    with subprocess.Popen(["sh", "-c", "while sleep 0.01; do echo >> busy.log; done"], cwd=tmp_path) as writer:
+        try:
+            process = start("app:billing", "--reload")
+            printed("has started")
+            (tmp_path / "app.py").write_text(APP + "\n")
+            printed("has started", 2)
+            process.terminate()
+            assert process.wait(DEADLINE_SECONDS) == 0
+        finally:
+            writer.kill()
+
+
+def test_the_client_alone_has_the_options_of_the_whole_command():
+    whole = typer.main.get_command(app).commands["worker"]
+    assert {each.dest for each in parser()._actions} == {each.name for each in whole.params} | {"help"}
 
 
 def test_a_refused_worker_stops_the_others_and_ends_the_command(start, printed, client, topic):

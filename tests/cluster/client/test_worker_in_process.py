@@ -1,5 +1,7 @@
 """Promises of the Python worker that the scenarios of tests/clients/workers can't express."""
 
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -83,3 +85,36 @@ def test_jobs_that_keep_failing_are_not_leased_ahead(node, client, deliveries_ma
             worker.stop()
             running.join()
     assert max(in_flight) <= 2  # The previous job's acknowledgement may be in flight.
+
+
+MANY_WAITS = """
+import asyncio, resource, sys
+from falconq_cluster.client import AsyncClient, NewMessage
+
+async def main():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+    async with AsyncClient(sys.argv[1], timeout_s=120) as client:
+        await client.put_topic("waited")
+        await client.put_consumer("waited", "c")
+        jobs = await client.publish_batch("waited", [NewMessage(each, keep_outcome_ms=600_000) for each in range(400)])
+        waits = asyncio.gather(*(client.wait("waited", each.id) for each in jobs))
+        await asyncio.sleep(0)
+        await client.publish("other", 1)
+        worker = client.worker("waited", "c")
+        worker.handler(lambda job: job.message)
+        await worker.drain()
+        assert [each.result for each in await waits] == list(range(400))
+
+asyncio.run(main())
+"""
+
+
+def test_many_waits_leave_files_for_the_clients_other_calls(node):
+    done = subprocess.run([sys.executable, "-c", MANY_WAITS, node.url], capture_output=True, text=True, check=False)
+    assert (done.returncode, "Too many open files" in done.stderr) == (0, False), done.stderr[-2000:]
+
+
+def test_an_empty_token_file_is_called_empty(node, tmp_path):
+    (tmp_path / "token").write_text("\n")
+    with pytest.raises(ValueError, match="token is empty"), Client(node.url, token=tmp_path / "token") as client:
+        client.topics()

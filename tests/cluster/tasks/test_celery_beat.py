@@ -7,12 +7,14 @@ import sys
 import uuid
 from contextlib import ExitStack
 from datetime import datetime, timedelta
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
-from celery import Celery, signals
+from celery import Celery, Task, signals
 from celery.beat import BeatLazyFunc
 from celery.schedules import BaseSchedule, crontab, schedule
+from celery_singleton import Singleton
 from kombu import pools
 
 from falconq_cluster.celery.channel import payload_of
@@ -66,6 +68,29 @@ def entry(**fields):
 
 def places(client):
     return [f"{each.topic}/{each.schedule}" for each in all_schedules(client.ask)]
+
+
+def test_a_declaration_takes_no_lock_of_the_task_and_warns_that_runs_take_none(deploy, falconq_client, caplog):
+    locks = []
+
+    class Single(Singleton):
+        singleton_backend = SimpleNamespace(lock=lambda name, *_, **__: not locks.append(name))
+
+    app = deploy(task_options={"base": Single}, beat_schedule={"daily": entry()})
+    sync_beat_schedule(app)
+    assert (places(falconq_client), locks) == (["celery/daily"], [])
+    assert "Singleton.apply_async can't guard" in caplog.text
+    app.tasks["report"].delay()
+    assert len(locks) == 1
+
+
+def test_a_task_class_still_chooses_the_options_of_its_schedule(deploy, falconq_client):
+    class Routed(Task):
+        def apply_async(self, *arguments, **options):
+            return super().apply_async(*arguments, **options | {"queue": "mail"})
+
+    sync_beat_schedule(deploy(task_options={"base": Routed}, beat_schedule={"daily": entry()}))
+    assert places(falconq_client) == ["mail/daily"]
 
 
 def test_every_field_of_an_entry_is_carried_over(deploy, falconq_client):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
+from contextlib import ExitStack
 
 import pytest
 
 from falconq_cluster.client import JobInfo, JobUnknown, Unreachable, WaitTimeout
 from falconq_cluster.client.errors import FamilyMoving, Forbidden, NoLeader, Overloaded
-from falconq_cluster.client.waiting import Waiting
+from falconq_cluster.client.waiting import Connections, Waiting
 
 
 def waiting(timeout_s):
@@ -27,6 +29,20 @@ def test_a_refusal_and_an_unknown_outcome_end_the_wait():
         waiting(math.inf).take(Forbidden("no"))
     with pytest.raises(JobUnknown):
         waiting(math.inf).take(JobInfo(id="1.0", status="unknown", ended=True))
+
+
+def test_waits_beyond_the_long_polls_share_a_few_lookups_and_none_outlasts_its_timeout(monkeypatch):
+    connections = Connections()
+    with ExitStack() as stack:
+        taken = [stack.enter_context(connections.take()) for _ in range(400)]
+    assert Counter(taken) == {True: 100, False: 10, None: 290}
+    with connections.take() as is_long:
+        assert is_long
+    assert "waitMs" not in waiting(math.inf).next_poll(30, is_long=False).call.target
+    assert waiting(math.inf).next_poll(30, is_long=None) is None
+    monkeypatch.setattr("falconq_cluster.client.waiting.GRACE_S", -1)
+    with pytest.raises(WaitTimeout, match="too many waits"):
+        waiting(0).next_poll(30, is_long=None)
 
 
 def test_each_poll_is_bounded_and_sees_all_that_was_acknowledged():

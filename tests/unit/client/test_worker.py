@@ -18,6 +18,7 @@ from falconq_cluster.client.errors import NoLeader, TopicNotFound
 from falconq_cluster.client.workers import engine
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.base import run_workers
+from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.options import WorkerOptions
 from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 from tests.unit.client.script import delivery, reply
@@ -271,9 +272,9 @@ async def test_several_pulls_are_under_way_and_never_ask_for_more_than_the_worke
     assert sorted(map(int, queue.settled["ack"])) == list(range(300))
 
 
-@pytest.mark.parametrize(("is_stop_limited", "outcome"), [(False, "ack"), (True, "release")])
+@pytest.mark.parametrize(("is_supervised", "outcomes"), [(False, {"ack"}), (True, set())])
 async def test_by_default_only_the_command_gives_up_on_a_plain_handler(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_stop_limited: bool, outcome: str
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_supervised: bool, outcomes: set[str]
 ) -> None:
     monkeypatch.setattr(engine, "STOP_S", 0.0)
     monkeypatch.setattr(engine, "FIRST_REPORT_S", 0.01)
@@ -281,9 +282,11 @@ async def test_by_default_only_the_command_gives_up_on_a_plain_handler(
     options = AsyncClient().worker("jobs", "builder", wait_ms=0)._plan.options
     worker = AsyncWorker(without_topic(queue.ask), "jobs", "builder", options, timeout_s=30)
     worker.handler(lambda _: (worker.stop(), may_end.wait()))
-    running = asyncio.create_task(run_workers([worker], **{"is_stop_limited": True} if is_stop_limited else {}))
+    host = Host()
+    host.is_supervised = is_supervised  # A supervisor releases the job once it has killed the process.
+    running = asyncio.create_task(run_workers([worker], host=host))
     while not running.done() and "is stopping" not in caplog.text:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     may_end.set()
     await running
-    assert {name for name, leases in queue.settled.items() if leases} == {outcome}
+    assert {name for name, leases in queue.settled.items() if leases} == outcomes

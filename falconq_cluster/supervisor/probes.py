@@ -16,17 +16,18 @@ REQUEST_S = 5.0
 
 
 @contextmanager
-def serving_probes(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
-    """`/livez` responds while the command runs, and `/readyz` while `is_ready`. Raises: OSError, ValueError."""
+def serving_probes(address: str, is_live: Callable[[], bool], is_ready: Callable[[], bool]) -> Iterator[None]:
+    """`/livez` responds with 200 while `is_live`, and `/readyz` while `is_ready`. Raises: OSError, ValueError."""
     place = Address.parse(address)
 
     class Probe(BaseHTTPRequestHandler):
         timeout = REQUEST_S
 
         def do_GET(self) -> None:
-            readiness = HTTPStatus.OK if is_ready() else HTTPStatus.SERVICE_UNAVAILABLE
-            statuses = {"/livez": HTTPStatus.OK, "/readyz": readiness}
-            self.send_response(statuses.get(self.path.partition("?")[0], HTTPStatus.NOT_FOUND))
+            if (check := {"/livez": is_live, "/readyz": is_ready}.get(self.path.partition("?")[0])) is None:
+                self.send_response(HTTPStatus.NOT_FOUND)
+            else:
+                self.send_response(HTTPStatus.OK if check() else HTTPStatus.SERVICE_UNAVAILABLE)
             self.send_header("Content-Length", "0")
             self.end_headers()
 

@@ -1,0 +1,72 @@
+"""Logs the failure of a handler inside its job, and turns it into an outcome that keeps nothing of the job alive.
+
+An exception holds its frames, and they hold the handler's variables, such as a database session with its locks.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import gc
+import inspect
+import logging
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+
+from falconq_cluster.client.workers.job import Job, Work, jobs_of
+from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Failed, detached
+
+log = logging.getLogger("falconq.client")
+
+_UNLOGGED = (*CHOSEN_OUTCOMES, Failed)
+COLLECTION_SHARE = 0.01
+"""Collections after failures take at most this part of the time."""
+
+
+class Sweeper:
+    """Collects garbage soon after a failure. A forgotten session is a cycle, which an idle process would keep."""
+
+    def __init__(self) -> None:
+        self.is_due = False
+        self._next_at = 0.0
+
+    def sweep(self) -> None:
+        if self.is_due and gc.isenabled() and (started_at := time.monotonic()) >= self._next_at:
+            self.is_due, cpu_s = False, time.thread_time()
+            gc.collect()
+            self._next_at = started_at + (time.thread_time() - cpu_s) / COLLECTION_SHARE
+
+
+def conclude(topic: str, delivery_of: Callable[[Job], str], work: Work, raised: Exception | None) -> Exception | None:
+    """Takes what the handler has raised and what it has passed to `fail`, and returns the outcome of the former."""
+    errors: dict[int, tuple[Exception, Job]] = {}  # The jobs of a batch may share an error.
+    for job in jobs_of(work):
+        if (error := vars(job).get("failure", raised)) is not None:
+            errors.setdefault(id(error), (error, job))
+    outcome = None if raised is None else detached(raised)
+    for error, job in errors.values():
+        # Middleware has reset its variables by now, such as the user that an error tracker shows.
+        context = vars(job).pop("context", None) or contextvars.copy_context()
+        if not isinstance(error, _UNLOGGED) and not job.is_cancelled:
+            text = "The handler of topic %s failed for message %s in %s."
+            context.run(log.error, text, topic, job.id, delivery_of(job), exc_info=error)
+    for error, _ in errors.values():
+        _clear_frames(error)
+    return outcome
+
+
+def _clear_frames(error: BaseException) -> None:
+    """Frees the variables even if a cycle or the application still refers to the exception."""
+    seen: set[int] = set()
+    errors: list[BaseException | None] = [error]
+    while errors:
+        if (each := errors.pop()) is None or id(each) in seen:
+            continue
+        seen.add(id(each))
+        errors += [each.__cause__, each.__context__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ())]
+        for frame, _ in traceback.walk_tb(each.__traceback__):
+            # Clearing would close a coroutine that has caught the error and goes on, such as a connection's reader.
+            if not frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
+                with suppress(RuntimeError):  # The frame still runs.
+                    frame.clear()

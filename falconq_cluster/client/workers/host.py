@@ -1,0 +1,75 @@
+"""The process in which engines run, as they see it.
+
+`Host` is somebody's own program, which can't end a handler and needs no record of its leases. The child of a supervisor
+has a subclass, which writes that record into shared memory. The engines of one run share a host and an event loop.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Sequence
+from typing import Generic, Protocol, TypeVar
+
+from falconq_cluster.client.workers.job import Job, Work
+from falconq_cluster.client.workers.leases import Source
+
+
+class Stoppable(Protocol):
+    """What a host needs of any engine."""
+
+    def stop(self) -> None: ...
+    def abort(self) -> None: ...
+
+
+Engine = TypeVar("Engine", bound=Stoppable)
+
+
+class Host(Generic[Engine]):
+    """The methods that record something do nothing here."""
+
+    is_supervised = False
+    """Whether a supervisor will kill this process, and then settle the jobs whose work has not ended."""
+
+    def __init__(self) -> None:
+        self.engines: list[Engine] = []
+        self.jobs_left = sys.maxsize
+        """How many more jobs may begin."""
+        self.suspects: Collection[tuple[str, str, str]] = ()
+        """The topic, consumer and id of each message that was running when an earlier process died or froze."""
+        self.is_isolating = False
+        """Whether a job runs alone or waits to do so. Meanwhile no engine takes another."""
+
+    def stop(self) -> None:
+        """Stops all engines. Any thread may call it."""
+        for engine in self.engines:
+            engine.stop()
+
+    def abort(self) -> None:
+        """Stops all engines without waiting for their handlers."""
+        for engine in self.engines:
+            engine.abort()
+
+    async def accompany(self) -> None:
+        """Runs in the engines' event loop from before their start until their end."""
+
+    def run_ended(self, error: BaseException | None) -> None:
+        """Is called in the engines' thread after their end, with the first of their errors."""
+
+    def pull_sent(self, engine: Engine, source: Source, pull_id: str, count: int) -> None:
+        """Records a pull whose response has not been read."""
+
+    def pull_ended(self, pull_id: str) -> bool:  # noqa: ARG002
+        """Returns whether the pull's jobs may start. They may not if the supervisor has taken its leases."""
+        return True
+
+    def received(self, engine: Engine, source: Source, jobs: Sequence[Job], lease_ids: Sequence[str]) -> None:
+        """Records new leases."""
+
+    def started(self, work: Work, at: float) -> None:
+        """Records, in the handler's thread, that the handler is called with this job or batch."""
+
+    def ended(self, work: Work, error: BaseException | None) -> None:
+        """Records that nothing of this work runs any more."""
+
+    def settled(self, lease_ids: Iterable[str]) -> None:
+        """Records that these leases need no more care."""

@@ -1,0 +1,97 @@
+"""Finds the jobs that may be killing their processes. Such a job runs alone, so that no other shares its failures.
+
+The cluster does not say why a job's earlier deliveries have failed. But a worker reports an error with each failure,
+and a process that dies reports nothing. So a job that keeps returning and has no error is a suspect. Its neighbours
+of those deliveries are suspects too, and succeed once they run alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from operator import attrgetter
+from typing import Any
+
+from falconq_cluster.client.calls import jobs as of_jobs
+from falconq_cluster.client.calls import topics
+from falconq_cluster.client.errors import ProblemError
+from falconq_cluster.client.workers.ahead import SETTINGS_S, suspect_count
+from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.key_order import ordering_key
+from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.pulls import Ask
+
+LOOKUP_S = 1.0
+"""The jobs of a pull wait for a lookup at most this long."""
+LOOKUPS_MAX = 10
+"""So many jobs are looked up at a time."""
+CLEARED_MAX = 1_000
+_TOPIC, _DELIVERY_COUNT = attrgetter("topic"), attrgetter("delivery_count")
+
+
+class Suspects:
+    """It makes requests only for a topic's first job, and for jobs that have failed before or can fail only once."""
+
+    def __init__(self, ask: Ask, host: Host[Any], source_of: Callable[[Job], Source]) -> None:
+        self._ask, self._host, self._source_of = ask, host, source_of
+        self._deliveries_max: dict[str | None, int] = {}
+        """The topics' `maxDeliveries`, by the `topic` of their jobs. It is 0 if there is none, or none is known."""
+        self._read_at: dict[str | None, float] = {}
+        self._cleared: deque[tuple[str | None, str]] = deque(maxlen=CLEARED_MAX)
+        """The jobs that have run alone here and done no harm. One that is postponed would otherwise do so forever."""
+
+    def clear(self, job: Job) -> None:
+        """Takes a job that has run alone without harm."""
+        self._cleared.append((job.topic, job.id))
+
+    def delivery_of(self, job: Job) -> str:
+        """Returns which delivery of the job this is, for the log of its failure. Any thread may call it."""
+        most = self._deliveries_max.get(job.topic)
+        text = f"delivery {job.delivery_count}" + (f" of {most}" if most else "")
+        return f"{text}, so it becomes a dead letter" if most and job.delivery_count >= most else text
+
+    async def first_of(self, jobs: Sequence[Job]) -> Job | None:
+        """Returns a job of this pull that must run alone, if there is one."""
+        limits, known = self._deliveries_max, self._host.suspects
+        has_retries = max(map(_DELIVERY_COUNT, jobs), default=1) > 1
+        for job in dict(zip(map(_TOPIC, jobs), jobs, strict=True)).values():
+            if has_retries or limits.get(job.topic, 1) == 1:
+                await self._read_limit(job)
+        if not known and not has_retries:
+            return None
+        heads: dict[object, Job] = {}  # A job can't run before an earlier one of its ordered key.
+        for job in jobs:
+            heads.setdefault(ordering_key(job) or job.id, job)
+        cleared = set(self._cleared)
+        candidates = [job for job in heads.values() if (job.topic, job.id) not in cleared]
+        for job in candidates:
+            if (*self._source_of(job), job.id) in known:
+                return job
+        returning = [job for job in candidates if job.delivery_count >= suspect_count(limits.get(job.topic, 0))]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOOKUP_S):
+                for start in range(0, len(returning), LOOKUPS_MAX):
+                    part = returning[start : start + LOOKUPS_MAX]
+                    if any(found := await asyncio.gather(*map(self._has_no_error, part))):
+                        return part[found.index(True)]
+        return None
+
+    async def _read_limit(self, job: Job) -> None:
+        if time.monotonic() - self._read_at.get(job.topic, -math.inf) < SETTINGS_S:
+            return
+        self._read_at[job.topic] = time.monotonic()
+        with suppress(ProblemError):
+            topic = await self._ask(topics.topic(self._source_of(job).topic), LOOKUP_S)
+            self._deliveries_max[job.topic] = topic.settings.get("maxDeliveries") or 0
+
+    async def _has_no_error(self, job: Job) -> bool:
+        topic, consumer = self._source_of(job)
+        try:
+            return not (await self._ask(of_jobs.job(topic, job.id, consumer=consumer, fresh=False), LOOKUP_S)).error
+        except ProblemError:
+            return False

@@ -1,0 +1,18 @@
+"""Runs an application's workers in child processes, because only a process can be ended. This is `falconq worker`.
+
+Each child pulls and settles its jobs itself, so no job passes through the supervisor. It only keeps a record of its
+leases in shared memory, which the supervisor reads when the child has frozen or died.
+
+| module | runs in | job |
+|---|---|---|
+| `command`, `probes` | the supervisor | the options, and the health probes |
+| `supervisor` | the supervisor | how many children there are, and when the command ends |
+| `child` | the supervisor | when one child is killed, and which of its jobs is to blame |
+| `stand_in` | the supervisor | the requests for the leases of a child that can't send them |
+| `processes` | the supervisor | what differs between operating systems |
+| `program`, `shared` | both | what a child is started with, and the shared memory |
+| `startup`, `application`, `host` | the child | its start, the application's workers, and its reports |
+
+The package needs only the client's libraries. This file imports nothing, so that a child can import the application
+first.
+"""

@@ -1,0 +1,96 @@
+"""Finds the workers in an application's modules, sets up the log, and runs the workers in a child."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import signal
+import sys
+import warnings
+from contextlib import suppress
+from operator import attrgetter
+from typing import Any
+
+from falconq_cluster import exit_codes
+from falconq_cluster.client import HandlersStuck, ProblemError
+from falconq_cluster.client.workers.base import UNNAMED_LOG, BaseWorker, run_workers
+from falconq_cluster.supervisor.host import SupervisedHost, exit_code_of
+from falconq_cluster.supervisor.program import LOG_FORMAT, Program
+from falconq_cluster.supervisor.shared import Shared
+
+
+class NoWorker(Exception):
+    """A name does not lead to a worker. The text says why."""
+
+
+def run(program: Program, descriptor: int, supervisor_id: int) -> int:
+    """Returns the exit code. The modules that exist have been imported, outside any event loop, as Django demands."""
+    host = SupervisedHost(program, Shared(descriptor), supervisor_id)
+    try:
+        with asyncio.Runner(loop_factory=_event_loop) as runner:
+            workers = list(dict.fromkeys(each for name in program.names for each in _load(name, runner)))
+            _set_up_log(program.log_level)
+            runner.run(run_workers(workers, (signal.SIGINT, signal.SIGTERM), host=host))
+    except NoWorker as error:
+        sys.stderr.write(f"falconq: {error}\n")
+        return exit_codes.USAGE
+    except (ProblemError, HandlersStuck) as error:
+        if not host.engines:
+            sys.stderr.write(f"falconq: {error}\n")
+        return exit_code_of(error)
+    return 0
+
+
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """Returns the loop that a module has set or asked for, since its objects may be bound to it, or else a new one."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning), suppress(RuntimeError):
+        if not (loop := asyncio.get_event_loop()).is_closed():
+            return loop
+    asyncio.set_event_loop(loop := asyncio.new_event_loop())
+    return loop
+
+
+def _set_up_log(level: str) -> None:
+    """Makes the workers' lines appear, unless the application has turned them off by their logger's name."""
+    logging.basicConfig(level=level, format=LOG_FORMAT)
+    loggers = own, _, root = [logging.getLogger(name) for name in ("falconq.client", "falconq", None)]
+    if UNNAMED_LOG.disabled:  # By default, `dictConfig` and `fileConfig` disable every logger that exists.
+        own.disabled = False
+    if any(each.level or each.handlers or not each.propagate for each in loggers if each is not root):
+        return
+    own.setLevel(min(logging.getLevelNamesMapping()[level], root.level or logging.DEBUG))
+    if all(isinstance(each, logging.NullHandler) for each in root.handlers):
+        own.addHandler(handler := logging.StreamHandler())
+        handler.setFormatter(logging.Formatter(LOG_FORMAT))
+
+
+def _load(name: str, runner: asyncio.Runner) -> list[BaseWorker[Any]]:
+    """Raises: NoWorker."""
+    module_name, _, attribute = name.partition(":")
+    if (module := sys.modules.get(module_name)) is None:
+        raise NoWorker(f"there is no module {module_name} in {sys.path[0]} or among the packages")
+    try:
+        found = attrgetter(attribute)(module)
+    except AttributeError:
+        known = [each for each, value in vars(module).items() if isinstance(value, BaseWorker)]
+        advice = f"its workers are {', '.join(known)}" if known else "create it there with client.worker(...)"
+        raise NoWorker(f"module {module_name} has no {attribute}; {advice}") from None
+    if _takes_no_arguments(found):
+        found = runner.run(found()) if inspect.iscoroutinefunction(found) else found()
+    workers = list(found) if isinstance(found, list | tuple) else [found]
+    if not workers:
+        raise NoWorker(f"{name} gives no worker, because its {type(found).__name__} is empty")
+    for each in workers:
+        if not isinstance(each, BaseWorker):
+            advice = "name the result of client.worker(...), not its handler"
+            raise NoWorker(f"{name} gives a {type(each).__name__}; {advice}")
+    return workers
+
+
+def _takes_no_arguments(function: Any) -> bool:
+    try:
+        inspect.signature(function).bind()
+    except (TypeError, ValueError):
+        return False
+    return True

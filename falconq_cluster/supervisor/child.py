@@ -1,0 +1,278 @@
+"""The supervisor's view of one child, from its start until its last lease is settled.
+
+Every end takes the same path, whether the child has stopped, asked to be killed, frozen, crashed or missed a deadline:
+all of its processes are killed, and only then are the leases in its ledger settled. So no job overlaps its retry.
+
+| the job | its lease |
+|---|---|
+| has succeeded | is acknowledged. |
+| was given up by the child | gets the outcome that the child has reported. |
+| was the only one that ran when the child crashed or passed a time limit | fails. |
+| was one of several that ran then | is released, and the job runs alone next time. |
+| is any other | is released. |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import re
+import signal
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from falconq_cluster import exit_codes
+from falconq_cluster.client.tracebacks import OWN_FOLDER, Frame, format_frames
+from falconq_cluster.client.workers.engine import SETTLE_S
+from falconq_cluster.client.workers.leases import EXTENSIONS_PER_LEASE
+from falconq_cluster.client.workers.options import STOP_S, WARN_AFTER_S
+from falconq_cluster.client.workers.outcomes import Failed
+from falconq_cluster.client.workers.watch import CANCEL_S, NAMED_MAX, time_limit_failure
+from falconq_cluster.supervisor import processes
+from falconq_cluster.supervisor.program import STACKS_SIGNAL, Program
+from falconq_cluster.supervisor.shared import POLL_S, PULLING, RUNNING, SIZE, SUCCEEDED, Entry, Orders, Report, Shared
+from falconq_cluster.supervisor.stand_in import StandIn, for_each_queue
+
+log = logging.getLogger("falconq.supervisor")
+
+Suspect = tuple[str, str, str]
+"""The topic, consumer and id of a message."""
+
+SILENT_S = 1.0
+"""A child that has not reported for this long is not ready, and the supervisor keeps its leases."""
+STACKS_S = 0.2
+"""How long a child gets to write its stacks."""
+KILL_S = 5.0
+"""A process that waits for a dead disk or mount outlives its SIGKILL. Its leases are settled after this time."""
+_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+
+
+class Child:
+    """One process that runs the application. `watch` looks after it."""
+
+    def __init__(
+        self, program: Program, suspects: Iterable[Suspect], on_suspects: Callable[[list[Suspect]], None]
+    ) -> None:
+        """`suspects` is the supervisor's current collection, to which `on_suspects` adds."""
+        self._suspects, self._on_suspects = suspects, on_suspects
+        self._file = processes.memory_file(SIZE)
+        self._shared = Shared(self._file.fileno())
+        self._report: Report | None = None
+        self._must_stop = self._is_aborted = False
+        self._stopping_since = self._ended_at = math.inf
+        self._stacks: list[list[Frame]] = []
+        self._exchange()
+        self._process = processes.start(program, self._file)
+        self.id = self._process.pid
+
+    @property
+    def is_ready(self) -> bool:
+        return self._report is not None and self._report.is_ready and self._silent_s() < SILENT_S
+
+    @property
+    def is_live(self) -> bool:
+        """Whether it works, or will be killed if it does not."""
+        return self._silent_s() < SILENT_S or min(self._frozen_deadline(), self._stop_deadline()) < math.inf
+
+    @property
+    def is_retiring(self) -> bool:
+        """Whether it takes no more jobs, and another child should take its place at once."""
+        return self._report is not None and self._report.is_retiring
+
+    def stop(self) -> None:
+        """Lets it finish its jobs within its `stop_s`."""
+        self._must_stop = True
+        self._stopping_since = min(self._stopping_since, time.monotonic())
+
+    def abort(self) -> None:
+        """Has it killed at once."""
+        self._is_aborted = True
+
+    async def watch(self) -> int | None:
+        """Returns when it has ended and its leases are settled: None if it is to be replaced, or else its exit code."""
+        keeping = asyncio.create_task(self._keep_leases())
+        try:
+            is_frozen = await self._wait_for_end()
+            own_code = self._process.poll()
+            await self._kill()
+        finally:
+            keeping.cancel()
+            self._file.close()
+        self._exchange()
+        report = self._report
+        if report is None:
+            return 0 if own_code == -signal.SIGTERM else _exit_code(own_code)
+        has_crashed = own_code is not None and report.exit_code is None
+        if has_crashed:
+            log.error("Worker process %d %s.", self.id, _fate(own_code))
+        had_jobs = await self._settle(report, _fate(own_code) if has_crashed else None)
+        if has_crashed and had_jobs and not self._must_stop:
+            return None
+        code = _exit_code(own_code) or report.exit_code or 0
+        return None if not code and (is_frozen or report.is_retiring or report.is_spent) else code
+
+    # Watching.
+
+    async def _wait_for_end(self) -> bool:
+        """Returns when it has exited or must be killed, and whether that is because it has frozen."""
+        logged_at = -math.inf
+        while self._process.poll() is None and not self._is_aborted:
+            self._exchange()
+            now, report = time.monotonic(), self._report
+            if self._must_stop if report is None else report.must_be_killed:
+                break  # Without a report it is still importing the application, and has no job.
+            if now > self._frozen_deadline():
+                await self._log_stacks("has not responded for %.0f s, and is killed at a job's time limit")
+                return True
+            if now > self._stop_deadline():
+                await self._log_stacks("has not ended in time, and is killed; its last report was %.0f s ago")
+                break
+            if min(self._silent_s(), now - logged_at) > WARN_AFTER_S:
+                logged_at = now
+                await self._log_stacks("has not responded for %.0f s, perhaps in a call that holds the GIL")
+            await asyncio.sleep(POLL_S)
+        return False
+
+    def _exchange(self) -> None:
+        now = time.monotonic()
+        self._shared.orders.write(Orders(now, self._must_stop, list(self._suspects)))
+        self._report = report = self._shared.reports.read()
+        if report is not None and report.is_stopping:
+            self._stopping_since = min(self._stopping_since, now)
+        if report is not None and report.exit_code is not None:
+            self._ended_at = min(self._ended_at, now)
+
+    def _silent_s(self) -> float:
+        """A child reports only while its workers run."""
+        report = self._report
+        return 0.0 if report is None or report.exit_code is not None else time.monotonic() - report.at
+
+    def _frozen_deadline(self) -> float:
+        """Returns when a silent child is killed: after the first time limit of its jobs, and the time to clean up."""
+        if self._report is None or self._silent_s() < SILENT_S:
+            return math.inf
+        limits = [_limit_at(self._report, each) for each in self._shared.entries() if each.state == RUNNING]
+        return max(min(limits, default=math.inf), self._report.at) + CANCEL_S
+
+    def _stop_deadline(self) -> float:
+        if self._report is None:
+            return math.inf
+        # A child that responds needs time to cancel its handlers and to send their outcomes.
+        cleanup_s = 0.0 if self._silent_s() > CANCEL_S else CANCEL_S + SETTLE_S + 2 * POLL_S
+        return min(self._stopping_since + self._report.stop_s + cleanup_s, self._ended_at + STOP_S)
+
+    async def _keep_leases(self) -> None:
+        """Extends the leases whenever the child does not, until it is dead."""
+        extended_at = -math.inf
+        while True:
+            await asyncio.sleep(POLL_S)
+            if (report := self._report) is None:
+                continue
+            now = time.monotonic()
+            interval_s = min(each.lease_ms for each in report.queues) / 1000 / EXTENSIONS_PER_LEASE
+            if now - report.at > min(interval_s, SILENT_S) and now - extended_at > interval_s:
+                self._shared.pulls_taken_at[0] = extended_at = now
+                entries = [each for each in self._shared.entries() if each.state != PULLING or each.at <= now]
+                await for_each_queue(report.queues, entries, StandIn.extend)
+
+    async def _log_stacks(self, what: str) -> None:
+        """Logs where the child's handlers are, or else its main thread."""
+        silent_s, threads = self._silent_s(), []
+        if STACKS_SIGNAL is not None:
+            start = self._file.tell()
+            self._process.send_signal(STACKS_SIGNAL)
+            await asyncio.sleep(STACKS_S)
+            dump = os.pread(self._file.fileno(), self._file.tell() - start, start).decode(errors="replace")
+            threads = [_frames(each) for each in dump.split("\n\n") if _FRAME.search(each)]
+        self._stacks = list(filter(None, map(_of_handler, threads))) or threads[-1:]
+        places = "".join(f"\nA thread is here:\n{format_frames(each)}" for each in self._stacks)
+        log.error("Worker process %d %s.%s", self.id, what % silent_s, places)
+
+    # Its end.
+
+    async def _kill(self) -> None:
+        processes.suspend(self.id)
+        family, deadline = processes.kill(self.id), time.monotonic() + KILL_S
+        while self._process.poll() is None or not processes.have_ended(family):
+            if time.monotonic() > deadline:
+                log.error("Worker process %d, or one that it has started, outlives its SIGKILL.", self.id)
+                return
+            await asyncio.sleep(POLL_S / 5)
+
+    async def _settle(self, report: Report, crash: str | None) -> bool:
+        """Settles what is left in the ledger. Returns whether a job was running."""
+        entries, began_at = self._shared.entries(), time.monotonic()
+        running = [each for each in entries if each.state == RUNNING]
+        failures, suspects = self._blame(report, running, crash)
+        for each in running:
+            if (failure := failures.get(each.id)) is not None:
+                log.error(
+                    "Message %s of topic %s has failed: %s", each.detail, report.queues[each.queue].topic, failure
+                )
+        if suspects:
+            self._on_suspects([_suspect(report, each) for each in suspects])
+            await asyncio.sleep(3 * POLL_S)  # The other children learn of them before they can get them.
+        outcomes = {each.id: None for each in entries if each.state == SUCCEEDED} | failures
+        settling = asyncio.create_task(
+            for_each_queue(report.queues, entries, partial(StandIn.settle, outcomes=outcomes))
+        )
+        while not (await asyncio.wait([settling], timeout=POLL_S))[0]:
+            if self._must_stop and time.monotonic() > max(began_at, self._stopping_since) + SETTLE_S:
+                settling.cancel()
+                log.warning("The leases of worker process %d were not all settled, and will expire.", self.id)
+                return bool(running)
+        settling.result()
+        return bool(running)
+
+    def _blame(self, report: Report, running: list[Entry], crash: str | None) -> tuple[dict[str, Failed], list[Entry]]:
+        """Returns the failures by lease, and the jobs that must run alone, as the table above says."""
+        verdicts, now = report.verdicts, time.monotonic()
+        failures = {name: Failed(each.error, traceback=each.traceback) for name, each in verdicts.items() if each.error}
+        unjudged = [each for each in running if each.id not in verdicts]
+        if not any(crash or now > _limit_at(report, each) for each in unjudged):
+            return failures, []
+        [first, *others] = running
+        if others:
+            names = ", ".join(each.detail for each in unjudged[:NAMED_MAX])
+            text = "The cause is not known, so %d jobs are released and will run alone, among them %s."
+            log.warning(text, len(unjudged), names)
+        elif crash:
+            failures[first.id] = Failed(f"the worker's process {crash}")
+        else:
+            limit_s = report.queues[first.queue].time_limit_s or 0
+            failures[first.id] = time_limit_failure(limit_s, self._stacks[0] if self._stacks else [])
+        return failures, unjudged
+
+
+def _suspect(report: Report, entry: Entry) -> Suspect:
+    queue = report.queues[entry.queue]
+    return queue.topic, queue.consumer, entry.detail
+
+
+def _limit_at(report: Report, entry: Entry) -> float:
+    return entry.at + (report.queues[entry.queue].time_limit_s or math.inf)
+
+
+def _exit_code(code: int | None) -> int:
+    """Takes None for a process that the supervisor has killed, and a negative code for one that a signal has ended."""
+    return exit_codes.FAILED if code is not None and code < 0 else code or 0
+
+
+def _fate(code: int | None) -> str:
+    return f"was ended by {signal.strsignal(-code)!r}" if code is not None and code < 0 else f"exited with code {code}"
+
+
+def _frames(dump: str) -> list[Frame]:
+    """Returns the frames of one thread in a dump of `faulthandler`, the outermost first."""
+    return [Frame(file, int(line), function) for file, line, function in reversed(_FRAME.findall(dump))]
+
+
+def _of_handler(frames: list[Frame]) -> list[Frame]:
+    """Returns the frames of the handler and its middleware, or nothing if the thread runs none."""
+    for index, each in enumerate(frames):
+        if each.filename == f"{OWN_FOLDER}workers{os.sep}middleware.py":
+            return [frame for frame in frames[index:] if not frame.filename.startswith(OWN_FOLDER)]
+    return []

@@ -1,0 +1,216 @@
+"""A child's side of its supervision: it keeps the ledger, reports its state, and follows the supervisor's orders."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from pathlib import Path
+
+from falconq_cluster import exit_codes
+from falconq_cluster.client import HandlersStuck, ProblemError
+from falconq_cluster.client.workers.engine import Engine
+from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.job import Job, Work
+from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.options import STOP_S
+from falconq_cluster.client.workers.outcomes import Failed
+from falconq_cluster.client.workers.process import EXIT_S, flush_output
+from falconq_cluster.supervisor import processes
+from falconq_cluster.supervisor.program import Program
+from falconq_cluster.supervisor.shared import (
+    FREE,
+    HELD,
+    POLL_S,
+    PULLING,
+    RECORD,
+    RUNNING,
+    SLOT_COUNT,
+    SUCCEEDED,
+    Access,
+    Queue,
+    Report,
+    Shared,
+    Verdict,
+)
+
+log = logging.getLogger("falconq.client")
+
+VERDICTS_MAX = 2_000
+"""More might not fit into the mailbox. Further jobs are released."""
+UNANSWERED_MAX = 600
+"""Windows does not tell a process that its parent has died. There a child stops after so many polls without news."""
+
+
+class SupervisedHost(Host[Engine]):
+    """Handlers' threads change only the slots of their own jobs. All else happens in the engines' event loop."""
+
+    is_supervised = True
+
+    def __init__(self, program: Program, shared: Shared, supervisor_id: int) -> None:
+        super().__init__()
+        self._program, self._shared, self._supervisor_id = program, shared, supervisor_id
+        self._states, self._times = shared.states, shared.times
+        self.jobs_left = self._jobs_max = program.jobs_max or sys.maxsize
+        self._queues: dict[tuple[Engine, Source], int] = {}
+        self._tokens: dict[Engine, str | None] = {}
+        self._slots: dict[str, int] = {}
+        """The slots in use, by the id of their lease or pull."""
+        self._free: list[int] = []
+        self._unused = iter(range(SLOT_COUNT))
+        """Slots that were used before are taken first, so that few pages are touched."""
+        self._has_ordered_results = False
+        self._spent_at: float | None = None
+        self._orders_at, self._unanswered_count = 0.0, 0
+
+    # The ledger.
+
+    def pull_sent(self, engine: Engine, source: Source, pull_id: str, count: int) -> None:
+        self._record(self._queues[engine, source], PULLING, [pull_id], [str(count)])
+
+    def pull_ended(self, pull_id: str) -> bool:
+        if (slot := self._slots.get(pull_id)) is None:
+            return True
+        self.settled([pull_id])
+        return self._shared.pulls_taken_at[0] < self._times[slot]
+
+    def received(self, engine: Engine, source: Source, jobs: Sequence[Job], lease_ids: Sequence[str]) -> None:
+        transport = engine.plan.transport
+        if transport is not None and transport.credentials.last_token != self._tokens.get(engine):
+            self._tokens[engine] = transport.credentials.last_token
+            self._report()  # One of these jobs may freeze the process before the next report.
+        self._record(self._queues[engine, source], HELD, lease_ids, [job.id for job in jobs])
+
+    def started(self, work: Work, at: float) -> None:
+        if type(work) is list:
+            for job in work:
+                self.started(job, at)
+        elif (slot := self._slots.get(work.lease.id)) is not None:
+            self._times[slot] = at
+            self._states[slot] = RUNNING
+
+    def ended(self, work: Work, error: BaseException | None) -> None:
+        if type(work) is list:
+            for job in work:
+                self.ended(job, error)
+        elif (slot := self._slots.get(work.lease.id)) is not None:
+            state = work.__dict__
+            is_more = error is not None or work.keeps_outcome or state["forwarded"] or "failure" in state
+            if work.ordering is not None:  # Its ack must not overtake a lost result of an earlier job of its key.
+                self._has_ordered_results |= work.keeps_outcome
+                is_more = is_more or self._has_ordered_results
+            self._states[slot] = HELD if is_more else SUCCEEDED
+
+    def settled(self, lease_ids: Iterable[str]) -> None:
+        slots, states, free = self._slots, self._states, self._free
+        for lease_id in lease_ids:
+            if (slot := slots.pop(lease_id, None)) is not None:
+                states[slot] = FREE
+                free.append(slot)
+
+    def _record(self, queue: int, state: int, names: Sequence[str], details: Sequence[str]) -> None:
+        states, times, free, now = self._states, self._times, self._free, time.monotonic()
+        free += islice(self._unused, max(len(names) - len(free), 0))
+        taken = free[: -len(names) - 1 : -1]
+        del free[len(free) - len(taken) :]
+        self._slots.update(zip(names, taken, strict=False))
+        records, pack, size = self._shared.records, RECORD.pack_into, RECORD.size
+        for slot, name, detail in zip(taken, map(str.encode, names), map(str.encode, details), strict=False):
+            times[slot] = now
+            pack(records, slot * size, queue, name, detail)
+            states[slot] = state
+
+    # Reports and orders.
+
+    async def accompany(self) -> None:
+        pairs = [(engine, source) for engine in self.engines for source in engine.sources]
+        self._queues = {pair: number for number, pair in enumerate(pairs)}
+        while True:
+            self._follow_orders()
+            self._end_if_spent()
+            self._report()
+            await asyncio.sleep(POLL_S)
+
+    def run_ended(self, error: BaseException | None) -> None:
+        """The main thread may be blocked for good, so this one reports the end."""
+        if isinstance(error, ProblemError):
+            sys.stderr.write(f"falconq: {error.message}\n")
+        has_work = any(engine.watch.given_up for engine in self.engines)
+        if has_work:
+            flush_output()
+        self._report(exit_code_of(error), must_be_killed=has_work)
+        if has_work:
+            time.sleep(EXIT_S if self.is_supervised else 0)  # The supervisor also finds what has left the group.
+            processes.kill(os.getpid())
+
+    def _follow_orders(self) -> None:
+        if (orders := self._shared.orders.read()) is None:
+            return
+        self.suspects = frozenset(orders.suspects)
+        self._unanswered_count = self._unanswered_count + 1 if orders.at == self._orders_at else 0
+        self._orders_at = orders.at
+        if sys.platform == "win32":
+            self.is_supervised &= self._unanswered_count < UNANSWERED_MAX
+        else:
+            self.is_supervised = os.getppid() == self._supervisor_id
+        if orders.must_stop or not self.is_supervised:
+            self.stop()
+
+    def _end_if_spent(self) -> None:
+        """A child that has reached a limit takes no more jobs. Nothing is wrong with those it has, so all may end."""
+        most, job_count = self._program.memory_bytes_max, self._jobs_max - self.jobs_left
+        if self._spent_at is None and job_count:
+            memory_bytes = 0 if most is None else processes.memory_bytes()
+            if not self.jobs_left or (most is not None and memory_bytes > most):
+                memory = f", and uses {memory_bytes / 2**20:.0f} MiB" if memory_bytes else ""
+                log.info("The process has taken %d jobs%s, so another will replace it.", job_count, memory)
+                self.jobs_left, self._spent_at = 0, time.monotonic()
+        if self._spent_at is not None and not any(engine.is_busy for engine in self.engines):
+            self.stop()
+
+    def _report(self, exit_code: int | None = None, *, must_be_killed: bool = False) -> None:
+        now, engines = time.monotonic(), self.engines
+        is_slow_to_end = self._spent_at is not None and now - self._spent_at > STOP_S
+        verdicts = (each for engine in engines for each in engine.watch.verdicts().items())
+        report = Report(
+            at=now,
+            queues=[_queue(*pair) for pair in self._queues],
+            stop_s=float(max(engine.stop_s for engine in engines)),
+            verdicts={
+                lease_id: Verdict(str(outcome), outcome.traceback) if isinstance(outcome, Failed) else Verdict()
+                for lease_id, outcome in islice(verdicts, VERDICTS_MAX)
+            },
+            is_ready=all(engine.is_ready for engine in engines),
+            is_stopping=any(engine.runner.is_stopped for engine in engines),
+            is_retiring=is_slow_to_end or any(engine.stuck for engine in engines),
+            is_spent=self._spent_at is not None,
+            exit_code=exit_code,
+            must_be_killed=must_be_killed,
+        )
+        self._shared.reports.write(report)
+
+
+def exit_code_of(error: BaseException | None) -> int:
+    """Returns the exit code of a child whose workers have ended so. Being stuck is no error; it is replaced."""
+    if error is None or isinstance(error, HandlersStuck):
+        return 0
+    return exit_codes.exit_code_of(error) if isinstance(error, ProblemError) else exit_codes.FAILED
+
+
+def _queue(engine: Engine, source: Source) -> Queue:
+    transport, options = engine.plan.transport, engine.plan.options
+    access = Access((), None, None, None, is_direct=False)
+    if transport is not None:
+        credentials = transport.credentials
+        access = Access(
+            tuple(node.url for node in transport.nodes.all),
+            credentials.last_token,
+            str(credentials.token.absolute()) if isinstance(credentials.token, Path) else None,
+            credentials.ca_file and os.path.abspath(credentials.ca_file),  # noqa: PTH100 (it must stay a string)
+            is_direct=transport.homes is not None,
+        )
+    return Queue(*source, access, engine.header, options.lease_ms, options.time_limit_s)

@@ -1,0 +1,33 @@
+"""What a child runs, and what else it gets from its supervisor at its start."""
+
+from __future__ import annotations
+
+import signal
+from typing import NamedTuple
+
+VARIABLE = "FALCONQ_WORKER_START"
+"""It has the child's `Start` as JSON, and is removed before the application is imported."""
+LOG_FORMAT = "%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s"
+STACKS_SIGNAL = getattr(signal, "SIGUSR2", None)
+"""It makes a child write the stacks of its threads, even while one of them holds the interpreter's lock."""
+
+
+class Program(NamedTuple):
+    """The workers that each child runs. Their `async` handlers share its event loop."""
+
+    names: tuple[str, ...]
+    """Each is `MODULE:NAME`, and leads to a worker, a list of workers, or a function that returns either."""
+    directory: str
+    log_level: str = "INFO"
+    jobs_max: int | None = None
+    memory_bytes_max: int | None = None
+
+
+class Start(NamedTuple):
+    """What a child gets from its supervisor."""
+
+    program: Program
+    arguments: list[str]
+    supervisor_id: int
+    memory: int
+    """The descriptor of the shared memory's file, or its handle on Windows."""

@@ -1,0 +1,42 @@
+"""The first steps of a child.
+
+The application's modules are imported before the client, asyncio and logging are, so they find the process as they
+would under `python app.py`. A module may thus begin with gevent's `patch_all`.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import importlib
+import json
+import os
+import sys
+
+from falconq_cluster.supervisor.program import STACKS_SIGNAL, VARIABLE, Program, Start
+
+
+def main() -> None:
+    """Runs in the child. An error in the application's own code is raised, so that its traceback is shown."""
+    program, *others = json.loads(os.environ.pop(VARIABLE))
+    start = Start(Program(*program), *others)
+    descriptor = start.memory
+    if sys.platform == "win32":
+        import msvcrt  # noqa: PLC0415 (only Windows has it)
+
+        descriptor = msvcrt.open_osfhandle(start.memory, os.O_RDWR)
+    elif STACKS_SIGNAL is not None:
+        faulthandler.register(STACKS_SIGNAL, descriptor)
+    os.set_inheritable(descriptor, False)
+    sys.argv = start.arguments
+    sys.path.insert(0, start.program.directory)
+    for name in start.program.names:
+        module = name.partition(":")[0]
+        try:
+            importlib.import_module(module)
+        except ModuleNotFoundError as error:
+            if not f"{module}.".startswith(f"{error.name}."):
+                raise  # The module itself imports something that is missing.
+
+    from falconq_cluster.supervisor.application import run  # noqa: PLC0415 (it must follow the application)
+
+    sys.exit(run(start.program, descriptor, start.supervisor_id))

@@ -1,0 +1,142 @@
+"""The application of test_supervisor.py, whose handlers hang, crash and leak as their messages say.
+
+A job holds a lock on a file for as long as any of its work runs, also in a subprocess, so an overlap with another
+delivery of the job, or with another job of its key, is seen. Each start is a line in the file `starts`.
+"""
+
+import asyncio
+import ctypes
+import fcntl
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import threading
+import time
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from pathlib import Path
+
+from falconq_cluster.client import AsyncClient, Client, Spread
+
+THREADS = ThreadPoolExecutor(2)
+PROCESSES = ProcessPoolExecutor(1)
+LEAKED = []
+SLEEPER = ("sleep", "3600")
+
+
+def note(name, text):
+    with Path(name).open("a") as file:
+        file.write(f"{text}\n")
+
+
+def begin(job):
+    """Returns the descriptor of the job's lock. Only a job that ends in an orderly way closes it."""
+    lock = os.open(f"lock-{job.partition_key or job.id}", os.O_CREAT | os.O_RDWR)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        note("overlaps", job.id)
+    note("starts", json.dumps([job.message, job.delivery_count, os.getpid()]))
+    return lock
+
+
+def in_socket():
+    ours, _theirs = socket.socketpair()
+    ours.recv(1)
+
+
+def in_lock():
+    threading.Event().wait()
+
+
+def in_expression():
+    re.fullmatch(r"(\w+\s?)+", "a" * 60 + "!")
+
+
+def wait_for_gate():
+    while not Path("gate").exists():
+        time.sleep(0.02)
+
+
+def hold():
+    wait_for_gate()
+    ctypes.PyDLL(None).sleep(6)  # This call keeps the interpreter's lock.
+
+
+def act(kind, lock):
+    actions = {
+        "socket": in_socket,
+        "lock": in_lock,
+        "expression": in_expression,
+        "pool": lambda: THREADS.submit(in_lock).result(),
+        "process pool": lambda: PROCESSES.submit(time.sleep, 3600).result(),
+        "subprocess": lambda: subprocess.run(SLEEPER, pass_fds=[lock], start_new_session=True, check=True),
+        "converter": lambda: subprocess.run("until [ -e gate ]; do sleep 0.05; done", shell=True, check=True),
+        "orphan": lambda: subprocess.run("sleep 0.01 &", shell=True, check=True),
+        "use process pool": lambda: PROCESSES.submit(int).result(),
+        "hold": hold,
+        "gate": wait_for_gate,
+        "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
+        "leak": lambda: LEAKED.append(b"x" * 100 * 2**20),
+    }
+    if isinstance(kind, str):
+        actions[kind]()
+    else:
+        time.sleep(0.002)
+
+
+def handle(job):
+    lock = begin(job)
+    act(job.message, lock)
+    os.close(lock)
+
+
+async def handle_async(job):
+    lock, loop = begin(job), asyncio.get_running_loop()
+    if job.message == "to_thread":
+        await asyncio.to_thread(in_lock)
+    elif job.message == "pool":
+        await loop.run_in_executor(THREADS, in_lock)
+    elif job.message == "process pool":
+        await loop.run_in_executor(PROCESSES, time.sleep, 3600)
+    elif job.message == "subprocess":
+        await (await asyncio.create_subprocess_exec(*SLEEPER, pass_fds=[lock])).wait()
+    elif job.message == "gate":
+        await asyncio.to_thread(wait_for_gate)
+    elif isinstance(job.message, str):
+        act(job.message, lock)
+    else:
+        await asyncio.sleep(0.002)
+    os.close(lock)
+
+
+def worker_of(client, handler, topic=None, **options):
+    options = {"wait_ms": 200} | json.loads(os.environ["OPTIONS"]) | options
+    worker = client.worker(topic or os.environ["TOPIC"], "c", **options)
+    worker.handler(handler)
+    return worker
+
+
+def threads():
+    return worker_of(Client.from_env(), handle)
+
+
+def tasks():
+    return worker_of(AsyncClient.from_env(), handle_async)
+
+
+def both():
+    return [
+        threads(),
+        worker_of(AsyncClient.from_env(), handle_async, f"{os.environ['TOPIC']}-other", time_limit_s=None),
+    ]
+
+
+def spread():
+    return worker_of(Client.from_env(), handle, Spread(os.environ["TOPIC"], 2))
+
+
+def with_token_function():
+    return worker_of(Client(os.environ["FALCONQ_URL"], token=Path("token").read_text), handle)

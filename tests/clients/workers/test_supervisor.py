@@ -1,0 +1,264 @@
+"""What `falconq worker` promises beyond the contract: it ends the work of a job, whatever that does."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+from collections import Counter
+
+import pytest
+
+from falconq_cluster.client import Client, NewMessage, Spread
+from tests.clients.workers.harness import NO_RETRY, children_of
+from tests.clients.workers.sites import AT_ONCE, new_site
+from tests.cluster.support.probes import status
+from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+from tests.deploy.tools import need_root
+
+LIMIT_S = 2
+HANGS = {
+    "threads": ("socket", "lock", "expression", "pool", "process pool", "subprocess"),
+    "tasks": ("socket", "to_thread", "expression", "pool", "process pool", "subprocess"),
+}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("node")) as started:
+        yield started
+
+
+@pytest.fixture
+def site(node, tmp_path):
+    with new_site(node.url, tmp_path) as made:
+        yield made
+
+
+# Time limits.
+
+
+@pytest.mark.parametrize("kind", HANGS)
+def test_handlers_that_hang_among_a_thousand_sound_jobs_harm_none_and_leave_nothing(site, kind):
+    site.client.put_topic(site.topic, AT_ONCE | {"maxDeliveries": 2})
+    messages = list(range(1_000))
+    for number, hang in enumerate(HANGS[kind]):
+        messages.insert(150 * number + 100, hang)
+    site.client.publish_batch(site.topic, messages)
+    process = site.start(kind, "--processes", "2", time_limit_s=LIMIT_S, stop_s=5)
+    site.wait_until_settled(len(HANGS[kind]))
+    site.stop(process)
+    errors = site.errors()
+    assert errors.keys() == set(HANGS[kind])
+    assert all("time limit" in each for each in errors.values())
+    assert "in_expression" in errors["expression"]
+    assert {(message, count) for message, count, _ in site.starts() if message not in errors} == {
+        (number, 1) for number in range(1_000)
+    }
+
+
+@pytest.mark.parametrize(("kind", "hang"), [("threads", "lock"), ("tasks", "to_thread")])
+def test_a_key_keeps_its_order_when_a_job_outlasts_its_time_limit(site, kind, hang):
+    site.client.put_topic(site.topic, AT_ONCE | {"maxDeliveries": 2})
+    site.client.put_consumer(site.topic, "c", {"ordering": "key"})
+    site.client.publish_batch(site.topic, [NewMessage(each, partition_key="order") for each in (1, hang, 2)])
+    process = site.start(kind, time_limit_s=0.5)
+    site.wait_until_settled(1)
+    site.stop(process)
+    assert [each[:2] for each in site.starts()] == [[1, 1], [hang, 1], [hang, 2], [2, 1]]
+
+
+def test_a_replacement_starts_while_the_other_jobs_finish_and_the_hung_one_keeps_its_lease(site):
+    other = f"{site.topic}-other"
+    site.client.publish(other, "gate")
+    process = site.start("both", time_limit_s=0.5, stop_s=3600, lease_ms=2_000)
+    site.wait_for_starts(1)
+    hung = site.client.publish(site.topic, "lock")
+    site.wait_for_output("has started", 4)
+    site.client.publish(site.topic, 1)
+    site.wait_for_starts(3)
+    wait_for("a lease is over", lambda: site.client.job(site.topic, hung.id).running_ms > 8_000)
+    assert status(site.port, "/readyz") == 200
+    (site.folder / "gate").touch()
+    site.wait_until_settled(1)
+    site.wait_until_settled(topic=other)
+    site.stop(process)
+    assert "time limit" in site.errors()["lock"]
+    assert Counter(each[0] for each in site.starts()) == {"gate": 1, "lock": 1, 1: 1}
+
+
+# A process that is silent.
+
+
+def test_a_call_that_holds_the_interpreter_for_longer_than_a_lease_costs_no_job_its_lease(site):
+    site.client.publish_batch(site.topic, ["gate", "hold", "gate"])
+    process = site.start("threads", lease_ms=2_000, wait_ms=5_000)
+    site.wait_for_starts(3)
+    (site.folder / "gate").touch()
+    wait_for("the probes notice", lambda: status(site.port, "/readyz") == status(site.port, "/livez") == 503)
+    site.client.publish(site.topic, 1)  # The open pull leases it, and the child can't read the response.
+    site.wait_until_settled()
+    wait_for("the probes recover", lambda: status(site.port, "/readyz") == status(site.port, "/livez") == 200)
+    site.stop(process)
+    assert (site.errors(), Counter(each[0] for each in site.starts())) == ({}, {"gate": 2, "hold": 1, 1: 1})
+
+
+def test_a_frozen_process_is_not_ready_and_a_stop_kills_it_and_releases_its_job(site):
+    site.client.publish(site.topic, "expression")
+    process = site.start("threads", time_limit_s=3600, stop_s=0.5)
+    site.wait_for_starts(1)
+    wait_for("the probe notices", lambda: status(site.port, "/readyz") == 503)
+    assert status(site.port, "/livez") == 200  # Its time limit will end it.
+    site.stop(process)
+    assert "in_expression" in site.read("output")
+    assert [each.delivery_count for each in site.client.pull(site.topic, "c")] == [1]
+
+
+def test_the_supervisor_settles_the_jobs_of_a_spread(site):
+    spread = Spread(site.topic, 2)
+    for topic in spread.topics:
+        site.client.put_topic(topic, NO_RETRY)
+        site.client.publish(topic, "lock")
+    process = site.start("spread", time_limit_s=0.5)
+    site.wait_for_starts(2)
+    wait_for("both have failed", lambda: all(site.client.consumer(each, "c").last_errors for each in spread.topics))
+    site.stop(process)
+
+
+def test_the_supervisor_uses_the_token_that_a_function_has_given_its_child(site, tmp_path_factory):
+    token = secrets.token_hex(32)
+    (site.folder / "token").write_text(token)
+    with (
+        single_node(tmp_path_factory.mktemp("node"), token=token, admin_token=token) as node,
+        Client(node.url, token=token) as site.client,
+    ):
+        site.url = node.url
+        site.client.put_topic(site.topic, {"maxDeliveries": 1})
+        site.client.put_consumer(site.topic, "c")
+        site.client.publish(site.topic, "expression")
+        process = site.start("with_token_function", time_limit_s=0.5)
+        site.wait_until_settled(1)
+        site.stop(process)
+        assert "time limit" in site.errors()["expression"]
+        assert token not in site.read("output")
+
+
+# A process that dies or leaks.
+
+
+def test_a_job_that_crashes_its_process_is_found_among_the_jobs_of_several_workers(site):
+    other = f"{site.topic}-other"
+    site.client.put_topic(other, {"maxDeliveries": 1})
+    for topic in (site.topic, other):
+        site.client.publish(topic, "gate")
+    process = site.start("both")
+    site.wait_for_starts(2)
+    site.client.publish(site.topic, "crash")
+    site.wait_for_output("runs alone")
+    (site.folder / "gate").touch()
+    site.wait_until_settled(1)
+    site.wait_until_settled(topic=other)
+    site.stop(process)
+    assert site.errors() == {"crash": "the worker's process was ended by 'Killed'"}
+    assert site.client.topic(other).dead_letter_count == 0
+
+
+@pytest.mark.parametrize("kind", HANGS)
+def test_a_process_is_replaced_after_so_many_jobs(site, kind):
+    site.client.publish_batch(site.topic, list(range(7)))
+    process = site.start(kind, "--max-jobs", "3")
+    site.wait_until_settled()
+    site.stop(process)
+    assert list(Counter(each[2] for each in site.starts()).values()) == [3, 3, 1]
+    assert site.errors() == {}
+
+
+def test_a_process_that_uses_too_much_memory_is_replaced_and_its_jobs_may_outlast_a_stop(site):
+    site.client.publish_batch(site.topic, ["gate", 1])
+    process = site.start("threads", "--max-memory-mib", "100", stop_s=0)
+    site.wait_for_starts(2)
+    site.client.publish(site.topic, "leak")
+    site.wait_for_output("another will replace it")
+    site.client.publish(site.topic, 2)
+    (site.folder / "gate").touch()
+    site.wait_until_settled()
+    site.stop(process)
+    assert list(Counter(each[2] for each in site.starts()).values()) == [3, 1]
+
+
+# A child is an ordinary program.
+
+
+def test_a_worker_with_a_process_pool_stops_by_itself(site):
+    site.client.publish(site.topic, "use process pool")
+    process = site.start("threads", "--processes", "2")
+    site.wait_until_settled()
+    site.stop(process)
+    assert "killed" not in site.read("output")
+
+
+@pytest.mark.needs("setsid")
+def test_a_signal_to_the_group_of_the_command_does_not_reach_the_subprocess_of_a_job(site):
+    site.client.publish(site.topic, "converter")
+    process = site.start("threads", before=["setsid"])
+    site.wait_for_starts(1)
+    os.killpg(process.pid, signal.SIGTERM)
+    site.wait_for_output("is stopping")
+    (site.folder / "gate").touch()
+    assert process.wait(DEADLINE_SECONDS) == 0
+    site.wait_until_settled()
+    assert site.errors() == {}
+
+
+@pytest.mark.needs("unshare")
+def test_as_process_1_it_reaps_orphans(site):
+    need_root()
+    site.client.publish_batch(site.topic, ["orphan"] * 20)
+    process = site.start("threads", before=["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"])
+    site.wait_until_settled()
+    [first] = children_of(process.pid)
+    wait_for("only the child is left", lambda: len(children_of(first)) == 1)
+    os.kill(first, signal.SIGTERM)
+    assert process.wait(DEADLINE_SECONDS) == 0
+
+
+def test_a_module_may_begin_with_the_patches_of_gevent(site):
+    (site.folder / "green.py").write_text("from gevent import monkey; monkey.patch_all()\nfrom application import *")
+    site.client.publish_batch(site.topic, [1, 2, "socket"])
+    process = site.start("green:threads", time_limit_s=LIMIT_S)
+    site.wait_until_settled(1)
+    site.wait_for_output("has started", 2)
+    site.stop(process)
+    assert site.errors().keys() == {"socket"}
+    assert "killed" not in site.read("output")
+
+
+LOGGING = {
+    "dictConfig": "logging.config.dictConfig({'version': 1})",
+    "dictConfig with a root": "logging.config.dictConfig({'version': 1, 'root': {'handlers': ['h']}, 'handlers': "
+    "{'h': {'class': 'logging.StreamHandler'}}})",
+    "a line at the import": "logging.warning('imported')",
+    "a null handler": "logging.getLogger().addHandler(logging.NullHandler())",
+}
+
+
+@pytest.mark.parametrize("line", LOGGING.values(), ids=LOGGING)
+def test_the_workers_lines_appear_once_however_the_application_sets_up_logging(site, line):
+    (site.folder / "logged.py").write_text(f"import logging.config\nfrom application import *\n{line}")
+    site.client.publish(site.topic, "no such action")
+    process = site.start("logged:threads")
+    site.wait_until_settled(1)
+    site.stop(process)
+    assert [site.read("output").count(each) for each in ("has started", "failed for message")] == [1, 1]
+
+
+@pytest.mark.parametrize("how", ["disabled = True", "setLevel('CRITICAL')"])
+def test_an_application_can_turn_the_workers_lines_off_by_name(site, how):
+    text = f"import logging\nfrom application import *\nlogging.getLogger('falconq.client').{how}"
+    (site.folder / "quiet.py").write_text(text)
+    site.client.publish(site.topic, "no such action")
+    process = site.start("quiet:threads")
+    site.wait_until_settled(1)
+    site.stop(process)
+    assert site.read("output") == ""
