@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome
+from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.codec import ClientOperation
 
@@ -22,16 +22,18 @@ class AsyncEngine:
         self._engine = engine
         self._loop = loop
 
-    async def outcome(self, operation: ClientOperation, deadline_ms: int) -> Outcome:
+    async def outcome(self, operation: ClientOperation, deadline_ms: int) -> ProposalResult:
         """Proposes the operation and awaits its outcome. Raises: FalconQError (it was not accepted)."""
         return await self.result_of(lambda done: self._engine.submit(operation, deadline_ms=deadline_ms, done=done))
 
-    async def outcomes(self, operations: Sequence[ClientOperation], deadline_ms: int) -> list[Outcome | FalconQError]:
+    async def outcomes(
+        self, operations: Sequence[ClientOperation], deadline_ms: int
+    ) -> list[ProposalResult | FalconQError]:
         """Proposes at least one operation, all together. One that was not accepted has its error for a result."""
-        results: dict[int, Outcome | FalconQError] = {}
+        results: dict[int, ProposalResult | FalconQError] = {}
 
         def begin(done: Callable[[None], None]) -> None:
-            def note(number: int, result: Outcome | FalconQError) -> None:
+            def note(number: int, result: ProposalResult | FalconQError) -> None:
                 results[number] = result
                 if len(results) == len(operations):
                     done(None)

@@ -19,7 +19,7 @@ from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, 
 from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
 from falconq_cluster.broker.api.deliveries import IN_FLIGHT_FULL, Deliveries
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
@@ -40,19 +40,19 @@ from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.broker.delivery.streams import Stream
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.job_lists import JobLists
+from falconq_cluster.broker.jobs.lists import JobLists
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.search import Search
+from falconq_cluster.broker.jobs.selections import Selections
 from falconq_cluster.broker.jobs.waits import JobWaits
 from falconq_cluster.broker.messages import Messages
-from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome, accepted
+from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
 from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.schedules.management import Schedules
-from falconq_cluster.broker.selections import Selections
 from falconq_cluster.errors import FalconQError, copied, detached
 from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
@@ -250,11 +250,11 @@ class Broker:
             except ReadUnfinishedError:
                 await self._waits.rest(0)
 
-    async def explain_message(self, request: ExplainRequest) -> ExplainedMessage:
+    async def look_up_job(self, request: LookupRequest) -> JobLookup:
         """Returns a message and what has become of its job, if need be after waiting for the job's end."""
         return await self._lookups.look_up(request)
 
-    async def change_message(self, request: ChangeRequest) -> ExplainedMessage:
+    async def change_message(self, request: ChangeRequest) -> JobLookup:
         """Updates a message that was never delivered; returns it as it is when the update is applied."""
         return await self._messages.change(request)
 
@@ -360,7 +360,7 @@ class Broker:
         result: ConsumerInfo | FalconQError = await self._waits.result_of(begin)
         return _unwrapped(result)
 
-    def _consumer_after(self, operation: ConsumerOperation, outcome: Outcome) -> ConsumerInfo | FalconQError:
+    def _consumer_after(self, operation: ConsumerOperation, outcome: ProposalResult) -> ConsumerInfo | FalconQError:
         try:
             is_new = accepted(outcome, ConsumerSet).is_new
             return self._consumer_info(operation.topic, operation.consumer, index=outcome.index, is_new=is_new)
@@ -415,9 +415,7 @@ class Broker:
         queue = dead_letter_queue_of(self._engine.views().state, request.topic)
         return redrive_info(accepted(outcome, Redriven), outcome.index, None if queue is None else queue.name)
 
-    def delayed_messages(
-        self, topic: str, after: MessageId | None, limit: int
-    ) -> tuple[Sequence[ExplainedMessage], bool]:
+    def delayed_messages(self, topic: str, after: MessageId | None, limit: int) -> tuple[Sequence[JobLookup], bool]:
         """Reads one page of the topic's delayed messages on this node."""
         return self._messages.delayed(topic, after, limit)
 

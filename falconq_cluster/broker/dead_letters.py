@@ -15,6 +15,7 @@ from falconq_cluster.broker.api.dead_letters import (
     RedriveInfo,
     RedriveRequest,
 )
+from falconq_cluster.broker.api.job_lists import STEPS_MAX
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.dead_letter_queues import (
     dead_letter_queue_of,
@@ -37,8 +38,6 @@ SKIPPED_MAX = 200
 """The messages of a dead-letter queue that one page may read without listing them."""
 FILTERED_MAX = 400
 """One step examines this many dead letters for a filter: about 3 ms."""
-STEPS_MAX = 10
-"""A filtered page of dead letters, like any page of jobs, takes at most this many steps."""
 _DIGITS_MAX = 19
 _START = (0, -1)
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.broker.homes import Homes
+from falconq_cluster.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
 from falconq_cluster.broker.proposals.gathering import Gathering
@@ -22,12 +23,11 @@ from falconq_cluster.broker.proposals.leaderless import Leaderless
 from falconq_cluster.broker.proposals.outbox import Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
 from falconq_cluster.broker.proposals.sessions import SessionOpening, is_opening_of
-from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
+from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
 from falconq_cluster.broker.quotas.rate_limits import TopicLimiters
 from falconq_cluster.broker.reads.freshness import Freshness, IndexWaits
 from falconq_cluster.broker.reads.linearizable import LinearizableReads
 from falconq_cluster.broker.upkeep.upkeep import UPKEEP_EVENTS, Upkeep
-from falconq_cluster.broker.workers import WorkerRegistry
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
@@ -207,7 +207,7 @@ class BrokerEngine:
         operation: ClientOperation,
         *,
         deadline_ms: int,
-        done: Callable[[Outcome], None],
+        done: Callable[[ProposalResult], None],
         is_promised: bool = False,
     ) -> Waiter:
         """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused."""

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.message import (
     ChangeRequest,
-    ExplainedMessage,
-    ExplainRequest,
+    JobLookup,
+    LookupRequest,
     MessageId,
 )
 from falconq_cluster.broker.async_engine import AsyncEngine
@@ -22,7 +22,7 @@ from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.reports import delayed_report, not_found, report
 from falconq_cluster.broker.jobs.search import Search
-from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
+from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
@@ -52,7 +52,7 @@ class Messages:
         self._service = service
         self._search = search
 
-    async def change(self, request: ChangeRequest) -> ExplainedMessage:
+    async def change(self, request: ChangeRequest) -> JobLookup:
         """Updates the message and returns it. A delay of 0 also retries its job now. Raises: FalconQError."""
         topic, message, deadline_ms = request.topic, request.id, request.deadline_ms
         is_now = request.delay_ms == 0 or (
@@ -75,11 +75,11 @@ class Messages:
         await self._retry_now(topic, states, deadline_ms)
         return self._changed(request, await self._search.find(topic, message, deadline_ms))
 
-    def _changed(self, request: ChangeRequest, position: MessagePosition | None) -> ExplainedMessage:
-        shown = ExplainRequest(topic=request.topic, id=request.id, deadline_ms=request.deadline_ms)
+    def _changed(self, request: ChangeRequest, position: MessagePosition | None) -> JobLookup:
+        shown = LookupRequest(topic=request.topic, id=request.id, deadline_ms=request.deadline_ms)
         return report(self._engine, shown, self._follow(request.topic, request.id, position))
 
-    async def _change(self, request: ChangeRequest) -> ExplainedMessage:
+    async def _change(self, request: ChangeRequest) -> JobLookup:
         def operation(position: MessagePosition) -> ChangeMessage:
             levels = known_topic(self._engine.views(), request.topic).config.levels
             return ChangeMessage(
@@ -94,7 +94,7 @@ class Messages:
                 delay_ms=-1 if request.delay_ms is None else request.delay_ms,
             )
 
-        def changed(outcome: Outcome) -> ExplainedMessage:
+        def changed(outcome: ProposalResult) -> JobLookup:
             result = accepted(outcome, MessageChanged)
             self._engine.metrics.changed_count += 1
             position = MessagePosition(result.partition, result.level, result.offset)
@@ -115,7 +115,7 @@ class Messages:
                 offset=position.offset,
             )
 
-        def cancelled(outcome: Outcome) -> int:
+        def cancelled(outcome: ProposalResult) -> int:
             accepted(outcome, Done)
             self._engine.metrics.cancelled_count += 1
             return outcome.index
@@ -123,12 +123,12 @@ class Messages:
         async with self._advising(topic, message, deadline_ms):
             return await self._edit(topic, message, operation, cancelled, deadline_ms)
 
-    def delayed(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[ExplainedMessage], bool]:
+    def delayed(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[JobLookup], bool]:
         """One page of the topic's delayed messages, and whether more follow. Raises: topic_not_found."""
         views, bytes_left = self._engine.views(), self._engine.limits.pull_bytes_max
         known_topic(views, topic)
         start = (0, 0) if after is None else (after.log_index, after.number + 1)
-        page: list[ExplainedMessage] = []
+        page: list[JobLookup] = []
         for view in views.messages.delayed_from(topic, *start):
             if len(page) == limit or bytes_left <= 0:
                 return page, True
@@ -141,7 +141,7 @@ class Messages:
         topic: str,
         message: MessageId,
         operation: Callable[[MessagePosition], EditOperation],
-        done: Callable[[Outcome], T],
+        done: Callable[[ProposalResult], T],
         deadline_ms: int,
     ) -> T:
         """Proposes an operation on the message and returns what `done` makes of its outcome.
@@ -153,7 +153,7 @@ class Messages:
             """Returns the machine's refusals instead of raising them: a stale state is not their cause."""
             proposed = operation(await self._find(topic, message, deadline_ms))
 
-            def result_of(outcome: Outcome) -> T | FalconQError:
+            def result_of(outcome: ProposalResult) -> T | FalconQError:
                 try:
                     return done(outcome)
                 except FalconQError as error:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.delivery.settling import Settler
-from falconq_cluster.broker.proposals.waiters import Outcome, accepted
+from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
 from falconq_cluster.machine.commands.deliver import LeaseSettled
@@ -155,7 +155,9 @@ class QueueService(AsyncEngine):
         self, topic: str, receipts: list[Receipt], deadline_ms: int
     ) -> tuple[list[tuple[int, str, str]], int]:
         """Returns the index, reason and explanation of each receipt that failed, and the log index."""
-        outcome: Outcome = await self.result_of(partial(self._settler.settle_receipts, topic, receipts, deadline_ms))
+        outcome: ProposalResult = await self.result_of(
+            partial(self._settler.settle_receipts, topic, receipts, deadline_ms)
+        )
         return accepted(outcome, LeaseSettled).failed, outcome.index
 
     async def _apply(self, operation: SqsOperation, deadline_ms: int) -> int:

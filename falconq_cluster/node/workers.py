@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from falconq_cluster.broker.workers import WorkerRegistry
+from falconq_cluster.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.clock import Clock
 
 ANNOUNCED_MAX = 1000

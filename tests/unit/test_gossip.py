@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from falconq_cluster.broker.workers import WorkerRegistry
+from falconq_cluster.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
 from falconq_cluster.node.events import EVENTS_MAX
 from falconq_cluster.node.gossip import REPORT_MS, Bulletins

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from falconq_cluster.broker.workers import WorkerRegistry
+from falconq_cluster.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.machine.commands.append import AppendMany, Part
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.deliver import SettleKind

@@ -10,6 +10,8 @@ from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.job_lists import JobFilter, ListedJob, ListPosition, LiveStatus
 
+STEPS_MAX = 10
+"""A page of jobs, or a filtered page of dead letters, takes at most this many steps."""
 SELECTION_MAX = 400
 """One request acts on this many jobs or dead letters."""
 

@@ -28,7 +28,7 @@ class MessageId(msgspec.Struct, frozen=True, gc=False):
         return f"{self.log_index}.{self.number}"
 
 
-class ExplainRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class LookupRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A request for a message and its delivery state."""
 
     topic: str
@@ -92,7 +92,7 @@ class MessageDeliveryState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """What its key makes it wait for, as in `machine.views.keys.WaitsFor`."""
 
 
-class ExplainedMessage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A message and its delivery state at one log index."""
 
     topic: str

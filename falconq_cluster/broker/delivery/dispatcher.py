@@ -32,7 +32,7 @@ from falconq_cluster.broker.delivery.planned_pulls import PullPlanner
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, Watch, ranges_of
 from falconq_cluster.broker.delivery.results import dealt_out, joined
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, error_of
+from falconq_cluster.broker.proposals.waiters import Deadlines, ProposalResult, error_of
 from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError, detached
@@ -379,7 +379,7 @@ class Dispatcher:
         if not polls:
             del self._outstanding[poll.consumer]
 
-    def _pulled(self, polls: Sequence[Poll], outcome: Outcome) -> None:
+    def _pulled(self, polls: Sequence[Poll], outcome: ProposalResult) -> None:
         """Ends the polls that have shared an operation, or lets those that got nothing wait."""
         result = outcome.result
         results = result.results if isinstance(result, LeasedEach) else [result] * len(polls)

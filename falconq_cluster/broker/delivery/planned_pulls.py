@@ -13,7 +13,7 @@ from functools import partial
 from falconq_cluster.broker.delivery.polls import Poll
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.batching import cursors_max
-from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
+from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES, LeaseEach, LeasePull, LeasePullExisting
 
 POLLS_MAX = 128
@@ -36,7 +36,7 @@ class _PlannedPull:
 class PullPlanner:
     """Proposes the pulls of one node."""
 
-    def __init__(self, engine: BrokerEngine, done: Callable[[Sequence[Poll], Outcome], None]) -> None:
+    def __init__(self, engine: BrokerEngine, done: Callable[[Sequence[Poll], ProposalResult], None]) -> None:
         """`done` gets the polls of each operation with its outcome, unless all of them were withdrawn."""
         self._engine = engine
         self._done = done
@@ -103,7 +103,7 @@ class PullPlanner:
         )
         waiter.partitions = cursors_max(each.as_pull(POLLS_MAX), self._engine.views().state.topics.get(pull.topic))
 
-    def _applied(self, planned: _PlannedPull, outcome: Outcome) -> None:
+    def _applied(self, planned: _PlannedPull, outcome: ProposalResult) -> None:
         self._done(self._end(planned), outcome)
 
     def _end(self, planned: _PlannedPull) -> list[Poll]:

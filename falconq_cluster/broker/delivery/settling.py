@@ -16,7 +16,7 @@ from falconq_cluster.broker.delivery.details import details_of
 from falconq_cluster.broker.delivery.lease_ids import COUNT_MAX, Settlement, as_ranges
 from falconq_cluster.broker.delivery.results import known_config
 from falconq_cluster.broker.engine import SHARED_DEADLINE_MS, BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
+from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle, SettleWithDetails
@@ -38,7 +38,7 @@ class _SharedSettlement:
         """The operation's own list of leases, ranges or receipts."""
         self.count = 0
         """The number of leases or receipts."""
-        self.members: list[tuple[int, Callable[[Outcome], None]]] = []
+        self.members: list[tuple[int, Callable[[ProposalResult], None]]] = []
         """For each request, the number of its leases or receipts, and its callback."""
 
 
@@ -82,7 +82,7 @@ class Settler:
             done(detached(error))
 
     def settle_receipts(
-        self, topic: str, receipts: list[Receipt], deadline_ms: int, done: Callable[[Outcome], None]
+        self, topic: str, receipts: list[Receipt], deadline_ms: int, done: Callable[[ProposalResult], None]
     ) -> None:
         """Settles each receipt independently. Raises: FalconQError if nothing was proposed."""
         operation = SettleReceipts(NO_DEADLINE, topic, receipts.copy())
@@ -94,7 +94,7 @@ class Settler:
         items: list[Any],
         count: int,
         deadline_ms: int,
-        done: Callable[[Outcome], None],
+        done: Callable[[ProposalResult], None],
     ) -> None:
         """Adds the operation's items to the last operation of its kind, if possible, or else proposes it."""
         consumer = "" if isinstance(operation, SettleReceipts) else operation.consumer
@@ -129,7 +129,7 @@ class Settler:
             and shared.waiter.size_bytes + operation.size_bytes() <= bytes_max
         )
 
-    def _applied(self, key: Hashable, shared: _SharedSettlement, outcome: Outcome) -> None:
+    def _applied(self, key: Hashable, shared: _SharedSettlement, outcome: ProposalResult) -> None:
         if self._latest.get(key) is shared:
             del self._latest[key]
         result, start = outcome.result, 0
@@ -141,7 +141,7 @@ class Settler:
         for count, done in shared.members:
             end = start + count
             failed = result.failed and [(at - start, code, why) for at, code, why in result.failed if start <= at < end]
-            done(Outcome(LeaseSettled(count - len(failed), failed), outcome.index))
+            done(ProposalResult(LeaseSettled(count - len(failed), failed), outcome.index))
             start = end
 
     def _count(self, shared: _SharedSettlement, failed: set[int]) -> None:
@@ -154,7 +154,9 @@ class Settler:
             timeouts = [each.visibility_ms for index, each in enumerate(shared.items) if index not in failed]
             metrics.count_acked(operation.topic, timeouts.count(DELETE))
 
-    def _acknowledged(self, request: SettleRequest, levels: tuple[str, ...], done: Done, outcome: Outcome) -> None:
+    def _acknowledged(
+        self, request: SettleRequest, levels: tuple[str, ...], done: Done, outcome: ProposalResult
+    ) -> None:
         """Reports acknowledgements that travelled as ranges. Their leases are listed only if some have failed."""
         result = outcome.result
         if isinstance(result, LeaseSettled) and not result.failed:
@@ -163,7 +165,7 @@ class Settler:
             _settled(Settlement(request, levels), done, outcome)
 
 
-def _settled(settlement: Settlement, done: Done, outcome: Outcome) -> None:
+def _settled(settlement: Settlement, done: Done, outcome: ProposalResult) -> None:
     try:
         result = accepted(outcome, LeaseSettled)
     except FalconQError as error:

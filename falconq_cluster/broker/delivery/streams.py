@@ -22,7 +22,7 @@ from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFu
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Outcome, accepted
+from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
 from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
@@ -57,7 +57,7 @@ RESUME_COUNT = 500
 T = TypeVar("T")
 
 
-def _is_ahead(operation: OpenStream, outcome: Outcome) -> bool:
+def _is_ahead(operation: OpenStream, outcome: ProposalResult) -> bool:
     """Returns whether the client's event id is ahead of the consumer, as happens after a deletion or a restore."""
     is_refused = isinstance(outcome.result, Refused) and outcome.result.code == "bad_request"
     return is_refused and bool(operation.acked_number and operation.acked_nonce)

@@ -1,1 +1,1 @@
-"""Jobs: what has become of a message, and the callers that wait for its end."""
+"""Jobs: their lookups and waits, their lists, the actions on a selection of them, and their workers."""

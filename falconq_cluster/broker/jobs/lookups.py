@@ -16,7 +16,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.message import ExplainedMessage, ExplainRequest
+from falconq_cluster.broker.api.message import JobLookup, LookupRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
@@ -48,7 +48,7 @@ class Lookups:
         self._engine, self._service, self._search, self._waits = engine, service, search, waits
         self._responses, self._confirm_read = responses, confirm_read
 
-    async def look_up(self, request: ExplainRequest) -> ExplainedMessage:
+    async def look_up(self, request: LookupRequest) -> JobLookup:
         """Returns the job once it has ended, or else when the request's wait is over. Raises: FalconQError."""
         clock = self._engine.clock
         timeout_ms = request.deadline_ms - clock.monotonic_ms()
@@ -77,7 +77,7 @@ class Lookups:
                 await self._wait_for_one(of_one, position, job, wait)
 
     async def _wait_for_one(
-        self, request: ExplainRequest, position: MessagePosition | None, job: JobView | None, wait: JobWait
+        self, request: LookupRequest, position: MessagePosition | None, job: JobView | None, wait: JobWait
     ) -> None:
         """Waits while the job is pending for one consumer, so that the cost of a wake does not grow with the others."""
         while job is not None:
@@ -91,22 +91,22 @@ class Lookups:
     def _passed_ms(self) -> int:
         return self._engine.raft.log_time_ms() - EXPIRY_MARGIN_MS
 
-    def _may_wait(self, request: ExplainRequest, wait: JobWait | None) -> bool:
+    def _may_wait(self, request: LookupRequest, wait: JobWait | None) -> bool:
         return request.wait_ms > 0 and not self._is_hurried(request) and (wait is None or not wait.is_over)
 
-    def _is_hurried(self, request: ExplainRequest) -> bool:
+    def _is_hurried(self, request: LookupRequest) -> bool:
         """Whether this node is stopping, or the one that relays the request."""
         return self._waits.is_ending or (request.wait is not None and request.wait.is_hurried)
 
-    def _is_pending(self, request: ExplainRequest, job: JobView | None) -> bool:
+    def _is_pending(self, request: LookupRequest, job: JobView | None) -> bool:
         return job is not None and job.together.status not in ENDED and has_consumer(self._engine.views(), request, job)
 
-    async def _find(self, request: ExplainRequest, deadline_ms: int) -> MessagePosition | None:
+    async def _find(self, request: LookupRequest, deadline_ms: int) -> MessagePosition | None:
         if request.is_only_kept or self._engine.topic_config(request.topic) is None:
             return None
         return await self._search.find(request.topic, request.id, deadline_ms)
 
-    def _follow(self, request: ExplainRequest, position: MessagePosition | None, passed_ms: int) -> JobView | None:
+    def _follow(self, request: LookupRequest, position: MessagePosition | None, passed_ms: int) -> JobView | None:
         """Raises: wrong_shard if the topic has moved, and then the gateway asks its new home."""
         views = self._engine.views()
         if (refused := misplaced(views.state, request.topic)) is not None and refused.code != FAMILY_MOVING:
@@ -115,9 +115,7 @@ class Lookups:
         job = jobs.follow(request.topic, request.id.log_index, request.id.number, position, request.consumer)
         return None if job is None or (request.is_only_kept and not job.keep_ms) else job
 
-    def _unconfirmed(
-        self, request: ExplainRequest, job: JobView | None, *, has_run_out: bool
-    ) -> ExplainedMessage | None:
+    def _unconfirmed(self, request: LookupRequest, job: JobView | None, *, has_run_out: bool) -> JobLookup | None:
         """Returns the response if it needs no confirmation."""
         if job is None or (has_run_out and not self._is_hurried(request)):
             return None
@@ -131,8 +129,8 @@ class Lookups:
         return None
 
     async def _confirm(
-        self, request: ExplainRequest, position: MessagePosition | None, deadline_ms: int
-    ) -> ExplainedMessage | None:
+        self, request: LookupRequest, position: MessagePosition | None, deadline_ms: int
+    ) -> JobLookup | None:
         """Confirms this node's state, and returns None. Raises: as `Broker.confirm_read`.
 
         A read without a wait must work without a leader while this node has the message. It then returns what the
@@ -150,7 +148,7 @@ class Lookups:
             raise
         return None
 
-    def _report(self, request: ExplainRequest, job: JobView | None) -> ExplainedMessage:
+    def _report(self, request: LookupRequest, job: JobView | None) -> JobLookup:
         # The new home of a moving topic may already be delivering its messages.
         if (refused := misplaced(self._engine.views().state, request.topic)) is not None:
             raise FalconQError(refused.code, refused.detail)

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.message import (
     JOB_STATUS,
-    ExplainedMessage,
-    ExplainRequest,
+    JobLookup,
     JobReport,
+    LookupRequest,
     MessageDeliveryState,
     MessageId,
 )
@@ -26,7 +26,7 @@ from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 
 
-def report(engine: BrokerEngine, request: ExplainRequest, job: JobView | None) -> ExplainedMessage:
+def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) -> JobLookup:
     """Describes the job, which was followed in this loop iteration.
 
     Raises: topic_not_found, consumer_not_found, message_not_found.
@@ -73,7 +73,7 @@ def report(engine: BrokerEngine, request: ExplainRequest, job: JobView | None) -
     )
 
 
-def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> ExplainedMessage:
+def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> JobLookup:
     """Describes a delayed message, which is the same for all consumers."""
     views, name = engine.views(), view.message.id
     job = JobReport(JobState(consumer="", status="delayed", id=name, tries=0, due_ms=view.due_ms))
@@ -83,7 +83,7 @@ def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> Expla
     return replace(shown, expires_ms=view.expires_ms or None, keep_outcome_ms=keep_ms)
 
 
-def has_consumer(views: Views, request: ExplainRequest, job: JobView) -> bool:
+def has_consumer(views: Views, request: LookupRequest, job: JobView) -> bool:
     """Whether the consumer that the request names exists, or had settled the job before it was deleted."""
     if request.consumer is None or views.consumer_exists(request.topic, request.consumer):
         return True
@@ -98,7 +98,7 @@ def not_found(topic: str, message: MessageId) -> FalconQError:
     return FalconQError("message_not_found", text, details={JOB_STATUS: "unknown"})
 
 
-def _delivery_view(engine: BrokerEngine, request: ExplainRequest, job: JobView) -> MessageView | None:
+def _delivery_view(engine: BrokerEngine, request: LookupRequest, job: JobView) -> MessageView | None:
     """Returns None if the message is gone or has expired."""
     if job.position is None:
         return None
@@ -115,7 +115,7 @@ def _delivery_view(engine: BrokerEngine, request: ExplainRequest, job: JobView) 
     )
 
 
-def _check_outlives_message(request: ExplainRequest, job: JobView) -> None:
+def _check_outlives_message(request: LookupRequest, job: JobView) -> None:
     """Raises: message_not_found if nothing more is known of a job than that its message has expired or is gone."""
     if job.keep_ms or any(each.status in ("running", "dead") or each.redrive_count for each in job.consumers):
         return
@@ -191,8 +191,8 @@ def _explained(
     position: MessagePosition,
     body: DeliveredMessage | None,
     together: MessageDeliveryState,
-) -> ExplainedMessage:
-    return ExplainedMessage(
+) -> JobLookup:
+    return JobLookup(
         topic=topic,
         id=name,
         message=b"null" if body is None else body.message,

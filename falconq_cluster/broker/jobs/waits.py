@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 
-from falconq_cluster.broker.api.message import ExplainRequest
+from falconq_cluster.broker.api.message import LookupRequest
 from falconq_cluster.broker.delivery.dispatcher import LONG_POLLS
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Deadlines
@@ -76,7 +76,7 @@ class JobWaits:
         self._is_waking = self._has_turns = False
 
     @contextmanager
-    def waiting(self, request: ExplainRequest, until_ms: int) -> Iterator[JobWait]:
+    def waiting(self, request: LookupRequest, until_ms: int) -> Iterator[JobWait]:
         """Counts a lookup as waiting during the block. Raises: overloaded, quota_exceeded."""
         quota, advice = request.token_quota, "use another node, omit waitMs"
         if self.count >= self._engine.limits.job_waits_max:
@@ -111,7 +111,7 @@ class JobWaits:
         self.is_ending = True
         self._sweep(self._by_topic)
 
-    def _count(self, request: ExplainRequest, change: int) -> None:
+    def _count(self, request: LookupRequest, change: int) -> None:
         self.count += change
         if request.token_quota is not None:
             request.token_quota.polls_count += change

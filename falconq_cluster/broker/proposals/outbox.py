@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.batching import BatchedOperation, KeyCount, batch_operations, part_of
 from falconq_cluster.broker.proposals.recent_entries import RecentEntries
-from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, Waiter
+from falconq_cluster.broker.proposals.waiters import Deadlines, ProposalResult, Waiter
 from falconq_cluster.broker.publish.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
@@ -148,7 +148,7 @@ class Outbox:
         operation: ClientOperation,
         *,
         deadline_ms: int,
-        done: Callable[[Outcome], None],
+        done: Callable[[ProposalResult], None],
         partitions: int = 1,
         is_promised: bool = False,
     ) -> Waiter:
@@ -210,16 +210,16 @@ class Outbox:
         self._waiting_bytes = 0
         for waiter in waiters:
             self._deadlines.remove(waiter, waiter.deadline_ms)
-            waiter.finish(Outcome(refusal()))
+            waiter.finish(ProposalResult(refusal()))
 
     def _deadline_passed(self, waiter: Waiter) -> None:
         if waiter.is_sequenced:
             self._metrics.unknown_outcome_count += 1
-            waiter.finish(Outcome(_unknown("the deadline passed before it was applied on this node")))
+            waiter.finish(ProposalResult(_unknown("the deadline passed before it was applied on this node")))
             return
         self._metrics.expired_count += 1
         self._forget_waiting(waiter)
-        waiter.finish(Outcome(self._why_not_batched()))
+        waiter.finish(ProposalResult(self._why_not_batched()))
 
     def _why_not_batched(self) -> FalconQError:
         if self._raft.leader is None:
@@ -279,7 +279,9 @@ class Outbox:
         for waiter in waiters:
             if waiter.is_cancelled and not waiter.is_over:
                 self._deadlines.remove(waiter, waiter.deadline_ms)
-                waiter.finish(Outcome(FalconQError("not_ready", "the request was given up; nothing was applied")))
+                waiter.finish(
+                    ProposalResult(FalconQError("not_ready", "the request was given up; nothing was applied"))
+                )
 
     def _release_misrouted(self) -> None:
         if self._misrouted and not self._is_held:
@@ -382,7 +384,7 @@ class Outbox:
                 continue
             self._deadlines.remove(waiter, waiter.deadline_ms)
             own = part_of(result, position) if isinstance(result, Appended) and len(batched.waiters) > 1 else result
-            waiter.finish(Outcome(own, index))
+            waiter.finish(ProposalResult(own, index))
 
     # Epochs.
 
@@ -394,7 +396,7 @@ class Outbox:
             for waiter in _live(outstanding):
                 self._deadlines.remove(waiter, waiter.deadline_ms)
                 self._metrics.unknown_outcome_count += 1
-                waiter.finish(Outcome(_unknown("a snapshot replaced the part of the log that tells")))
+                waiter.finish(ProposalResult(_unknown("a snapshot replaced the part of the log that tells")))
         self._next_to_send = max(self._next_to_send, self.lowest_outstanding)
         self._release_misrouted()
 
@@ -425,7 +427,7 @@ class Outbox:
         """Ends every waiter. Operations with a sequence have an unknown outcome, and the others were not applied."""
         for outstanding in self._outstanding:
             for waiter in _live(outstanding):
-                waiter.finish(Outcome(_unknown("the node stops")))
+                waiter.finish(ProposalResult(_unknown("the node stops")))
         self._outstanding.clear()
         self._outstanding_bytes = 0
         self.refuse_waiting(lambda: FalconQError("not_ready", "the node stops; nothing was applied"))

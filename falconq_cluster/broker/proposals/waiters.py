@@ -1,4 +1,4 @@
-"""Submitted operations: their outcomes, waiters and deadlines.
+"""Submitted operations: their results, waiters and deadlines.
 
 Rules:
 - Every waiter ends exactly once: with the operation's result, with an error that says whether it may have been applied,
@@ -22,8 +22,8 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
 
 
-class Outcome(msgspec.Struct, frozen=True):
-    """The outcome of an operation."""
+class ProposalResult(msgspec.Struct, frozen=True):
+    """What has come of a proposed operation."""
 
     result: Result | FalconQError
     """A result is exact and final. After an error of status 504 the operation may have been applied, or may still be;
@@ -40,7 +40,7 @@ def error_of(refused: Refused) -> FalconQError:
     return FalconQError(refused.code, refused.detail, details=dict(refused.details))
 
 
-def accepted(outcome: Outcome, kind: type[ResultT]) -> ResultT:
+def accepted(outcome: ProposalResult, kind: type[ResultT]) -> ResultT:
     """The result of an operation that took effect. Raises: FalconQError when it did not, or may not have."""
     result = outcome.result
     if isinstance(result, FalconQError):
@@ -93,10 +93,10 @@ class Waiter:
         partitions: int,
         submitted_ms: int,
         deadline_ms: int,
-        done: Callable[[Outcome], None],
+        done: Callable[[ProposalResult], None],
     ) -> None:
         self._owner = owner
-        self._done: Callable[[Outcome], None] | None = done
+        self._done: Callable[[ProposalResult], None] | None = done
         self.operation = operation
         self.size_bytes = size_bytes
         self.partitions = partitions
@@ -128,7 +128,7 @@ class Waiter:
             self._done = None
             self._owner.cancelled(self)
 
-    def finish(self, outcome: Outcome) -> None:
+    def finish(self, outcome: ProposalResult) -> None:
         """Reports the outcome to the submitter, once."""
         done, self._done = self._done, None
         if done is None:

@@ -12,7 +12,7 @@ from functools import partial
 
 from falconq_cluster.broker.api.publish import PublishBatch, Published, PublishedRange, PublishResult
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, error_of
+from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, error_of
 from falconq_cluster.broker.publish.planner import Plan, Planned, Planner
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError, detached
@@ -139,7 +139,7 @@ class Submission:
                 self._outstanding_count += 1
         self._advance()
 
-    def _applied(self, indexes: Sequence[int], outcome: Outcome) -> None:
+    def _applied(self, indexes: Sequence[int], outcome: ProposalResult) -> None:
         self._outstanding_count -= 1
         result = outcome.result
         if type(result) is Refused and result.code == PARTITIONS_CHANGED:

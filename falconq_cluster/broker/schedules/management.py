@@ -13,7 +13,7 @@ from falconq_cluster.broker.api.schedules import ScheduleAccount, ScheduleInfo, 
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.delivery.results import known_config
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome, accepted
+from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
 from falconq_cluster.broker.quotas.token_quotas import SHARE, Account, Usages
 from falconq_cluster.broker.schedules.cron import has_later_syntax
 from falconq_cluster.broker.schedules.runs import next_run_ms, part_of, spans_of, stored_message
@@ -247,7 +247,7 @@ class Schedules:
     async def _changed(self, operation: ScheduleOperation, deadline_ms: int) -> ScheduleInfo:
         """Proposes the operation, and returns the schedule as its entry has left it."""
 
-        def read(outcome: Outcome) -> ScheduleInfo | FalconQError:
+        def read(outcome: ProposalResult) -> ScheduleInfo | FalconQError:
             result = outcome.result
             try:
                 if not isinstance(result, ScheduleSet | Appended | Duplicate):

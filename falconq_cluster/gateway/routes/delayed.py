@@ -23,7 +23,7 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page
-from falconq_cluster.gateway.routes.messages import ExplainedMessageAnswer, read_message_id, shown_message
+from falconq_cluster.gateway.routes.jobs.by_id import ExplainedMessageAnswer, read_message_id, shown_message
 
 
 class DelayedPage(msgspec.Struct, frozen=True):

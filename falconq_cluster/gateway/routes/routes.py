@@ -10,16 +10,16 @@ from falconq_cluster.gateway.routes.base import Backend
 from falconq_cluster.gateway.routes.basic import BasicRoutes
 from falconq_cluster.gateway.routes.consuming.ack import AckRoutes
 from falconq_cluster.gateway.routes.consuming.consumers import ConsumerRoutes
-from falconq_cluster.gateway.routes.consuming.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.consuming.events import EventRoutes
 from falconq_cluster.gateway.routes.consuming.forward import ForwardRoutes
 from falconq_cluster.gateway.routes.consuming.held_leases import HeldLeaseRoutes
-from falconq_cluster.gateway.routes.consuming.jobs import JobRoutes
 from falconq_cluster.gateway.routes.consuming.keys import KeyRoutes
 from falconq_cluster.gateway.routes.consuming.pull import PullRoutes
 from falconq_cluster.gateway.routes.delayed import DelayedRoutes
 from falconq_cluster.gateway.routes.docs import DocsRoutes
-from falconq_cluster.gateway.routes.messages import SingleMessageRoutes
+from falconq_cluster.gateway.routes.jobs.by_id import SingleMessageRoutes
+from falconq_cluster.gateway.routes.jobs.dead_letters import DeadLetterRoutes
+from falconq_cluster.gateway.routes.jobs.lists import JobRoutes
 from falconq_cluster.gateway.routes.operating.activity import ActivityRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from falconq_cluster.broker.proposals.waiters import Outcome
+from falconq_cluster.broker.proposals.waiters import ProposalResult
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import AppendedMany, AppendMany, DedupeId, Duplicate, Part
 from falconq_cluster.machine.commands.base import Refused
@@ -86,7 +86,7 @@ class DelayedBatches(Workload):
             else:
                 self._world.at(50 * US_PER_MS, lambda: self._try(batch, number + 1))
 
-        def done(outcome: Outcome) -> None:
+        def done(outcome: ProposalResult) -> None:
             end(self._take(host, batch, outcome))
 
         def submit() -> None:
@@ -102,7 +102,7 @@ class DelayedBatches(Workload):
             self._world.at(US_PER_MS, lambda: end(is_known=False))
         self._world.at(2 * DEADLINE_MS * US_PER_MS, lambda: end(is_known=False))
 
-    def _take(self, host: Host, batch: Batch, outcome: Outcome) -> bool:
+    def _take(self, host: Host, batch: Batch, outcome: ProposalResult) -> bool:
         """Returns whether the publisher now knows the outcome. Raises: Violation."""
         answer, index = outcome.result, outcome.index + host.node.node.engine.views().state.imports.id_shift
         if isinstance(answer, FalconQError) or (isinstance(answer, Refused) and answer.code == "expired"):

@@ -13,7 +13,7 @@ from functools import partial
 
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
 from falconq_cluster.broker.delivery.lease_ids import as_ranges, lease_id
-from falconq_cluster.broker.proposals.waiters import Outcome
+from falconq_cluster.broker.proposals.waiters import ProposalResult
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
     Append,
@@ -148,7 +148,7 @@ class Clients:
                 self._world.note("client", state, f"{_name(request)} at {request.node} {request.index or ''}")
                 then(request)
 
-        def done(outcome: Outcome | None) -> None:
+        def done(outcome: ProposalResult | None) -> None:
             if request.state != OPEN:
                 return
             try:
@@ -182,7 +182,7 @@ class Clients:
             self._paths[node] = RequestPath(node.node.engine)
         return self._paths[node]
 
-    def _take(self, host: Host, request: Request, outcome: Outcome | None) -> str:
+    def _take(self, host: Host, request: Request, outcome: ProposalResult | None) -> str:
         """Records the outcome in the loop iteration in which the node reports it, and returns the request's state."""
         if outcome is None:
             return DONE

@@ -21,7 +21,7 @@ from falconq_cluster.broker.api.pulls import PullRequest, StreamTag
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.polls import ranges_of
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Outcome
+from falconq_cluster.broker.proposals.waiters import ProposalResult
 from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.rendering.problems import error_of_defect
@@ -54,7 +54,7 @@ from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.storage.store import StoreClosedError
 from tests.sim.world.time import Violation
 
-Done = Callable[[Outcome | None], None]
+Done = Callable[[ProposalResult | None], None]
 """Receives None if a pull found nothing. The dispatcher may see that without a log entry."""
 
 
@@ -64,7 +64,7 @@ class _ObservedEngine:
     def __init__(self, engine: BrokerEngine) -> None:
         self._engine = engine
         self.operation: ClientOperation | None = None
-        self.outcome: Outcome | None = None
+        self.outcome: ProposalResult | None = None
         self.nonce = b""
 
     def __getattr__(self, name):
@@ -75,7 +75,7 @@ class _ObservedEngine:
         return self.nonce
 
     def submit(self, operation, *, done, **options):
-        def observed(outcome: Outcome) -> None:
+        def observed(outcome: ProposalResult) -> None:
             self.operation, self.outcome = waiter.operation, outcome
             try:
                 done(outcome)
@@ -112,7 +112,7 @@ class RequestPath:
         else:
             self._engine.submit(operation, deadline_ms=deadline_ms, done=done)
 
-    def _outcome(self, nonce: bytes = b"") -> Outcome | None:
+    def _outcome(self, nonce: bytes = b"") -> ProposalResult | None:
         """Returns the outcome that is being reported. Of a shared operation, that is the part for this nonce."""
         outcome = self._engine.outcome
         if outcome is None or not isinstance(outcome.result, LeasedEach):
@@ -120,11 +120,11 @@ class RequestPath:
         own = dict(zip(self._engine.operation.nonces, outcome.result.results, strict=True)).get(nonce)
         return None if own is None else replace(outcome, result=own)
 
-    def _failure(self, error: FalconQError, nonce: bytes = b"") -> Outcome:
+    def _failure(self, error: FalconQError, nonce: bytes = b"") -> ProposalResult:
         """Returns the machine's refusal if the error stands for one."""
         outcome = self._outcome(nonce)
         is_refusal = outcome is not None and isinstance(outcome.result, Refused)
-        return outcome if is_refusal and outcome.result.code == error.code.code else Outcome(error, 0)
+        return outcome if is_refusal and outcome.result.code == error.code.code else ProposalResult(error, 0)
 
     def _pulled(self, nonce: bytes, done: Done, response: Deliveries | FalconQError) -> None:
         if isinstance(response, FalconQError):
@@ -146,7 +146,7 @@ class RequestPath:
             return
         assert self._engine.outcome is not None
         index = self._engine.outcome.index if each[0].duplicate or isinstance(append, AppendKeyed) else each[0].index
-        done(Outcome(_result(append, each), index))
+        done(ProposalResult(_result(append, each), index))
 
 
 def _pull_request(operation: Pull | LeasePull, deadline_ms: int) -> PullRequest:

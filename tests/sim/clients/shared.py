@@ -19,7 +19,7 @@ from falconq_cluster.broker.api.consumers import ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLettersRequest, RedriveRequest
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.job_lists import Selection
-from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
 from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
@@ -331,15 +331,15 @@ class SharedTopics(Workload):
         return self._has("outcomes") and (not self._has("rolling_upgrade") or self._random.random() < 0.1)
 
     def _await_outcome(self, host: Host, topic: _Topic) -> None:
-        def then(result: ExplainedMessage | FalconQError) -> None:
-            if isinstance(result, ExplainedMessage):
+        def then(result: JobLookup | FalconQError) -> None:
+            if isinstance(result, JobLookup):
                 self._model.lookups.append(result)
 
         if topic.recent_ids:
             message, wait_ms = _message_id(self._random.choice(topic.recent_ids)), self._random.choice((0, 300))
-            request = partial(ExplainRequest, topic=topic.name, id=message, wait_ms=wait_ms)
+            request = partial(LookupRequest, topic=topic.name, id=message, wait_ms=wait_ms)
             self._request(
-                host, lambda node, ms: node.broker.explain_message(request(deadline_ms=ms)), then, uses=["outcomes"]
+                host, lambda node, ms: node.broker.look_up_job(request(deadline_ms=ms)), then, uses=["outcomes"]
             )
 
     def _act_on_jobs(self, host: Host, topic: _Topic) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.message import ExplainedMessage
+from falconq_cluster.broker.api.message import JobLookup
 from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.delivery.polls import ranges_of
 from falconq_cluster.machine.commands.base import Done, Refused
@@ -93,7 +93,7 @@ class SharedModel:
     def __init__(self, topics: Iterable[str]) -> None:
         self.sent: dict[bytes, Sent] = {}
         self.responses: list[Deliveries] = []
-        self.lookups: list[ExplainedMessage] = []
+        self.lookups: list[JobLookup] = []
         self.delivered_count = 0
         self._consumers: dict[str, dict[str, _Consumer]] = {topic: {} for topic in topics}
         self._positions: dict[bytes, set[Position]] = {}

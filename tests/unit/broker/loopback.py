@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
+from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, DedupeId
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
@@ -184,14 +184,14 @@ class Ask:
     """What a client was told."""
 
     def __init__(self) -> None:
-        self.outcomes: list[Outcome] = []
+        self.outcomes: list[ProposalResult] = []
         self.waiter: Waiter | None = None
 
-    def done(self, outcome: Outcome) -> None:
+    def done(self, outcome: ProposalResult) -> None:
         self.outcomes.append(outcome)
 
     @property
-    def outcome(self) -> Outcome:
+    def outcome(self) -> ProposalResult:
         (outcome,) = self.outcomes
         return outcome
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
 from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.topics import TopicRequest
@@ -49,18 +49,18 @@ class MessageRig(Rig):
     def deadline_ms(self) -> int:
         return self.cluster.clock.now_ms + 5_000
 
-    def explaining(self, message: MessageId, node: str = "n1", **given: Any) -> Coroutine[Any, Any, ExplainedMessage]:
-        request = ExplainRequest(topic="t", id=message, deadline_ms=self.deadline_ms, **given)
-        return self.services[node].explain_message(request)
+    def explaining(self, message: MessageId, node: str = "n1", **given: Any) -> Coroutine[Any, Any, JobLookup]:
+        request = LookupRequest(topic="t", id=message, deadline_ms=self.deadline_ms, **given)
+        return self.services[node].look_up_job(request)
 
-    def changing(self, message: MessageId, node: str = "n1", **given: Any) -> Coroutine[Any, Any, ExplainedMessage]:
+    def changing(self, message: MessageId, node: str = "n1", **given: Any) -> Coroutine[Any, Any, JobLookup]:
         request = ChangeRequest(topic="t", id=message, deadline_ms=self.deadline_ms, **given)
         return self.services[node].change_message(request)
 
     def cancelling(self, message: MessageId, node: str = "n1") -> Coroutine[Any, Any, int]:
         return self.services[node].cancel_message("t", message, deadline_ms=self.deadline_ms)
 
-    async def explain(self, message: MessageId, node: str = "n1", **given: Any) -> ExplainedMessage:
+    async def explain(self, message: MessageId, node: str = "n1", **given: Any) -> JobLookup:
         return await self.until_done(self.explaining(message, node, **given))
 
     async def consume(self, count: int = 10, consumer: str = "c") -> list[str]:
@@ -301,7 +301,7 @@ async def test_a_message_may_enter_its_level_while_its_change_is_on_its_way(is_c
     cluster.cut.clear()
     cluster.reconnect("n2")
     answer = await rig.until_done(as_coroutine(task))
-    if isinstance(answer, ExplainedMessage):
+    if isinstance(answer, JobLookup):
         assert (answer.state, answer.priority, answer.offset) == ("ready", "high", 1)
     else:
         assert await rig.code_of(rig.explaining(message)) == "message_not_found"

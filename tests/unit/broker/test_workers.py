@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from falconq_cluster.broker.api.workers import WorkerInfo
-from falconq_cluster.broker.workers import CONNECTED_MS, REPEAT_MS, WorkerRegistry
+from falconq_cluster.broker.jobs.workers import CONNECTED_MS, REPEAT_MS, WorkerRegistry
 from tests.unit.broker.manual_clock import ManualClock
 
 A, B, C = (WorkerInfo.of(name) for name in "abc")

@@ -31,7 +31,7 @@ READS = ("peek", "replay")
 OBSERVED = (
     *(*READS, "pull", "pull_topics", "open_stream", "settle", "set_topic", "delete_topic", "purge_topic"),
     *("set_consumer", "seek_consumer", "pause_consumer", "delete_consumer", "consumer", "consumers_after"),
-    *("explain_message", "change_message", "cancel_message", "dead_letters", "redrive"),
+    *("look_up_job", "change_message", "cancel_message", "dead_letters", "redrive"),
 )
 
 

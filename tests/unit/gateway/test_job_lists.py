@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from falconq_cluster.auth.caller import Caller
-from falconq_cluster.broker import selections
+from falconq_cluster.broker.jobs import selections
 from falconq_cluster.machine.views import job_lists
 from tests.unit.gateway import real_broker
 from tests.unit.gateway.real_broker import Http, Sent

@@ -6,7 +6,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from falconq_cluster.broker.api.message import ChangeRequest, ExplainRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, LookupRequest, MessageId
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.times import rfc3339
 from tests.unit.gateway.observed_broker import TIME
@@ -97,7 +97,7 @@ async def test_a_message_is_shown_with_its_state_for_each_consumer(rig: Rig) -> 
         False,
     )
     (request,) = rig.service.requests
-    assert isinstance(request, ExplainRequest)
+    assert isinstance(request, LookupRequest)
     assert (request.topic, str(request.id), request.consumer) == ("orders", name, None)
     assert (request.after, request.limit) == ("", 100)
     assert rig.service.waited_for == [3]
@@ -127,7 +127,7 @@ async def test_a_message_is_shown_as_one_consumer_sees_it(rig: Rig) -> None:
     path, _ = await leased(rig)
     assert (await ask(rig, "GET", f"{path}?consumer=billing"))[0] == 200
     (request,) = rig.service.requests
-    assert isinstance(request, ExplainRequest)
+    assert isinstance(request, LookupRequest)
     assert request.consumer == "billing"
     status, problem, _ = await ask(rig, "GET", f"{path}?consumer=billing&after=audit")
     assert (status, problem["details"]["field"]) == (400, "after")
@@ -233,7 +233,7 @@ async def test_the_largest_id_is_an_id(rig: Rig) -> None:
     most = 2**63 - 1
     assert (await ask(rig, "GET", f"/v1/topics/orders/messages/{most}.{most}"))[1]["code"] == "message_not_found"
     (request,) = rig.service.requests
-    assert isinstance(request, ExplainRequest)
+    assert isinstance(request, LookupRequest)
     assert request.id == MessageId(most, most)
 
 

@@ -1,1 +1,1 @@
-"""The routes that deliver and settle messages, manage consumers, and list their leases, keys and dead letters."""
+"""The routes that deliver and settle messages, manage consumers, and list their leases and keys."""

@@ -9,7 +9,7 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.response import Response
-from falconq_cluster.broker.job_lists import STEP_READS
+from falconq_cluster.broker.jobs.lists import STEP_READS
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     MIN_INDEX,

@@ -1,4 +1,4 @@
-"""The routes that explain, change and cancel a single message: /v1/topics/{topic}/messages/{id}."""
+"""The routes that look up, change and cancel one job: /v1/topics/{topic}/messages/{id}."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.message import (
     CONSUMERS_SHOWN,
     ChangeRequest,
-    ExplainedMessage,
-    ExplainRequest,
+    JobLookup,
     JobReport,
+    LookupRequest,
     MessageDeliveryState,
     MessageId,
 )
@@ -159,7 +159,7 @@ def read_message_id(value: str) -> MessageId:
     return MessageId(int(match[1]), int(match[2]))
 
 
-def shown_message(message: ExplainedMessage) -> ExplainedMessageAnswer:
+def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
     """Converts a message and its delivery state to their JSON form."""
     return ExplainedMessageAnswer(
         topic=message.topic,
@@ -200,7 +200,7 @@ def _shown_consumer(state: MessageDeliveryState) -> ConsumerStateAnswer:
     )
 
 
-def _for_publisher(message: ExplainedMessage) -> ExplainedMessage:
+def _for_publisher(message: JobLookup) -> JobLookup:
     """Keeps only what the role `publish` may learn. Ids can be guessed, so the job may be another publisher's.
 
     Errors and reasons are left out too, because they often quote the message.
@@ -305,16 +305,16 @@ class SingleMessageRoutes(Routes):
             case "DELETE":
                 return await self._cancel(request, topic, message)
             case _:
-                return await self._explain(request, query, topic, message)
+                return await self._look_up(request, query, topic, message)
 
-    async def _explain(self, request: Request, query: Query, topic: str, message: MessageId) -> Response:
+    async def _look_up(self, request: Request, query: Query, topic: str, message: MessageId) -> Response:
         consumer, after = query.name(CONSUMER), query.name(AFTER)
         if consumer is not None and after is not None:
             raise bad_field("after", "parameters 'after' and 'consumer' exclude each other; send one of them")
         limit, wait_ms = query.number_or_default(MAX), query.number_or_default(self._wait)
         is_publisher = not request.caller.may(Role.CONSUME, topic)
         await self._wait_to_read(request)
-        asked = ExplainRequest(
+        asked = LookupRequest(
             topic=topic,
             id=message,
             consumer=consumer,
@@ -327,7 +327,7 @@ class SingleMessageRoutes(Routes):
             is_only_kept=is_publisher,
         )
         try:
-            found = await self._service.explain_message(asked)
+            found = await self._service.look_up_job(asked)
         except FalconQError as error:
             if not is_publisher or error.code.code not in _PROBLEMS:
                 raise
@@ -373,5 +373,5 @@ class SingleMessageRoutes(Routes):
         return Response(encode(MessageCancelledAnswer(CANCELLED, topic, str(message))), index=index)
 
 
-def _response(message: ExplainedMessage, link: dict[str, str] | None = None) -> Response:
+def _response(message: JobLookup, link: dict[str, str] | None = None) -> Response:
     return Response(encode(shown_message(message)), index=message.index, headers=link or {})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from functools import partial
 from http import HTTPStatus
@@ -19,9 +18,9 @@ from falconq_cluster.broker.api.dead_letters import (
     RedriveInfo,
     RedriveRequest,
 )
-from falconq_cluster.broker.api.job_lists import SELECTION_MAX, ActionResult, Selection
+from falconq_cluster.broker.api.job_lists import SELECTION_MAX, ActionResult
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.errors import FalconQError, bad_field, quoted
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     MIN_INDEX,
@@ -39,35 +38,35 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request, Route
-from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.routes.base import READ, Routes, refuse_body
-from falconq_cluster.gateway.routes.consuming.selections import (
+from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
+from falconq_cluster.gateway.routes.jobs.selections import (
     ERROR,
     KEY,
+    PAGE_TOKEN,
     ActionAnswer,
     FailedJobAnswer,
     Ids,
     Scanned,
     action_response,
     next_filtered_page,
+    page_token,
     read_filter,
-    read_ids,
+    read_page_token,
+    selection_of,
     shown_failures,
 )
-from falconq_cluster.gateway.routes.messages import read_message_id
 from falconq_cluster.machine.operations.dead_letters.redrive import RATE_MAX
 from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.times import rfc3339
 
 REDRIVEN_MAX = 2**31 - 1
 REDRIVEN = "dead letters redriven"
-_PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})(q)?|q")
-"""A page token is an offset and a partition. With `q`, they are those of the SQS dead-letter queue, or its start."""
 
 MAX = Number(name="max", text="Maximum number of dead letters in the response.", least=1, most=1000, default=100)
-AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^(?:{_PAGE_TOKEN.pattern})$")
+AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^(?:{PAGE_TOKEN.pattern})$")
 CONSUMER = Name(name="consumer", text="Show only those that this consumer could not process.")
 _TO = "`all` delivers a dead letter to all consumers of its topic, and `failed` only to the one that failed."
 TO = Choice(name="to", text=_TO, choices=("all", "failed"))
@@ -350,34 +349,6 @@ class DeadLetterRoutes(Routes):
         """Raises: forbidden if the caller could have published the dead letters, but may not publish to the topic."""
         if request.caller.topics(Role.PUBLISH) and not request.caller.may(Role.PUBLISH, topic):
             check_may_return(request.caller, dead_letter_topic(topic, (await self._service.topic(topic)).config), topic)
-
-
-def read_page_token(value: str | None) -> tuple[tuple[int, int], bool]:
-    """Returns `after` and `is_in_queue` of the request. Raises: bad_request."""
-    if value is None or value == "q":
-        return (0, -1), value is not None
-    found = _PAGE_TOKEN.fullmatch(value)
-    if found is None:
-        raise bad_field("after", f"parameter 'after' is {quoted(value)}; copy it from 'next' of the previous page")
-    return (int(found[1]), int(found[2])), bool(found[3])
-
-
-def page_token(page: DeadLetterPage) -> str | None:
-    if page.following is None:
-        return None
-    offset, partition = page.following
-    return ("" if partition < 0 else f"{offset}-{partition}") + ("q" if page.follows_in_queue else "")
-
-
-def selection_of(request: Request, queues: QueueManager, ids: Sequence[str]) -> Selection:
-    """Raises: bad_request."""
-    return Selection(
-        topic=request.topic,
-        ids=read_ids(ids),
-        deadline_ms=request.deadline_ms,
-        check_topic=lambda holder: check_may_return(request.caller, holder, request.topic),
-        check_queue=partial(queues.check_may_redrive, request.caller),
-    )
 
 
 def _of_one(result: ActionResult) -> ActionResult:

@@ -12,8 +12,8 @@ from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage, DeadLettersRequest
 from falconq_cluster.broker.api.job_lists import SELECTION_MAX, JobPage, JobsRequest
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.broker.job_lists import WORKERS_LISTED_MAX
-from falconq_cluster.broker.workers import CONNECTED_MS
+from falconq_cluster.broker.jobs.lists import WORKERS_LISTED_MAX
+from falconq_cluster.broker.jobs.workers import CONNECTED_MS
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
@@ -33,8 +33,7 @@ from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer, WorkerAnswer, shown_running_job, shown_worker
 from falconq_cluster.gateway.routes.base import READ, Routes
-from falconq_cluster.gateway.routes.consuming.dead_letters import page_token, read_page_token, selection_of
-from falconq_cluster.gateway.routes.consuming.selections import (
+from falconq_cluster.gateway.routes.jobs.selections import (
     ERROR,
     KEY,
     ActionAnswer,
@@ -42,7 +41,10 @@ from falconq_cluster.gateway.routes.consuming.selections import (
     Scanned,
     action_response,
     next_filtered_page,
+    page_token,
     read_filter,
+    read_page_token,
+    selection_of,
 )
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
 from falconq_cluster.machine.views.job_lists import ListedJob, ListPosition, LiveStatus

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated
 
 import msgspec
 
-from falconq_cluster.broker.api.job_lists import SELECTION_MAX, ActionResult
+from falconq_cluster.broker.api.dead_letters import DeadLetterPage
+from falconq_cluster.broker.api.job_lists import SELECTION_MAX, ActionResult, Selection
 from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import MESSAGE_ID_PATTERN, Parameter, Text, describe
+from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request
+from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import link_to
-from falconq_cluster.gateway.routes.messages import read_message_id
+from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.machine.views.job_lists import JobFilter
+
+PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})(q)?|q")
+"""A page token is an offset and a partition. With `q`, they are those of the SQS dead-letter queue, or its start."""
 
 KEY = Text(name="key", text="Show only messages with exactly this partition key.")
 ERROR = Text(
@@ -83,3 +91,31 @@ def shown_failures(result: ActionResult) -> list[FailedJobAnswer]:
 
 def action_response(result: ActionResult) -> Response:
     return Response(encode(ActionAnswer(result.count, shown_failures(result))), index=result.index)
+
+
+def read_page_token(value: str | None) -> tuple[tuple[int, int], bool]:
+    """Returns `after` and `is_in_queue` of the request. Raises: bad_request."""
+    if value is None or value == "q":
+        return (0, -1), value is not None
+    found = PAGE_TOKEN.fullmatch(value)
+    if found is None:
+        raise bad_field("after", f"parameter 'after' is {quoted(value)}; copy it from 'next' of the previous page")
+    return (int(found[1]), int(found[2])), bool(found[3])
+
+
+def page_token(page: DeadLetterPage) -> str | None:
+    if page.following is None:
+        return None
+    offset, partition = page.following
+    return ("" if partition < 0 else f"{offset}-{partition}") + ("q" if page.follows_in_queue else "")
+
+
+def selection_of(request: Request, queues: QueueManager, ids: Sequence[str]) -> Selection:
+    """Raises: bad_request."""
+    return Selection(
+        topic=request.topic,
+        ids=read_ids(ids),
+        deadline_ms=request.deadline_ms,
+        check_topic=lambda holder: check_may_return(request.caller, holder, request.topic),
+        check_queue=partial(queues.check_may_redrive, request.caller),
+    )

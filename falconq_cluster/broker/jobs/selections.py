@@ -20,7 +20,7 @@ from falconq_cluster.broker.consumers import known_consumer
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Outcome, accepted, error_of
+from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted, error_of
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.consumers import Redriven
@@ -322,12 +322,12 @@ class _Action:
         for job in left:
             self.fail(job, OVERLOADED, "the cluster had no room for this id before the deadline; send it again")
 
-    def _note(self, jobs: Sequence[MessageId], outcome: Outcome | FalconQError) -> None:
+    def _note(self, jobs: Sequence[MessageId], outcome: ProposalResult | FalconQError) -> None:
         result = outcome if isinstance(outcome, FalconQError) else outcome.result
         if isinstance(result, FalconQError | Refused):
             self._errors |= dict.fromkeys(jobs, error_of(result) if isinstance(result, Refused) else result)
             return
-        assert isinstance(outcome, Outcome)
+        assert isinstance(outcome, ProposalResult)
         self._done.update(jobs)
         self._index = max(self._index, outcome.index)
         if isinstance(result, Redriven):

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from falconq_cluster.broker.api.job_lists import JobPage, JobsRequest
+from falconq_cluster.broker.api.job_lists import STEPS_MAX, JobPage, JobsRequest
 from falconq_cluster.broker.api.workers import TAG_BYTES, ConnectedWorker, RunningJob
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.consumers import known_consumer
-from falconq_cluster.broker.dead_letters import STEPS_MAX
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.machine.views.job_lists import JobListStep, ListedJob, ListPosition
 from falconq_cluster.machine.views.leases import LeaseGroup, running_leases
