@@ -27,11 +27,22 @@ spec:
       containers:
         - name: worker
           image: falconq-cluster
-          command: [python, /worker/worker.py]
+          command: [falconq, worker, "worker:worker", --app-dir, /worker, --health-address, "0.0.0.0:8000"]
+          ports:
+            - name: health
+              containerPort: 8000
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: health
+          livenessProbe:
+            httpGet:
+              path: /livez
+              port: health
           resources:
             requests:
               cpu: 50m
-              memory: 64Mi
+              memory: 128Mi
             limits:
               memory: 256Mi
           securityContext:
