@@ -10,6 +10,7 @@ leases in shared memory, which the supervisor reads when the child has frozen or
 | `child` | the supervisor | when one child is killed, and which of its jobs is to blame |
 | `stand_in` | the supervisor | the requests for the leases of a child that can't send them |
 | `processes` | the supervisor | what differs between operating systems |
+| `backstop` | a process of its own | the end of a child whose supervisor was killed |
 | `program`, `shared` | both | what a child is started with, and the shared memory |
 | `startup`, `application`, `host` | the child | its start, the application's workers, and its reports |
 

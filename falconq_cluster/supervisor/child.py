@@ -19,6 +19,7 @@ import logging
 import math
 import os
 import re
+import secrets
 import signal
 import time
 from collections.abc import Callable, Iterable
@@ -28,12 +29,23 @@ from falconq_cluster import exit_codes
 from falconq_cluster.client.tracebacks import OWN_FOLDER, Frame, format_frames
 from falconq_cluster.client.workers.engine import SETTLE_S
 from falconq_cluster.client.workers.leases import EXTENSIONS_PER_LEASE
-from falconq_cluster.client.workers.options import STOP_S, WARN_AFTER_S
+from falconq_cluster.client.workers.options import WARN_AFTER_S
 from falconq_cluster.client.workers.outcomes import Failed
 from falconq_cluster.client.workers.watch import CANCEL_S, NAMED_MAX, time_limit_failure
 from falconq_cluster.supervisor import processes
 from falconq_cluster.supervisor.program import STACKS_SIGNAL, Program
-from falconq_cluster.supervisor.shared import POLL_S, PULLING, RUNNING, SIZE, SUCCEEDED, Entry, Orders, Report, Shared
+from falconq_cluster.supervisor.shared import (
+    LINGER_S,
+    POLL_S,
+    PULLING,
+    RUNNING,
+    SIZE,
+    SUCCEEDED,
+    Entry,
+    Orders,
+    Report,
+    Shared,
+)
 from falconq_cluster.supervisor.stand_in import StandIn, for_each_queue
 
 log = logging.getLogger("falconq.supervisor")
@@ -45,8 +57,6 @@ SILENT_S = 1.0
 """A child that has not reported for this long is not ready, and the supervisor keeps its leases."""
 STACKS_S = 0.2
 """How long a child gets to write its stacks."""
-KILL_S = 5.0
-"""A process that waits for a dead disk or mount outlives its SIGKILL. Its leases are settled after this time."""
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 
@@ -65,8 +75,19 @@ class Child:
         self._stopping_since = self._ended_at = math.inf
         self._stacks: list[list[Frame]] = []
         self._exchange()
-        self._process = processes.start(program, self._file)
+        self._mark = secrets.token_hex(8)
+        self._process = processes.start(program, self._file, self._mark)
         self.id = self._process.pid
+        self._backstop = processes.start_backstop(self.id, self._file, self._mark)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether it has imported the application, and has begun to run its workers."""
+        return self._report is not None
+
+    @property
+    def handles_hangup(self) -> bool:
+        return self._report is not None and self._report.handles_hangup
 
     @property
     def is_ready(self) -> bool:
@@ -80,7 +101,14 @@ class Child:
     @property
     def is_retiring(self) -> bool:
         """Whether it takes no more jobs, and another child should take its place at once."""
-        return self._report is not None and self._report.is_retiring
+        if (report := self._report) is None:
+            return False
+        return report.is_retiring or (report.is_spent and time.monotonic() - self._ended_at > CANCEL_S)
+
+    def pass_on(self, number: int) -> None:
+        """Sends it a signal, unless it is starting or exiting, when the application may have no handler."""
+        if self._report is not None and self._report.exit_code is None:
+            self._process.send_signal(number)
 
     def stop(self) -> None:
         """Lets it finish its jobs within its `stop_s`."""
@@ -162,7 +190,7 @@ class Child:
             return math.inf
         # A child that responds needs time to cancel its handlers and to send their outcomes.
         cleanup_s = 0.0 if self._silent_s() > CANCEL_S else CANCEL_S + SETTLE_S + 2 * POLL_S
-        return min(self._stopping_since + self._report.stop_s + cleanup_s, self._ended_at + STOP_S)
+        return min(self._stopping_since + self._report.stop_s + cleanup_s, self._ended_at + LINGER_S)
 
     async def _keep_leases(self) -> None:
         """Extends the leases whenever the child does not, until it is dead."""
@@ -194,13 +222,16 @@ class Child:
     # Its end.
 
     async def _kill(self) -> None:
-        processes.suspend(self.id)
-        family, deadline = processes.kill(self.id), time.monotonic() + KILL_S
-        while self._process.poll() is None or not processes.have_ended(family):
-            if time.monotonic() > deadline:
-                log.error("Worker process %d, or one that it has started, outlives its SIGKILL.", self.id)
-                return
+        have_ended = await asyncio.to_thread(processes.kill, self.id, self._mark)
+        deadline = time.monotonic() + processes.KILL_S
+        while have_ended and self._process.poll() is None:
+            have_ended = time.monotonic() < deadline
             await asyncio.sleep(POLL_S / 5)
+        if not have_ended:
+            log.error("Worker process %d, or one that it has started, outlives its SIGKILL.", self.id)
+        if self._backstop is not None:
+            with self._backstop:
+                self._backstop.kill()
 
     async def _settle(self, report: Report, crash: str | None) -> bool:
         """Settles what is left in the ledger. Returns whether a job was running."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import sys
 import time
 from collections.abc import Iterable, Sequence
@@ -21,7 +22,7 @@ from falconq_cluster.client.workers.options import STOP_S
 from falconq_cluster.client.workers.outcomes import Failed
 from falconq_cluster.client.workers.process import EXIT_S, flush_output
 from falconq_cluster.supervisor import processes
-from falconq_cluster.supervisor.program import Program
+from falconq_cluster.supervisor.program import HANGUP, Program
 from falconq_cluster.supervisor.shared import (
     FREE,
     HELD,
@@ -144,8 +145,8 @@ class SupervisedHost(Host[Engine]):
             flush_output()
         self._report(exit_code_of(error), must_be_killed=has_work)
         if has_work:
-            time.sleep(EXIT_S if self.is_supervised else 0)  # The supervisor also finds what has left the group.
-            processes.kill(os.getpid())
+            time.sleep(EXIT_S)  # The supervisor or its backstop also finds what has left the group.
+            processes.kill_group(os.getpid())
 
     def _follow_orders(self) -> None:
         if (orders := self._shared.orders.read()) is None:
@@ -188,6 +189,7 @@ class SupervisedHost(Host[Engine]):
             is_stopping=any(engine.runner.is_stopped for engine in engines),
             is_retiring=is_slow_to_end or any(engine.stuck for engine in engines),
             is_spent=self._spent_at is not None,
+            handles_hangup=HANGUP is not None and signal.getsignal(HANGUP) != signal.SIG_DFL,
             exit_code=exit_code,
             must_be_killed=must_be_killed,
         )
@@ -213,4 +215,5 @@ def _queue(engine: Engine, source: Source) -> Queue:
             credentials.ca_file and os.path.abspath(credentials.ca_file),  # noqa: PTH100 (it must stay a string)
             is_direct=transport.homes is not None,
         )
-    return Queue(*source, access, engine.header, options.lease_ms, options.time_limit_s)
+    limit_s = options.time_limit_s and float(options.time_limit_s)
+    return Queue(*source, access, engine.header, int(options.lease_ms), limit_s)

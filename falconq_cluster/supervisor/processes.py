@@ -1,7 +1,8 @@
 """Starts, inspects and kills child processes. All that differs between operating systems is here.
 
 A child has a session of its own, so it gets no signal from the terminal, and can be killed with all that it has
-started. On Linux that includes processes that have left its group, as `timeout` and browsers do.
+started. On Linux that includes processes that have left its group, as `timeout` and browsers do. Those that have lost
+their parent as well are recognised by a mark in their environment.
 """
 
 from __future__ import annotations
@@ -13,17 +14,26 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from falconq_cluster import __version__
 from falconq_cluster.supervisor.program import VARIABLE, Program, Start
 
+KILL_S = 5.0
+"""A process that waits for a dead disk or mount outlives its SIGKILL. It is given up after this time."""
+TRACKER_S = 1.0
+"""How long the resource tracker of `multiprocessing` gets to remove the semaphores and shared memory of the killed."""
+_LOOK_S = 0.01
+_MARK_VARIABLE = "_FALCONQ_WORKER"
 _BOOTSTRAP = (
     "import os, sys; sys.path[:] = os.environ.pop('FALCONQ_WORKER_PATH').split(os.pathsep); "
-    "from falconq_cluster.supervisor.startup import main; main()"
+    "from falconq_cluster.supervisor.{} import main; main()"
 )
+_AFTER_END_OF_INPUT = "import os, sys; os.read(0, 1); os.execv(sys.argv[1], sys.argv[1:])"
 _PROC = Path("/proc")
 _MEMORY_FOLDER = "/dev/shm"  # noqa: S108  # nosec B108
 
@@ -36,22 +46,25 @@ class _Process(NamedTuple):
 
 def memory_file(size: int) -> IO[bytes]:
     """Returns a file of zeros, positioned at its end. It has no name, so it is never left behind."""
-    # Many builds of Python lack `memfd_create`, and a container with a read-only root has no /tmp.
-    folder = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
-    file = tempfile.TemporaryFile(buffering=0, dir=folder)  # noqa: SIM115
+    file: IO[bytes]
+    try:
+        file = open(os.memfd_create("falconq-worker"), "r+b", buffering=0)  # noqa: SIM115, PTH123
+    except (AttributeError, OSError):  # Many builds of Python lack it.
+        # A container with a read-only root has no /tmp. But its /dev/shm is small, and applications fill it.
+        folder = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
+        file = tempfile.TemporaryFile(buffering=0, dir=folder)  # noqa: SIM115
     file.truncate(size)
     file.seek(size)
     return file
 
 
-def start(program: Program, memory: IO[bytes]) -> subprocess.Popen[bytes]:
-    """Starts an ordinary interpreter with the options and the module path of this one."""
-    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 (as multiprocessing)
-    command = [sys.executable, *flags, "-c", _BOOTSTRAP, *program.names]  # The names are for lists of processes.
+def start(program: Program, memory: IO[bytes], mark: str) -> subprocess.Popen[bytes]:
+    """Starts an ordinary interpreter with the options and the module path of this one. `mark` must be unique."""
+    command = [*_interpreter("startup"), *program.names]  # The names are for lists of processes.
 
     def environment(handle: int) -> dict[str, str]:
         given = Start(program, sys.argv, os.getpid(), handle)
-        return os.environ | {VARIABLE: json.dumps(given), "FALCONQ_WORKER_PATH": os.pathsep.join(map(str, sys.path))}
+        return _environment() | {VARIABLE: json.dumps([__version__, given]), _MARK_VARIABLE: mark}
 
     if sys.platform == "win32":
         import msvcrt  # noqa: PLC0415 (only Windows has it)
@@ -68,33 +81,66 @@ def start(program: Program, memory: IO[bytes]) -> subprocess.Popen[bytes]:
     )
 
 
-def kill(child_id: int) -> set[int]:
-    """Kills a child, which may have ended, and what it has started. Returns the processes for `have_ended`."""
-    if sys.platform == "win32":
-        subprocess.run(["taskkill", "/F", "/T", "/PID", str(child_id)], capture_output=True, check=False)  # noqa: S603, S607  # nosec
-        return set()
-    living = list(_living())
-    family = {each.id for each in living if each.session == child_id}
-    while more := {each.id for each in living if each.parent in family} - family:
-        family |= more
-    for each in family - {child_id}:  # A child that kills itself must come last.
-        with suppress(ProcessLookupError, PermissionError):
-            os.kill(each, signal.SIGKILL)
-    with suppress(ProcessLookupError, PermissionError):
-        os.killpg(child_id, signal.SIGKILL)
-    return family
+def start_backstop(child_id: int, memory: IO[bytes], mark: str) -> subprocess.Popen[bytes] | None:
+    """Starts a process that sleeps until this one has died, and then runs the module `backstop`.
+
+    Process 1 needs none, because all others die with it.
+    """
+    if sys.platform == "win32" or os.getpid() == 1:
+        return None
+    command = [*_interpreter("backstop"), str(child_id), str(memory.fileno()), mark]
+    return subprocess.Popen(  # noqa: S603 (our own code)  # nosec B603
+        [sys.executable, "-S", "-c", _AFTER_END_OF_INPUT, *command],
+        env=_environment(),
+        stdin=subprocess.PIPE,
+        pass_fds=[memory.fileno()],
+        start_new_session=True,
+    )
 
 
-def suspend(child_id: int) -> None:
-    """Keeps a child from seeing the death of its subprocesses, which would fail the jobs that wait for them."""
+def _interpreter(module: str) -> list[str]:
+    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 (as multiprocessing)
+    if getattr(sys.__stdout__, "write_through", False):
+        flags.append("-u")
+    return [sys.executable, *flags, "-c", _BOOTSTRAP.format(module)]
+
+
+def _environment() -> dict[str, str]:
+    return os.environ | {"FALCONQ_WORKER_PATH": os.pathsep.join(map(str, sys.path))}
+
+
+def kill(child_id: int, mark: str) -> bool:
+    """Kills a child, which may have ended, and what it has started. Blocks, and returns whether all have ended."""
     if sys.platform != "win32":
         with suppress(ProcessLookupError, PermissionError):
-            os.killpg(child_id, signal.SIGSTOP)
+            os.killpg(child_id, signal.SIGSTOP)  # The death of its subprocesses would fail the jobs that wait for them.
+    began_at, family, entry = time.monotonic(), set[int](), f"{_MARK_VARIABLE}={mark}".encode()
+    while True:
+        living, waited_s = list(_living()), time.monotonic() - began_at
+        family = {
+            each.id
+            for each in living
+            if each.id in family or each.session == child_id or entry in _read(each.id, "environ")
+        }
+        while more := {each.id for each in living if each.parent in family} - family:
+            family |= more
+        if not family or waited_s > KILL_S:
+            kill_group(child_id)
+            return not family
+        for each in family:
+            is_spared = waited_s < TRACKER_S and b".resource_tracker import main" in _read(each, "cmdline")
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(each, signal.SIGCONT if is_spared else signal.SIGKILL)
+        time.sleep(_LOOK_S)
 
 
-def have_ended(process_ids: Collection[int]) -> bool:
-    """Returns whether none of these processes runs any more."""
-    return not process_ids or not any(each.id in process_ids for each in _living())
+def kill_group(child_id: int) -> None:
+    """Kills a child and the processes that have not left it. A child may call this for itself."""
+    if sys.platform == "win32":
+        subprocess.run(["taskkill", "/F", "/T", "/PID", str(child_id)], capture_output=True, check=False)  # noqa: S603, S607  # nosec
+    else:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(child_id, signal.SIGKILL)
 
 
 def reap_orphans(own_ids: Collection[int]) -> None:
@@ -116,6 +162,13 @@ def memory_bytes() -> int:
     import resource  # noqa: PLC0415 (Windows lacks it)
 
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+def _read(process_id: int, name: str) -> bytes:
+    try:
+        return (_PROC / str(process_id) / name).read_bytes()
+    except OSError:
+        return b""
 
 
 def _living() -> Iterator[_Process]:

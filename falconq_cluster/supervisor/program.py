@@ -6,10 +6,16 @@ import signal
 from typing import NamedTuple
 
 VARIABLE = "FALCONQ_WORKER_START"
-"""It has the child's `Start` as JSON, and is removed before the application is imported."""
+"""It has the supervisor's version and the child's `Start` as JSON, and is removed before the application is imported.
+
+Its name and the version's place must never change, because an upgrade may replace the files under a supervisor.
+"""
 LOG_FORMAT = "%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s"
-STACKS_SIGNAL = getattr(signal, "SIGUSR2", None)
-"""It makes a child write the stacks of its threads, even while one of them holds the interpreter's lock."""
+STACKS_SIGNAL = signal.SIGRTMIN + 9 if hasattr(signal, "SIGRTMIN") else getattr(signal, "SIGINFO", None)
+"""It makes a child write the stacks of its threads, even while one holds the GIL. Applications hardly use it."""
+HANGUP = getattr(signal, "SIGHUP", None)
+USER_SIGNALS = tuple(getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2") if hasattr(signal, name))
+"""The supervisor passes these on to its children, and `HANGUP` too if the application handles it."""
 
 
 class Program(NamedTuple):

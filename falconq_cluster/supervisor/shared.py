@@ -17,6 +17,8 @@ import msgspec
 T = TypeVar("T")
 
 POLL_S = 0.05
+LINGER_S = 25.0
+"""How long a child may take to exit after its workers have ended."""
 SLOT_COUNT = 2**16
 """Further leases are not recorded, and expire if the child dies. Only the slots in use take up memory."""
 MAILBOX_BYTES = 2**22
@@ -80,6 +82,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """Whether another child should take its place now."""
     is_spent: bool
     """Whether another child should take its place once it has ended."""
+    handles_hangup: bool
+    """Whether the application has a handler for SIGHUP, or ignores it."""
     exit_code: int | None = None
     """This is set when its workers have ended."""
     must_be_killed: bool = False
@@ -113,7 +117,7 @@ class Mailbox(Generic[T]):
         self._last: T | None = None
 
     def write(self, value: T) -> None:
-        data = msgspec.msgpack.encode(value)
+        data = msgspec.msgpack.encode(value, enc_hook=str.__str__)  # An application may pass subclasses of `str`.
         self._memory[: _HEAD.size + len(data)] = _HEAD.pack(len(data), zlib.crc32(data)) + data
 
     def read(self) -> T | None:

@@ -10,14 +10,19 @@ import faulthandler
 import importlib
 import json
 import os
+import signal
 import sys
 
-from falconq_cluster.supervisor.program import STACKS_SIGNAL, VARIABLE, Program, Start
+from falconq_cluster import __version__
+from falconq_cluster.supervisor.program import STACKS_SIGNAL, USER_SIGNALS, VARIABLE, Program, Start
 
 
 def main() -> None:
     """Runs in the child. An error in the application's own code is raised, so that its traceback is shown."""
-    program, *others = json.loads(os.environ.pop(VARIABLE))
+    version, given = json.loads(os.environ.pop(VARIABLE))
+    if version != __version__:
+        sys.exit(f"falconq: version {__version__} was installed while {version} ran; start the command again")
+    program, *others = given
     start = Start(Program(*program), *others)
     descriptor = start.memory
     if sys.platform == "win32":
@@ -26,6 +31,8 @@ def main() -> None:
         descriptor = msvcrt.open_osfhandle(start.memory, os.O_RDWR)
     elif STACKS_SIGNAL is not None:
         faulthandler.register(STACKS_SIGNAL, descriptor)
+    for each in USER_SIGNALS:
+        signal.signal(each, lambda *_: None)  # Subprocesses would inherit SIG_IGN.
     os.set_inheritable(descriptor, False)
     sys.argv = start.arguments
     sys.path.insert(0, start.program.directory)

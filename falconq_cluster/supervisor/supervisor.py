@@ -6,13 +6,14 @@ import asyncio
 import logging
 import signal
 import threading
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from falconq_cluster.client.workers.signals import StopSignals
+from falconq_cluster.client.workers.signals import StopSignals, handling
 from falconq_cluster.supervisor import processes
 from falconq_cluster.supervisor.child import Child, Suspect
-from falconq_cluster.supervisor.program import Program
+from falconq_cluster.supervisor.program import HANGUP, USER_SIGNALS, Program
 from falconq_cluster.supervisor.shared import POLL_S
 
 log = logging.getLogger("falconq.supervisor")
@@ -33,6 +34,12 @@ class Supervisor:
         self._suspects: dict[Suspect, None] = {}
         self._signals = StopSignals(lambda: None, lambda: None)
         self._has_changed = threading.Event()
+        self._other_signals: deque[int] = deque()
+        self._handles_hangup = False
+        self._successors: set[Child] = set()
+        """The children that were started while one that they replace was still there."""
+        self._may_overlap = True
+        """This is cleared when such a child fails to start, as it does if its predecessor holds a port or a lock."""
 
     def is_ready(self) -> bool:
         """Whether each place has a child that responds, is not stopping, and got a response to its last pulls."""
@@ -46,7 +53,12 @@ class Supervisor:
 
     def run(self) -> int:
         """Returns the exit code of the first child that has failed, or 0. Only the main thread may call it."""
-        with self._signals.installed((signal.SIGINT, signal.SIGTERM)), self._watching_files():
+        hangup = [] if HANGUP is None or signal.getsignal(HANGUP) == signal.SIG_IGN else [HANGUP]  # `nohup` ignores it.
+        with (
+            handling((signal.SIGINT, signal.SIGTERM), self._signals),
+            handling((*hangup, *USER_SIGNALS), lambda number, _: self._other_signals.append(number)),
+            self._watching_files(),
+        ):
             code = asyncio.run(self._run())
         return code if self._signals.second is None else 128 + self._signals.second
 
@@ -66,9 +78,15 @@ class Supervisor:
         children, codes = self._children, list[int]()
         while True:
             for task in [each for each in children if each.done()]:
-                del children[task]
-                if (code := task.result()) is not None:
+                child, code = children.pop(task), task.result()
+                if code and child in self._successors and not child.has_started:
+                    log.warning(
+                        "A process could not start beside the one that it replaces, so the next ones will wait."
+                    )
+                    self._may_overlap = False
+                elif code is not None:
                     codes.append(code)
+                self._successors.discard(child)
             if codes or self._is_interrupted():
                 if not children:
                     return next(filter(None, codes), 0)
@@ -77,10 +95,13 @@ class Supervisor:
                     if self._signals.second is not None:
                         child.abort()
             else:
-                missing = self._count - sum(not each.is_retiring for each in children.values())
+                retiring_count = sum(each.is_retiring for each in children.values()) if self._may_overlap else 0
+                missing = self._count - len(children) + retiring_count
                 for _ in range(min(missing, CHILDREN_PER_PROCESS_MAX * self._count - len(children))):
                     child = Child(self._program, self._suspects, self._add_suspects)
                     children[asyncio.create_task(child.watch())] = child
+                    if retiring_count:
+                        self._successors.add(child)
             await self._pause()
 
     def _is_interrupted(self) -> bool:
@@ -88,7 +109,22 @@ class Supervisor:
 
     async def _pause(self) -> None:
         processes.reap_orphans({each.id for each in self._children.values()})
+        self._pass_on_signals()
         await asyncio.sleep(POLL_S)
+
+    def _pass_on_signals(self) -> None:
+        """A hangup that the application does not handle stops the command, whose terminal may have been closed."""
+        children = self._children.values()
+        self._handles_hangup |= any(each.handles_hangup for each in children)
+        while self._other_signals:
+            if (number := self._other_signals.popleft()) != HANGUP:
+                receivers = list(children)
+            else:
+                receivers = [each for each in children if each.handles_hangup]
+                if not self._handles_hangup and not self._signals.has_come:
+                    self._signals(number, None)
+            for each in receivers:
+                each.pass_on(number)
 
     def _add_suspects(self, suspects: list[Suspect]) -> None:
         self._suspects |= dict.fromkeys(suspects)

@@ -6,6 +6,7 @@ has a subclass, which writes that record into shared memory. The engines of one 
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import Generic, Protocol, TypeVar
@@ -50,7 +51,8 @@ class Host(Generic[Engine]):
             engine.abort()
 
     async def accompany(self) -> None:
-        """Runs in the engines' event loop from before their start until their end."""
+        """Runs in the engines' event loop from before their start until their end. Its failure stops them."""
+        await asyncio.Event().wait()
 
     def run_ended(self, error: BaseException | None) -> None:
         """Is called in the engines' thread after their end, with the first of their errors."""

@@ -1,40 +1,70 @@
-"""Follows the work that an `async` handler hands to threads, pools and subprocesses through its event loop.
+"""Follows the work that an `async` handler hands to threads, pools, subprocesses and other tasks.
 
 Cancelling a task does not end such work, so the end of the task is not the end of its job. `asyncio.to_thread`,
-Django's `sync_to_async` and `asyncio.create_subprocess_exec` all pass through three methods of the loop. These are
-wrapped, and behave as before for a caller that is not part of a job.
+Django's `sync_to_async`, `asyncio.create_subprocess_exec` and `asyncio.create_task` all pass through a few methods of
+the loop. These are wrapped, and behave as before for a caller that is not part of a job. AnyIO's threads bypass the
+loop, and are recognised by the context in which they run.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
+import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Executor, Future
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
-Offload = Future[Any] | asyncio.SubprocessTransport
+Offload = Future[Any] | asyncio.Task[Any] | asyncio.SubprocessTransport
 Offloads = dict[Offload, Executor | None]
-"""The calls and subprocesses of one job. Each call has its pool, which is None for the loop's default one."""
+"""The calls, tasks and subprocesses of one job. Each call has its pool, which is None for the loop's default one."""
 
 current: ContextVar[Offloads | None] = ContextVar("falconq_offloads", default=None)
 
 
-def follow(loop: asyncio.AbstractEventLoop) -> None:
+class Common(Offloads):
+    """The offloads of all jobs of a worker. They omit tasks, since one that a library keeps would delay a stop."""
+
+
+def follow(loop: asyncio.AbstractEventLoop, *, with_tasks: bool) -> None:
     """Makes the loop add to the `current` offloads. It may be called again for the same loop."""
-    methods = getattr(loop, "__dict__", None)
-    if methods is None or getattr(loop.run_in_executor, "func", None) is _run_in_executor:
-        return
-    methods["run_in_executor"] = partial(_run_in_executor, loop.run_in_executor)
-    methods["subprocess_exec"] = partial(_start_process, loop.subprocess_exec)
-    methods["subprocess_shell"] = partial(_start_process, loop.subprocess_shell)
+    wrappers: dict[str, Callable[..., Any]] = {
+        "run_in_executor": _run_in_executor,
+        "subprocess_exec": _start_process,
+        "subprocess_shell": _start_process,
+    }
+    if with_tasks:
+        wrappers["create_task"] = _create_task
+    for name, wrapper in wrappers.items():
+        if hasattr(loop, "__dict__") and getattr(method := getattr(loop, name), "func", None) is not wrapper:
+            setattr(loop, name, partial(wrapper, method))
+
+
+def task_creator(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task[Any]]:
+    """Returns the loop's `create_task` for tasks that belong to no job."""
+    create: Any = loop.create_task
+    return create.args[0] if getattr(create, "func", None) is _create_task else create  # type: ignore[no-any-return]
 
 
 def have_ended(offloads: Offloads) -> bool:
     """Cancels the calls that have not started, and returns whether nothing runs any more."""
     ended = [(isinstance(each, Future) and each.cancel()) or _is_done(each) for each in offloads.copy()]
-    return all(ended)
+    return all(ended) and not _is_in_anyio(offloads)
+
+
+def _is_in_anyio(offloads: Offloads) -> bool:
+    """Each of AnyIO's threads has the context of its call in a variable. Older versions keep it while they are idle."""
+    if "anyio" not in sys.modules:
+        return False
+    for innermost in sys._current_frames().values():  # noqa: SLF001 (it is documented)
+        for (callee, _), (frame, _) in pairwise(traceback.walk_stack(innermost)):
+            is_busy = frame.f_code.co_qualname == "WorkerThread.run" and callee.f_code.co_qualname != "Queue.get"
+            if is_busy and isinstance(own := frame.f_locals.get("context"), Context) and own.get(current) is offloads:
+                return True
+    return False
 
 
 def waits_behind(offloads: Offloads, others: Offloads) -> bool:
@@ -45,7 +75,7 @@ def waits_behind(offloads: Offloads, others: Offloads) -> bool:
 
 
 def _is_done(offload: Offload) -> bool:
-    return offload.done() if isinstance(offload, Future) else offload.get_returncode() is not None
+    return offload.done() if isinstance(offload, Future | asyncio.Task) else offload.get_returncode() is not None
 
 
 def _add(offloads: Offloads, call: Future[Any], pool: Executor | None) -> Future[Any]:
@@ -82,11 +112,19 @@ def _run_in_executor(run: Callable[..., Any], executor: Executor | None, func: C
     return result
 
 
+def _create_task(create: Callable[..., asyncio.Task[Any]], *args: Any, **kwargs: Any) -> asyncio.Task[Any]:
+    task = create(*args, **kwargs)
+    if type(offloads := current.get()) is dict:
+        offloads[task] = None
+        task.add_done_callback(offloads.pop)
+    return task
+
+
 async def _start_process(start: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
     transport, protocol = await start(*args, **kwargs)
     if (offloads := current.get()) is not None:
         for each in list(filter(_is_done, offloads.copy())):
-            if not isinstance(each, Future):
+            if not isinstance(each, Future | asyncio.Task):
                 del offloads[each]
         offloads[transport] = None
     return transport, protocol

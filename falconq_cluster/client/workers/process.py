@@ -22,7 +22,7 @@ from typing import Any, NoReturn, TypeVar
 
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.signals import StopSignals
+from falconq_cluster.client.workers.signals import StopSignals, handling
 
 T = TypeVar("T")
 
@@ -48,10 +48,11 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
     async def run_all() -> BaseException | None:
         accompanying = asyncio.create_task(host.accompany())
         tasks = [asyncio.create_task(engine.run()) for engine in engines]
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([*tasks, accompanying], return_when=asyncio.FIRST_COMPLETED)
         host.stop()
         errors = await asyncio.gather(*tasks, return_exceptions=True)
-        accompanying.cancel()
+        if not accompanying.cancel():
+            errors.append(accompanying.exception())
         if handler.second is not None:
             exit_now(128 + handler.second)
         return next(filter(None, errors), None)
@@ -68,7 +69,7 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
         if numbers and not host.is_supervised:
             _exit_if_stuck(engines, is_ending=handler.has_come or any(engine.stuck for engine in engines))
 
-    with handler.installed(numbers):
+    with handling(numbers, handler):
         in_context = contextvars.copy_context().run
         threading.Thread(target=in_context, args=(work,), name="falconq-worker", daemon=True).start()
         waiting = asyncio.wrap_future(ended)

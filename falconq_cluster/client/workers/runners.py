@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
+import os
 import signal
 import sys
 import threading
@@ -26,7 +27,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from queue import SimpleQueue
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
@@ -64,7 +65,7 @@ class Runner(ABC):
     def __init__(self, duty: Duty) -> None:
         self._handle, self._conclude, self._on_ended = duty.handle, duty.conclude, duty.on_ended
         self._host, self._count = duty.host, duty.count
-        self._context = contextvars.copy_context()
+        self._context, self._process_id = contextvars.copy_context(), os.getpid()
         self.waiting: deque[Work] = deque()
         self.running: dict[int, Running] = {}
         """The calls in progress, by the `id` of their work."""
@@ -146,6 +147,11 @@ class Runner(ABC):
 
     @abstractmethod
     def _frames(self, running: Running) -> list[FrameType]: ...
+
+    def _failure(self, work: Work, raised: BaseException) -> Exception | None:
+        if os.getpid() != self._process_id:  # A process that the handler has forked must not go on as a worker.
+            _exit_as_by(raised)
+        return self._conclude(work, _as_outcome(raised))
 
     def _end(self, work: Work, error: BaseException | None) -> bool:
         """Reports the result of a call, unless it was abandoned. Returns whether it did."""
@@ -230,7 +236,7 @@ class Threads(Runner):
                 self._call()
             self._handle(work)
         except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
-            return self._conclude(work, _as_outcome(raised))
+            return self._failure(work, raised)
         return self._conclude(work, None) if type(work) is list or "failure" in work.__dict__ else None
 
 
@@ -242,8 +248,9 @@ class Tasks(Runner):
     def __init__(self, duty: Duty) -> None:
         super().__init__(duty)
         self._loop = asyncio.get_running_loop()
-        offloads.follow(self._loop)
-        self._common: Offloads | None = None if duty.has_time_limit else {}
+        offloads.follow(self._loop, with_tasks=duty.has_time_limit)
+        self._create_task = offloads.task_creator(self._loop)
+        self._common: Offloads | None = None if duty.has_time_limit else offloads.Common()
         """Without a time limit, only a stop gives calls up, and all at once. Their offloads need not be told apart."""
         self._context.run(offloads.current.set, self._common)
         self._thread_id = threading.get_ident()
@@ -306,7 +313,7 @@ class Tasks(Runner):
 
     def _start_task(self) -> None:
         place: list[asyncio.Task[None]] = []
-        task = self._loop.create_task(self._run(place), context=self._context.copy())
+        task = self._create_task(self._run(place), context=self._context.copy())
         place.append(task)
         self._tasks.add(task)
 
@@ -339,7 +346,7 @@ class Tasks(Runner):
             if isinstance(raised, KeyboardInterrupt) and _may_be_ctrl_c():
                 error = Released()
                 raise
-            error = self._conclude(work, _as_outcome(raised))
+            error = self._failure(work, raised)
         finally:
             if self._end(work, error):
                 self._leave(task)
@@ -357,6 +364,13 @@ def _as_outcome(raised: BaseException) -> Exception:
     error = RuntimeError(f"the handler raised {describe(raised)}")
     error.__cause__ = raised
     return error
+
+
+def _exit_as_by(raised: BaseException) -> NoReturn:
+    if isinstance(raised, SystemExit) and isinstance(raised.code, int | None):
+        os._exit(raised.code or 0)
+    traceback.print_exception(raised)
+    os._exit(1)
 
 
 def _may_be_ctrl_c() -> bool:

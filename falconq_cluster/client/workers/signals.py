@@ -38,11 +38,12 @@ class StopSignals:
             self.second = number
             self._abort()
 
-    @contextmanager
-    def installed(self, numbers: Iterable[signal.Signals]) -> Iterator[None]:
-        """Handles these signals, and restores their handlers afterwards. Only the main thread can do that."""
-        with ExitStack() as handlers:
-            for number in numbers:
-                before = signal.signal(number, self)
-                handlers.callback(signal.signal, number, signal.SIG_DFL if before is None else before)
-            yield
+
+@contextmanager
+def handling(numbers: Iterable[signal.Signals], handler: Callable[[int, object], None]) -> Iterator[None]:
+    """Handles these signals, and restores their handlers afterwards. Only the main thread can do that."""
+    with ExitStack() as handlers:
+        for number in numbers:
+            before = signal.signal(number, handler)
+            handlers.callback(signal.signal, number, signal.SIG_DFL if before is None else before)
+        yield

@@ -13,9 +13,12 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from fractions import Fraction
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 
 from falconq_cluster.client import AsyncClient, Client, Spread
@@ -65,6 +68,23 @@ def hold():
     ctypes.PyDLL(None).sleep(6)  # This call keeps the interpreter's lock.
 
 
+def detach(lock):
+    """Starts a process in a session of its own, whose parent ends at once."""
+    subprocess.run("sleep 3600 &", shell=True, pass_fds=[lock], start_new_session=True, check=True)
+
+
+def share_memory():
+    LEAKED.append(memory := SharedMemory(create=True, size=1))
+    note("memory", memory.name)
+    in_lock()
+
+
+def fork():
+    if not (forked := os.fork()):
+        sys.exit(3)
+    assert os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1]) == 3
+
+
 def act(kind, lock):
     actions = {
         "socket": in_socket,
@@ -76,6 +96,11 @@ def act(kind, lock):
         "converter": lambda: subprocess.run("until [ -e gate ]; do sleep 0.05; done", shell=True, check=True),
         "orphan": lambda: subprocess.run("sleep 0.01 &", shell=True, check=True),
         "use process pool": lambda: PROCESSES.submit(int).result(),
+        "detach and crash": lambda: (detach(lock), act("crash", lock)),
+        "detach and freeze": lambda: (detach(lock), wait_for_gate(), note("frozen", "yes"), in_expression()),
+        "share memory": share_memory,
+        "fork": fork,
+        "print": lambda: print("printed"),
         "hold": hold,
         "gate": wait_for_gate,
         "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
@@ -97,6 +122,12 @@ async def handle_async(job):
     lock, loop = begin(job), asyncio.get_running_loop()
     if job.message == "to_thread":
         await asyncio.to_thread(in_lock)
+    elif job.message == "anyio":
+        from anyio import to_thread  # noqa: PLC0415 (libraries import it late too)
+
+        await to_thread.run_sync(in_lock)
+    elif job.message == "task":
+        await asyncio.wait([asyncio.create_task(asyncio.sleep(3600))])
     elif job.message == "pool":
         await loop.run_in_executor(THREADS, in_lock)
     elif job.message == "process pool":
@@ -136,6 +167,13 @@ def both():
 
 def spread():
     return worker_of(Client.from_env(), handle, Spread(os.environ["TOPIC"], 2))
+
+
+def with_unusual_values():
+    class Text(str):
+        __slots__ = ()
+
+    return worker_of(Client.from_env(), handle, Text(os.environ["TOPIC"]), time_limit_s=Fraction(1, 2))
 
 
 def with_token_function():

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import signal
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
+import falconq_cluster
 from falconq_cluster.client import Client, NewMessage, Spread
 from tests.clients.workers.harness import NO_RETRY, children_of
 from tests.clients.workers.sites import AT_ONCE, new_site
 from tests.cluster.support.probes import status
+from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import need_root
@@ -22,6 +26,12 @@ HANGS = {
     "threads": ("socket", "lock", "expression", "pool", "process pool", "subprocess"),
     "tasks": ("socket", "to_thread", "expression", "pool", "process pool", "subprocess"),
 }
+SMALL = """
+import os
+from falconq_cluster.client import Client
+worker = Client.from_env().worker(os.environ["TOPIC"], "c", wait_ms=200)
+worker.handler(lambda job: None)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +68,9 @@ def test_handlers_that_hang_among_a_thousand_sound_jobs_harm_none_and_leave_noth
     }
 
 
-@pytest.mark.parametrize(("kind", "hang"), [("threads", "lock"), ("tasks", "to_thread")])
+@pytest.mark.parametrize(
+    ("kind", "hang"), [("threads", "lock"), *(("tasks", each) for each in ("to_thread", "anyio", "task"))]
+)
 def test_a_key_keeps_its_order_when_a_job_outlasts_its_time_limit(site, kind, hang):
     site.client.put_topic(site.topic, AT_ONCE | {"maxDeliveries": 2})
     site.client.put_consumer(site.topic, "c", {"ordering": "key"})
@@ -86,6 +98,36 @@ def test_a_replacement_starts_while_the_other_jobs_finish_and_the_hung_one_keeps
     site.stop(process)
     assert "time limit" in site.errors()["lock"]
     assert Counter(each[0] for each in site.starts()) == {"gate": 1, "lock": 1, 1: 1}
+
+
+def test_a_replacement_that_needs_the_port_of_its_predecessor_waits_for_it(site):
+    [port] = free_ports(1)
+    text = f"from application import *\nMETRICS = socket.create_server(('127.0.0.1', {port}))"
+    (site.folder / "serving.py").write_text(text)
+    site.client.publish(f"{site.topic}-other", "gate")
+    process = site.start("serving:both", time_limit_s=0.5, stop_s=3600)
+    site.wait_for_starts(1)
+    site.client.publish(site.topic, "lock")
+    site.wait_for_output("could not start")
+    (site.folder / "gate").touch()
+    site.wait_for_output("has started", 4)
+    site.wait_until_settled(1)
+    site.stop(process)
+
+
+def test_the_shared_memory_of_a_killed_job_is_freed(site):
+    site.client.publish(site.topic, "share memory")
+    process = site.start("threads", time_limit_s=1)
+    site.wait_until_settled(1)
+    site.stop(process)
+    assert not Path("/dev/shm", site.read("memory").strip()).exists()
+
+
+def test_options_may_be_any_kind_of_string_or_number(site):
+    site.client.publish(site.topic, "expression")
+    process = site.start("with_unusual_values")
+    site.wait_until_settled(1)
+    site.stop(process)
 
 
 # A process that is silent.
@@ -164,6 +206,51 @@ def test_a_job_that_crashes_its_process_is_found_among_the_jobs_of_several_worke
     assert site.client.topic(other).dead_letter_count == 0
 
 
+def test_a_detached_subprocess_does_not_outlive_the_crash_of_its_job(site):
+    site.client.put_topic(site.topic, AT_ONCE | {"maxDeliveries": 2})
+    site.client.publish(site.topic, "detach and crash")
+    process = site.start("threads")
+    site.wait_until_settled(1)
+    site.stop(process)
+
+
+@pytest.mark.parametrize("freezes", ["before", "afterwards"])
+def test_nothing_outlives_a_supervisor_that_is_killed(site, freezes):
+    site.client.publish(site.topic, "detach and freeze")
+    process = site.start("threads", stop_s=3600)
+    site.wait_for_starts(1)
+    if freezes == "before":
+        (site.folder / "gate").touch()
+        site.wait_for("it has frozen", lambda: site.read("frozen"))
+    process.kill()
+    if freezes == "afterwards":
+        wait_for("the child stops by itself", lambda: "is stopping" in site.read("output"))
+        (site.folder / "gate").touch()
+    wait_for("no process is left", lambda: not site.processes())
+
+
+def test_a_process_whose_thread_keeps_it_alive_does_not_hold_up_its_replacement(site):
+    (site.folder / "lingering.py").write_text(
+        "from application import *\nthreading.Thread(target=wait_for_gate).start()"
+    )
+    site.client.publish_batch(site.topic, [1, 2])
+    process = site.start("lingering:threads", "--max-jobs", "1")
+    site.wait_until_settled()
+    assert site.starts()[0][2] in site.processes()
+    (site.folder / "gate").touch()
+    site.stop(process)
+
+
+def test_a_replacement_of_another_version_ends_the_command(site):
+    package = shutil.copytree(Path(falconq_cluster.__file__).parent, site.folder / "falconq_cluster")
+    process = site.start("threads", "--max-jobs", "1")
+    site.wait_for_output("has started")
+    (package / "__init__.py").write_text('__version__ = "99.0.0"')
+    site.client.publish(site.topic, 1)
+    site.wait_for_output("99.0.0")
+    assert process.wait(DEADLINE_SECONDS) == 1
+
+
 @pytest.mark.parametrize("kind", HANGS)
 def test_a_process_is_replaced_after_so_many_jobs(site, kind):
     site.client.publish_batch(site.topic, list(range(7)))
@@ -196,6 +283,59 @@ def test_a_worker_with_a_process_pool_stops_by_itself(site):
     site.wait_until_settled()
     site.stop(process)
     assert "killed" not in site.read("output")
+
+
+def test_a_process_that_a_handler_forks_can_exit(site):
+    site.client.publish(site.topic, "fork")
+    process = site.start("threads", time_limit_s=10)
+    site.wait_until_settled()
+    site.stop(process)
+    assert site.errors() == {}
+
+
+def test_the_output_of_a_child_is_unbuffered_if_that_of_the_command_is(site):
+    site.client.publish(site.topic, "print")
+    with_option = ["env", "-u", "PYTHONUNBUFFERED", "sh", "-c", 'exec "$0" -u "$@"']
+    site.start("threads", before=with_option)
+    site.wait_for_output("printed")
+
+
+def test_a_hangup_stops_the_command_after_its_jobs_and_other_signals_do_nothing(site):
+    site.client.publish(site.topic, "gate")
+    process = site.start("threads", before=["env", "--default-signal=HUP"])
+    site.wait_for_starts(1)
+    for each in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):
+        process.send_signal(each)
+    site.wait_for_output("is stopping")
+    (site.folder / "gate").touch()
+    assert process.wait(DEADLINE_SECONDS) == 0
+    site.wait_until_settled()
+
+
+def test_the_signals_that_an_application_handles_reach_each_of_its_processes(site):
+    names = ("SIGHUP", "SIGUSR1", "SIGUSR2")
+    handlers = [f"signal.signal(signal.{each}, lambda *_: note('signals', '{each}'))" for each in names]
+    (site.folder / "handling.py").write_text("\n".join(["from application import *", *handlers]))
+    process = site.start("handling:threads", "--processes", "2", before=["env", "--default-signal=HUP"])
+    site.wait_for("it is ready", lambda: site.read("output") and status(site.port, "/readyz") == 200)
+    for each in names:
+        process.send_signal(getattr(signal, each))
+    site.wait_for("all have arrived", lambda: Counter(site.read("signals").split()) == dict.fromkeys(names, 2))
+    site.client.publish(site.topic, 1)
+    site.wait_until_settled()
+    site.stop(process)
+
+
+@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="This build of Python needs /dev/shm.")
+@pytest.mark.needs("unshare", "mount")
+def test_the_command_works_while_an_application_has_filled_dev_shm(site):
+    need_root()
+    site.client.publish(site.topic, 1)
+    script = 'mount -t tmpfs -o size=4k full /dev/shm && echo > /dev/shm/file && exec "$0" "$@"'
+    (site.folder / "small.py").write_text(SMALL)
+    process = site.start("small:worker", before=["unshare", "--mount", "sh", "-c", script])
+    site.wait_until_settled()
+    site.stop(process)
 
 
 @pytest.mark.needs("setsid")
