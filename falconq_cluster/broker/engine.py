@@ -7,6 +7,7 @@ Rules:
 - Everything runs on one thread, with callbacks only.
 - An outcome is reported in the loop iteration that applies its command, before the next entry is applied (P13).
 - Commands are created and sent in a later loop iteration, so that operations that arrive together share one.
+- A node that is cut off ends every wait that needs the leader, and refuses new ones (P10).
 - No method that consensus calls raises because of a submitter's defect.
 """
 
@@ -20,7 +21,7 @@ from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
 from falconq_cluster.broker.proposals.gathering import Gathering
 from falconq_cluster.broker.proposals.leaderless import Leaderless
-from falconq_cluster.broker.proposals.outbox import Outbox
+from falconq_cluster.broker.proposals.outbox import SKIPPED, Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
 from falconq_cluster.broker.proposals.sessions import SessionOpening, is_opening_of
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
@@ -117,7 +118,7 @@ class BrokerEngine:
         self.limiters = TopicLimiters(lambda: self._state()[0].state.topics, clock)
         self._listeners: dict[EventListener, frozenset[type[Event]]] = {}
         self.listen(self.upkeep.applied, UPKEEP_EVENTS)
-        self._is_running = self._is_turn_due = False
+        self._is_running = self._is_turn_due = self._is_cut_off = False
         self._disks_low: list[str] | None = None
         """The members with low disks, cached until the next command is made. None means that it must be read again."""
         self._rewound_to = self._stuck_at = 0
@@ -166,7 +167,8 @@ class BrokerEngine:
     def listen(self, listener: EventListener, kinds: frozenset[type[Event]]) -> None:
         """Calls the listener with an entry's events if one is of these kinds, after its outcomes were reported.
 
-        After an installed snapshot it is called without events: everything may have changed.
+        It is called without events after an installed snapshot, and when this node is cut off. Every wait must then
+        look again.
         """
         self._listeners[listener] = kinds
 
@@ -213,6 +215,8 @@ class BrokerEngine:
         """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused."""
         if self._leaderless.is_too_long:
             raise self._limits.no_leader("there is no leader with a quorum; nothing was applied")
+        if self._is_cut_off and self._raft.is_serving:
+            raise self._limits.cut_off()
         if self._disks_low is None:
             if not self._is_running or not self._raft.is_serving:
                 raise FalconQError("not_ready", "this node is starting, catching up or stopping; ask another one")
@@ -377,6 +381,24 @@ class BrokerEngine:
         self.upkeep.consider()
         self._leaderless.observe(self._raft.leader)
         self._turn_soon()
+        was_cut_off, self._is_cut_off = self._is_cut_off, self._raft.is_cut_off
+        if self._is_cut_off and not was_cut_off:
+            self._end_waits()
+
+    def _end_waits(self) -> None:
+        """Responds to all that wait for the leader. Their clients retry elsewhere, so no command is sent again."""
+        if self.outbox.outstanding_count:
+            self.outbox.abandon_epoch("this node reaches no majority of the members")
+            self._opening.begin()
+        self.outbox.refuse_waiting(self._limits.cut_off)
+        self.linearizable.refuse_all(self._limits.cut_off)
+        self.freshness.stop()
+        self.index_waits.stop()
+        self._wake_listeners()
+
+    def _wake_listeners(self) -> None:
+        for listener in list(self._listeners):
+            listener(())
 
     def _observe_leadership(self) -> None:
         if not self._raft.is_leader:
@@ -447,9 +469,8 @@ class BrokerEngine:
         if origin is not None and origin.epoch == self.outbox.epoch:
             self.outbox.snapshot_skipped(origin.last_sequence)
         else:
-            self.outbox.snapshot_ended_epoch()
+            self.outbox.abandon_epoch(SKIPPED)
         self.outbox.partitions_changed()
         self._opening.begin()
         self.index_waits.applied(machine.applied_index)
-        for listener in list(self._listeners):
-            listener(())
+        self._wake_listeners()

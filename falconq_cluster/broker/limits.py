@@ -94,6 +94,10 @@ class BrokerLimits:
         """The refusal of a request that found no leader."""
         return FalconQError("no_leader", text, details={"retryAfterMs": self.election_timeout_max_ms})
 
+    def cut_off(self) -> FalconQError:
+        """The refusal of a request by a node that is cut off."""
+        return self.no_leader("this node reaches no majority of the members; nothing was done, so try another node")
+
 
 def disk_low(members: list[str]) -> FalconQError:
     """The refusal of a message while the disks of these members are nearly full."""

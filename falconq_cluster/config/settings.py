@@ -262,6 +262,12 @@ class Settings(FromAllSources):
     stream_heartbeat_ms: int = Field(
         10_000, ge=100, le=60_000, description="An event stream that is silent for this long gets a comment."
     )
+    cut_off_wait_ms: int = Field(
+        350,
+        ge=50,
+        description="A node that misses its leader or its followers, and gets no answer from a majority for this long, "
+        "ends all waits with 503 or 504.",
+    )
     no_leader_wait_ms: int = Field(
         5000, ge=0, description="How long a write or linearizable read waits for a leader before 503."
     )

@@ -39,6 +39,7 @@ class RaftTimes:
     election_timeout_min_ms: int = 300
     election_timeout_max_ms: int = 600
     leader_fallback_ms: int = 1000
+    cut_off_wait_ms: int = 350
     sync_stall_ms: int = 800
     flush_entries: int = 50_000
     """The store is flushed when this many entries were applied since the last flush."""

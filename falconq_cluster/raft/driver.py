@@ -16,6 +16,7 @@ from collections.abc import Callable
 from falconq_cluster.errors import CorruptionError, StopProcess
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.applying import Applying
+from falconq_cluster.raft.contact import ANSWERS, PROBE, Contact
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.reaction import DivergenceReaction
 from falconq_cluster.raft.elections.handover import Handover
@@ -63,6 +64,7 @@ class RaftDriver:
         self.is_stopped = False
         self.replication = Replication(core)
         self.voting = Voting(core)
+        self.contact = Contact(core)
         self.installing = SnapshotInstall(
             core,
             background=background,
@@ -152,6 +154,7 @@ class RaftDriver:
 
         def connected() -> None:
             self.core.heard_hello(peer, hello)
+            self.contact.answered(peer)
             self.core.admission.check_self()
             self.replication.peer_connected(peer)
             self.installing.peer_lost(peer)
@@ -183,6 +186,7 @@ class RaftDriver:
 
     def frame_arriving(self, peer: str, *, is_bulk: bool) -> None:
         """Bytes count as a sign of life: on a slow link a frame can take longer than any timeout."""
+        self._answered(peer)
         if is_bulk:
             self.installing.puller.bytes_arrived(peer)
         else:
@@ -192,6 +196,10 @@ class RaftDriver:
         """Log frames wait for the next step, broker frames go to the broker, all others are handled at once."""
         if self.is_stopped:
             return
+        if type(frame) in ANSWERS:
+            self._answered(peer)
+            if type(frame) is f.PreVoteReply and frame.round == PROBE.round:
+                return
         if type(frame) in f.LOG_FRAMES:
             self._inbox.append((peer, frame))
             # A learner's response may put its disk on record; other responses only commit.
@@ -202,6 +210,10 @@ class RaftDriver:
             self.guarded(lambda: self.core.upcalls.broker_frame(peer, frame))
         else:
             self.guarded(lambda: self._handle(peer, frame))
+
+    def _answered(self, peer: str) -> None:
+        if self.contact.answered(peer):
+            self.guarded(self._tell_leadership)
 
     def _handle(self, peer: str, frame: f.Frame) -> None:
         handler = self._handlers.get(type(frame))
@@ -417,6 +429,7 @@ class RaftDriver:
                 self.beat_timer.wake()
             else:
                 self.leading.ended()
+                self.contact.stepped_down()
 
     def ask_read_index(self, told: Told) -> None:
         """See `RaftView.ask_read_index`; all requests of one loop iteration share a round."""
@@ -434,12 +447,12 @@ class RaftDriver:
 
     @property
     def live_leader(self) -> str | None:
-        """The current leader; None once it has been silent for the longest election timeout."""
-        library = self.core.library
-        return library.leader if library.leads or not self.core.election.leader_is_silent() else None
+        """The current leader; None once it has been silent for the longest election timeout while this node ran."""
+        library, election = self.core.library, self.core.election
+        return library.leader if library.leads or not election.leader_is_silent(self.contact.awake_ms) else None
 
     def _tell_leadership(self, *, is_forced: bool = False) -> None:
-        heard = self.core.election.silences_count, self.core.log_time.is_known
+        heard = self.core.election.silences_count, self.core.log_time.is_known, self.contact.is_cut_off
         seen = (self.core.library.term, self.live_leader, self.leading.may_take_commands, heard)
         if seen != self._seen_leadership or is_forced:
             self._seen_leadership = seen
@@ -454,9 +467,13 @@ class RaftDriver:
         if self.is_stopped:
             return
         self.guarded(self._do_beat)
-        self.beat_timer.set()
+        self.beat_timer.set(is_alert=self.contact.is_asking)
 
     def _do_beat(self) -> None:
+        was_cut_off = self.contact.is_cut_off
+        self.contact.beat(self.core.clock.monotonic_ms() - self.beat_timer.due_ms)
+        if self.contact.is_cut_off != was_cut_off:
+            self._observe_and_tell()  # No step runs during a sync.
         self.heartbeats.beat(is_syncing=self._is_busy)
         self.replication.offer_again()
         self.installing.beat()

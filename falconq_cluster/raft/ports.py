@@ -89,6 +89,10 @@ class RaftView(Protocol):
         """The leader's name, None when this node knows of none."""
 
     @property
+    def is_cut_off(self) -> bool:
+        """Whether this node follows no live leader and no majority answers it, so that waiting here is useless."""
+
+    @property
     def term(self) -> int: ...
 
     @property
@@ -143,7 +147,7 @@ class Upcalls(Protocol):
         """An entry was applied on this node, in log order; the store already shows it and nothing later (P13)."""
 
     def leadership_changed(self) -> None:
-        """Leader, term or the connection to the leader changed, or log time became known; read `RaftView`."""
+        """Leader, term, a connection or `is_cut_off` changed, or log time became known; read `RaftView`."""
 
     def broker_frame(self, peer: str, frame: Frame) -> None:
         """`peer` sent a Forward, an Expected, a Propose, or a query for an index or its reply."""

@@ -52,6 +52,10 @@ class NodeView:
         return None if self._driver.is_stopped else self._driver.live_leader
 
     @property
+    def is_cut_off(self) -> bool:
+        return self._driver.contact.is_cut_off
+
+    @property
     def term(self) -> int:
         return self._core.library.term
 
@@ -144,10 +148,14 @@ class NodeView:
         if self._driver.is_stopped or self.is_stopping or self.is_draining:
             return ["the node is stopping"]
         reasons = explain(self._core.membership)
-        if self._core.disk_health.waited_ms() >= self._core.times.sync_stall_ms:
+        # A stall of this process also keeps it from learning that a sync has ended.
+        unseen_ms = self._core.clock.monotonic_ms() - self._driver.contact.awake_ms
+        if self._core.disk_health.waited_ms() - unseen_ms >= self._core.times.sync_stall_ms:
             reasons.append("a write to the disk has not finished within sync_stall_ms: check the disk")
         if not reasons and self.leader is None:
             reasons.append("no leader is known: an election is under way, or too few members are connected")
+        if not reasons and self.is_cut_off:
+            reasons.append("no majority of the members answers this node: check them and the network")
         if not reasons and self._driver.installing.is_installing:
             reasons.append("a snapshot is being installed")
         if not reasons and not self.is_record_durable:

@@ -188,9 +188,14 @@ class LocalShard(AsyncEngine):
                         await self._changed.wait()
         return is_done()
 
+    async def until_or_cut_off(self, is_done: Callable[[], bool], deadline_ms: int) -> bool:
+        """Waits as `until` does, but for a request, whose client is better off at another node if this is cut off."""
+        await self.until(lambda: is_done() or self.raft.is_cut_off, deadline_ms)
+        return is_done()
+
     async def reach(self, position: int, deadline_ms: int) -> bool:
         """Waits until this node's copy has the position, and returns whether it has."""
-        return await self.until(lambda: self.position >= position, deadline_ms)
+        return await self.until_or_cut_off(lambda: self.position >= position, deadline_ms)
 
     async def propose(self, operation: DirectoryOperation | ImportOperation | RaiseIds, deadline_ms: int = 0) -> None:
         """Raises: FalconQError."""

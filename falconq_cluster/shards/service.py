@@ -11,7 +11,7 @@ from ssl import SSLContext
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.pacing import paced
-from falconq_cluster.errors import StopProcess
+from falconq_cluster.errors import FalconQError, StopProcess
 from falconq_cluster.machine.commands.directory import MoveState
 from falconq_cluster.shards.admin.accept import Accepting
 from falconq_cluster.shards.admin.admin import Admin
@@ -35,6 +35,7 @@ from falconq_cluster.shards.transport.peers import Peers
 from falconq_cluster.shards.transport.pool import RelayLimits
 from falconq_cluster.shards.transport.wire import hop_line
 from falconq_cluster.shards.upkeep import Upkeep
+from falconq_cluster.storage.store import StoreClosedError
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.tls import BUFFER_BYTES, Tls
 
@@ -119,7 +120,11 @@ class Shards:
 
     async def serve(self, call: Call, wait: Wait | None = None) -> object:
         """Serves a call of another shard or of this one. Raises: FalconQError."""
-        return await paced(self.work, type(call).__name__, self.server.serve(call, wait))
+        try:
+            return await paced(self.work, type(call).__name__, self.server.serve(call, wait))
+        except StoreClosedError:
+            text = f"this member of {self.local.name} has replaced its store, or is stopping; retry"
+            raise FalconQError("not_ready", text) from None
 
     def _update_metrics(self) -> None:
         metrics, directory = self._metrics, self.local.directory

@@ -18,7 +18,7 @@ Change = tuple[bytes, bytes | None]
 
 
 class StoreClosedError(RuntimeError):
-    """A use of a retired or closed store or snapshot: a bug in the caller."""
+    """A use of a retired or closed store or snapshot. Work that spans loop iterations must expect it."""
 
 
 class Reader(Protocol):

@@ -42,5 +42,8 @@ async def test_a_leader_frees_a_planted_cycle_and_costs_only_a_planned_handover(
         assert (await client.topic("orders", fresh=True)).stored_count == len(published)
 
     assert max(each["took_ms"] for each in events_of(leader, "full_gc_finished")) > 2000
+    changes = events_of(leader, "readiness_changed")
+    paused_at = events_of(leader, "full_gc_finished")[0]["timestamp"]
+    assert [each for each in changes if each["timestamp"] >= paused_at and not each["is_ready"]] == []
     assert (await cluster.leader() is leader) == (count == 1)
     assert {view["term"] for view in await cluster.views()} == {term + (count > 1)}

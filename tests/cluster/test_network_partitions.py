@@ -21,8 +21,8 @@ from tests.cluster.support.waiting import stays, until
 
 SHORT_WAIT = {"request_timeout_ms": 1500, "no_leader_wait_ms": 1000}
 SHORT_LOG = {"flush_entries": 50, "journal_keep_entries": 10, "journal_segment_bytes": 65536}
-EXPIRY_SECONDS = 1.0
-"""Beyond what an operation outlives its client's deadline: 250 ms, for what two clocks may differ."""
+EXPIRY_SECONDS = 2.0
+"""A node that is cut off responds early. The operation lives until 250 ms after `request_timeout_ms`."""
 SLOW_SECONDS = 0.04
 UNDISTURBED_SECONDS = 1.5
 """Several election timeouts."""
@@ -132,7 +132,9 @@ async def test_a_follower_that_was_away_or_slow_deposes_no_leader(
 async def test_a_deposed_leader_with_a_divergent_tail_that_returns_by_snapshot_gives_no_false_success(
     make_cluster: Callable[..., Cluster], http: Http, ledger: Ledger
 ) -> None:
-    cluster, proxies = await start(make_cluster, **SHORT_LOG, request_timeout_ms=8000, no_leader_wait_ms=1000)
+    cluster, proxies = await start(
+        make_cluster, **SHORT_LOG, request_timeout_ms=8000, no_leader_wait_ms=1000, cut_off_wait_ms=60_000
+    )
     old = await cluster.leader()
     others = [node for node in cluster.nodes.values() if node is not old]
     await publish_many(http, old, ledger, 5)

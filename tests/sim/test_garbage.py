@@ -23,6 +23,7 @@ from falconq_cluster.broker.jobs.waits import JobWait
 from falconq_cluster.broker.proposals.waiters import Pending, Waiter
 from falconq_cluster.broker.publish.coalescer import PendingPublish
 from falconq_cluster.gateway.http.routing import Request
+from falconq_cluster.raft.contact import Contact
 from falconq_cluster.shards.transport.pool import PendingRequest
 from tests.cycles import collect_cycles
 from tests.sim.profiles import QUIET
@@ -199,12 +200,16 @@ def test_a_client_that_disconnects_at_any_step_leaves_nothing(trial: Trial) -> N
     trial.run(story)
 
 
-@pytest.mark.parametrize("cause", ["no quorum", "hung shard", "slow body"])
-def test_a_request_that_reaches_its_deadline_leaves_nothing(trial: Trial, cause: str) -> None:
+@pytest.mark.parametrize("cause", ["no quorum", "cut off", "hung shard", "slow body"])
+def test_a_request_that_reaches_its_deadline_leaves_nothing(trial: Trial, cause: str, monkeypatch) -> None:
+    is_isolated = cause in ("no quorum", "cut off")
+    if cause == "no quorum":  # The members answer each other, but commit nothing.
+        monkeypatch.setattr(Contact, "_has_contact", lambda *_: True)
+
     async def story() -> None:
         groups, samples = trial.groups, trial.all
         trial.keep_busy()
-        if cause == "no quorum":
+        if is_isolated:
             for group in groups.groups.values():
                 for host in group.hosts.values():
                     group.isolate(host)
@@ -214,7 +219,7 @@ def test_a_request_that_reaches_its_deadline_leaves_nothing(trial: Trial, cause:
         else:
             samples = [replace(sample, withholds_body=True) for sample in samples]
         assert (408 if cause == "slow body" else 504) in await trial.send_all(samples)
-        if cause == "no quorum":  # A node keeps the operations that it has sent until it learns their fate.
+        if is_isolated:  # A node keeps the operations that it has sent until it learns their fate.
             for group in groups.groups.values():
                 for host in group.hosts.values():
                     group.rejoin(host)
@@ -223,7 +228,7 @@ def test_a_request_that_reaches_its_deadline_leaves_nothing(trial: Trial, cause:
             await until(lambda: not trial.kept_kinds(), step_s=1)
         await trial.check(cause)
 
-    trial.run(story, members=3 if cause == "no quorum" else 1)
+    trial.run(story, members=3 if is_isolated else 1)
 
 
 @pytest.mark.parametrize("stopping", [0, 1], ids=["relaying", "home"])

@@ -9,12 +9,14 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.relay.pulls import ShardedPull
 from falconq_cluster.machine import machine
 from falconq_cluster.machine.operations import directory
 from falconq_cluster.machine.state import loading
+from falconq_cluster.machine.views.export import Export
 from falconq_cluster.shards.admin import accept, adopt, comparison
 from falconq_cluster.shards.directory import changes
 from falconq_cluster.shards.local import LocalShard
@@ -22,6 +24,7 @@ from falconq_cluster.shards.moves.target import BUSY_WAIT_MS
 from falconq_cluster.shards.replacement import ReplacementWatcher
 from falconq_cluster.shards.transport.health import Health
 from falconq_cluster.shards.transport.pool import Pool
+from falconq_cluster.storage.store import StoreClosedError
 from tests.sim.profiles import QUIET
 from tests.sim.shards import stories
 from tests.sim.shards.groups import Groups
@@ -141,6 +144,21 @@ def test_a_linearizable_list_has_all_shards_even_on_a_node_that_knew_of_none() -
 @pytest.mark.rule("P23")
 def test_a_target_that_returns_does_not_override_a_later_command() -> None:
     play(stories.a_dead_target_returns_after_another_command)
+
+
+def test_a_move_goes_on_after_its_source_has_read_a_retired_store(monkeypatch) -> None:
+    errors, next_page = [StoreClosedError("this store is retired")], Export.next_page
+
+    def read(export: Export, elapsed_ms: int) -> object:
+        if errors:
+            raise errors.pop()
+        return next_page(export, elapsed_ms)
+
+    monkeypatch.setattr(Export, "next_page", read)
+    with capture_logs() as logs:
+        play(stories.time_a_move)
+    assert not errors
+    assert [each for each in logs if each["log_level"] == "error"] == []
 
 
 def restore_during_moves(seed: int) -> None:

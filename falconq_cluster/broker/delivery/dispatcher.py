@@ -11,6 +11,7 @@
 - Polls that wait for room among the messages in flight try again one at a time: when their consumer has changed, and
   at intervals, because other consumers and topics use the same room.
 - Polls that a delivery rate keeps back wait for a timer, and propose nothing until then.
+- A node that is cut off refuses polls, because a client would come back to it after an empty response.
 """
 
 from __future__ import annotations
@@ -221,6 +222,9 @@ class Dispatcher:
 
     def _wait(self, poll: Poll, *, is_first: bool) -> None:
         """Queues the poll, in front of the others if it was already proposed and got nothing."""
+        if self._engine.raft.is_cut_off:
+            self._turn_away(poll)
+            return
         is_over = poll.until_ms <= self._engine.clock.monotonic_ms()
         if is_over or self._is_ending or not self._engine.is_running:
             self._finish_empty(poll)
@@ -294,6 +298,14 @@ class Dispatcher:
             if is_limited and isinstance(found, Deliveries) and found.reason == EMPTY:
                 found = replace(found, reason=RATE_LIMITED)
             poll.finish(found)
+
+    def _turn_away(self, poll: Poll) -> None:
+        """Ends a poll of a node that is cut off."""
+        if poll.request.follows_ack:
+            self._finish_empty(poll)  # The acknowledgements were applied, and an error would hide their results.
+        else:
+            self._leave(poll)
+            poll.finish(self._engine.limits.cut_off())
 
     def _refuse(self, poll: Poll, error: FalconQError) -> None:
         """Ends the poll with the error, unless it only lacks room and may wait for that."""
@@ -500,8 +512,15 @@ class Dispatcher:
             self.wake_soon({})
 
     def _changed(self, consumer: ConsumerName) -> None:
-        self._wake(consumer)
-        self._watch_returns(consumer)
+        if not self._engine.raft.is_cut_off:
+            self._wake(consumer)
+            self._watch_returns(consumer)
+            return
+        for poll in self._polls_of(consumer):
+            if self.work.is_spent:
+                self.wake_soon({consumer: None})
+                return
+            self.work.run(POLLS, self._turn_away, poll)
 
     def _topic_deleted(self, topic: str) -> None:
         """Fails the topic's polls, because a new topic of the same name would be a different one."""

@@ -4,7 +4,8 @@ Rules:
 - A stream opens before it delivers anything, and then settles what earlier streams had in flight.
 - Delivered messages stay leased while the stream runs: leases are extended long before they expire. When it breaks they
   expire, unless the client resumes the stream earlier.
-- Temporary errors do not end a stream; messages lost in them are redelivered.
+- Temporary errors do not end a stream; messages lost in them are redelivered. A node that is cut off sends
+  its client to another one.
 - An end has a reason, which tells the client whether to reconnect.
 - An auto-acked stream ends by itself: only a client that resumes has certainly seen what was written to it.
 """
@@ -184,6 +185,8 @@ class Stream:
                 return StreamEnd(reason)
             if error.code.code == "wrong_shard":
                 return StreamEnd(RESUME)  # The topic has moved, and the client's next request follows it.
+            if self._engine.raft.is_cut_off:
+                return StreamEnd(DRAINING)
             if IN_FLIGHT in error.details and self._resume_ms is not None:
                 return StreamEnd(RESUME)  # Resuming acknowledges, which makes room within the quota.
             if not self._is_ending():

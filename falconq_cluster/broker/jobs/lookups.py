@@ -92,7 +92,8 @@ class Lookups:
         return self._engine.raft.log_time_ms() - EXPIRY_MARGIN_MS
 
     def _may_wait(self, request: LookupRequest, wait: JobWait | None) -> bool:
-        return request.wait_ms > 0 and not self._is_hurried(request) and (wait is None or not wait.is_over)
+        is_over = self._engine.raft.is_cut_off or (wait is not None and wait.is_over)
+        return request.wait_ms > 0 and not self._is_hurried(request) and not is_over
 
     def _is_hurried(self, request: LookupRequest) -> bool:
         """Whether this node is stopping, or the one that relays the request."""

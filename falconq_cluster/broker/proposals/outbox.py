@@ -29,6 +29,8 @@ from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.raft.ports import RaftView
 
+SKIPPED = "a snapshot replaced the part of the log that tells"
+
 
 @dataclass(slots=True)
 class _Outstanding:
@@ -390,20 +392,23 @@ class Outbox:
 
     def snapshot_skipped(self, last_sequence: int) -> None:
         """Ends the commands up to this sequence, which a snapshot contains. They were applied with unknown results."""
+        self._end_as_unknown(last_sequence, SKIPPED)
+
+    def _end_as_unknown(self, last_sequence: int, why: str) -> None:
         while self._outstanding and self._outstanding[0].sequence <= last_sequence:
             outstanding = self._outstanding.popleft()
             self._outstanding_bytes -= len(outstanding.command)
             for waiter in _live(outstanding):
                 self._deadlines.remove(waiter, waiter.deadline_ms)
                 self._metrics.unknown_outcome_count += 1
-                waiter.finish(ProposalResult(_unknown("a snapshot replaced the part of the log that tells")))
+                waiter.finish(ProposalResult(_unknown(why)))
         self._next_to_send = max(self._next_to_send, self.lowest_outstanding)
         self._release_misrouted()
 
-    def snapshot_ended_epoch(self) -> None:
-        """Ends the outstanding commands with an unknown outcome, because a snapshot has another epoch of this node."""
+    def abandon_epoch(self, why: str) -> None:
+        """Ends the outstanding commands with an unknown outcome. The next command needs a new epoch."""
         if self._outstanding:
-            self.snapshot_skipped(self._outstanding[-1].sequence)
+            self._end_as_unknown(self._outstanding[-1].sequence, why)
         self._epoch = 0
 
     def epoch_ended(self) -> None:

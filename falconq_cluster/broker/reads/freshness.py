@@ -2,13 +2,14 @@
 
 One query to the leader is outstanding at a time. It serves every request that arrived before it was sent, and later
 requests share the next one. The reply does not prove that its sender still leads; linearizable.py does that (P17).
-Every wait has a deadline.
+Every wait has a deadline, and a node that is cut off does not wait.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
+from functools import partial
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.waiters import Deadlines, Pending
@@ -47,10 +48,10 @@ class IndexWaits:
     def wait(self, index: int, deadline_ms: int, done: Callable[[bool], None]) -> IndexWait | None:
         """Calls `done(True)` once the index is applied, `done(False)` at the deadline.
 
-        Returns None when it is applied already; `done` was called then. Raises: overloaded.
+        Returns None if there is nothing to wait for; `done` was called then. Raises: overloaded.
         """
-        if index <= self._raft.applied_index:
-            done(True)
+        if index <= self._raft.applied_index or self._raft.is_cut_off:
+            done(index <= self._raft.applied_index)
             return None
         if self._live >= self._limits.index_waits_max:
             raise FalconQError("overloaded", f"{self._live} requests already wait for an index; retry a little later")
@@ -112,6 +113,9 @@ class Freshness:
 
     def when_fresh(self, done: Callable[[bool], None]) -> None:
         """Calls `done(True)` once this node has applied all that is committed now; with False if it can't in time."""
+        if self._raft.is_cut_off:
+            self._clock.call_later(0, partial(done, False))  # A caller that tries again must not hold the loop.
+            return
         give_up_ms = self._clock.monotonic_ms() + self._limits.fresh_wait_ms
         self._next.append((give_up_ms, done))
         self._ask()

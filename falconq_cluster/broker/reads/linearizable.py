@@ -74,6 +74,9 @@ class LinearizableReads:
         deadline_ms = min(deadline_ms, self._clock.monotonic_ms() + self._limits.no_leader_wait_ms)
         read = Read(self, deadline_ms, done)
         self._metrics.linearizable_count += 1
+        if self._raft.is_cut_off:
+            read.finish(self._limits.cut_off())
+            return read
         self._deadlines.add(read, deadline_ms)
         self._next[read] = None
         self._ask()
@@ -104,13 +107,16 @@ class LinearizableReads:
             read.wait.cancel()
 
     def stop(self) -> None:
-        """Refuses all waiting reads."""
+        self.refuse_all(lambda: FalconQError("not_ready", "this node is stopping; try another one"))
+
+    def refuse_all(self, refusal: Callable[[], FalconQError]) -> None:
+        """Refuses the reads that wait for the leader."""
         self._cancel_timer()
         self._deadlines.clear()
         reads = [*self._asking, *self._next]
         self._asking, self._next = {}, {}
         for read in reads:
-            read.finish(FalconQError("not_ready", "this node is stopping; try another one"))
+            read.finish(refusal())
 
     def _retry(self) -> None:
         self._next = {**self._asking, **self._next}

@@ -144,12 +144,12 @@ class ShardedPull:
             self._failure = failure
 
     def _may_wait(self) -> bool:
-        """Whether waiting can help. An invalid request, or a topic that has moved, ends the pull at once."""
+        """Whether waiting can help. It can't if the request is invalid, a topic has moved, or this node is cut off."""
         failure = self._failure
         if failure is None:
             return True
         is_passing = _status_of(failure) in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
-        return is_passing and not _is_misplaced(failure)
+        return is_passing and not _is_misplaced(failure) and not self._local.raft.is_cut_off
 
     async def _watch(self, wait_ms: int) -> set[Consumer]:
         """Returns the consumers that may have messages. With a wait, it returns as soon as one shard has a result."""

@@ -208,7 +208,7 @@ class Relay:
             if error.code.code == FAMILY_MOVING and topic and local.directory.moves_briefly(topic):
                 # The fence was set after the request arrived. If the family moves, the request follows it.
                 until_ms = local.clock.monotonic_ms() + COPY_WAIT_MS
-                await local.until(lambda: not local.directory.moves_briefly(topic), until_ms)
+                await local.until_or_cut_off(lambda: not local.directory.moves_briefly(topic), until_ms)
                 local.check_home(topic)
             if topic and error.code.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND):
                 local.check_home(topic)  # The handler may have caught up with a leader that has placed the topic.
@@ -228,7 +228,7 @@ class Relay:
             await self._placer.place(topic, "", request.deadline_ms)
         if local.directory.moving:
             until_ms = min(request.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
-            await local.until(lambda: not local.directory.moves_briefly(topic), until_ms)
+            await local.until_or_cut_off(lambda: not local.directory.moves_briefly(topic), until_ms)
         local.check_home(topic)
 
     def _needs_home(self, topic: str) -> bool:

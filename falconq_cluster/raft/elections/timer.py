@@ -66,7 +66,7 @@ class Election:
 
     def leader_heard(self) -> None:
         """The leader of the current term sent a frame, which ends an open pre-vote round."""
-        self.silences_count += self.leader_is_silent()
+        self.silences_count += self.leader_is_silent(self._now_ms())
         self._leader_heard_ms = self._now_ms()
         self._campaigns_count = 0
         self._asks_term, self._has_given_way = 0, False
@@ -101,13 +101,20 @@ class Election:
 
     def hears_live_leader(self) -> bool:
         """Whether a leader was heard within the minimum timeout: then this node votes for no other."""
-        heard = self._leader_heard_ms
-        return heard is not None and self._now_ms() - heard < self._times.timeout_min_ms
+        return self.has_heard_leader(self._now_ms() - self._times.timeout_min_ms)
 
-    def leader_is_silent(self) -> bool:
-        """Whether no leader was heard for the longest timeout; the last one may be gone."""
-        heard = self._leader_heard_ms
-        return heard is None or self._now_ms() - heard > self._times.timeout_max_ms
+    @property
+    def live_until_ms(self) -> int:
+        """When a live leader stops being one, unless it is heard again. That is never after the deadline."""
+        return min((self._leader_heard_ms or 0) + self._times.timeout_min_ms, self.deadline_ms)
+
+    def has_heard_leader(self, since_ms: int) -> bool:
+        """Whether a leader was heard after this time, and its connection has not dropped."""
+        return self._leader_heard_ms is not None and self._leader_heard_ms > since_ms
+
+    def leader_is_silent(self, until_ms: int) -> bool:
+        """Whether no leader was heard for the longest timeout before this time; the last one may be gone."""
+        return not self.has_heard_leader(until_ms - self._times.timeout_max_ms - 1)
 
     # Pre-vote.
 

@@ -30,6 +30,8 @@ class BeatTimer:
         self._core = core
         self._beat = beat
         self._rest: Timer | None = None
+        self.due_ms = 0
+        """When the next beat should run."""
 
     @property
     def may_rest(self) -> bool:
@@ -50,16 +52,18 @@ class BeatTimer:
         self._rest = None
         self._beat()
 
-    def set(self) -> None:
-        """Schedule the next beat; a rest ends at the election timeout at the latest."""
-        core, interval_ms = self._core, self._core.times.heartbeat_ms
-        if self.may_rest:
-            left_ms = core.election.deadline_ms - core.clock.monotonic_ms()
-            self._rest = core.clock.call_later(max(1, min(left_ms, RESTING_BEATS * interval_ms)), self._fire)
+    def set(self, *, is_alert: bool = False) -> None:
+        """Schedule the next beat; a follower's rest ends when its leader has been silent for the shortest timeout."""
+        core, delay_ms, now_ms = self._core, self._core.times.heartbeat_ms, self._core.clock.monotonic_ms()
+        if self.may_rest and not is_alert:
+            delay_ms = max(1, min(core.election.live_until_ms - now_ms, RESTING_BEATS * delay_ms))
+            self._rest = core.clock.call_later(delay_ms, self._fire)
         elif self._leader_rest.is_throttled:
-            self._rest = core.clock.call_later(until_tick_ms(core.clock, self._leader_rest.interval_ms), self._fire)
+            delay_ms = until_tick_ms(core.clock, self._leader_rest.interval_ms)
+            self._rest = core.clock.call_later(delay_ms, self._fire)
         else:
-            core.clock.call_later(interval_ms, self._beat)
+            core.clock.call_later(delay_ms, self._beat)
+        self.due_ms = now_ms + delay_ms
 
     def wake(self) -> None:
         """End a rest: this node leads, or what it knows of the members has changed."""

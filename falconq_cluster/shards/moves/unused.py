@@ -67,7 +67,9 @@ class UnusedFamilies:
     async def _join(self, families: Sequence[str], deadline_ms: int) -> int:
         local = self._local
         while True:
-            if not await local.until(lambda: {*map(local.directory.target_of, families)} == {NOWHERE}, deadline_ms):
+            if not await local.until_or_cut_off(
+                lambda: {*map(local.directory.target_of, families)} == {NOWHERE}, deadline_ms
+            ):
                 raise FalconQError(FAMILY_MOVING, f"{' or '.join(families)} is moving to another shard; retry")
             homes = [local.directory.shards[local.directory.home_of(family)] for family in families]
             if homes[0] == homes[1]:
@@ -100,7 +102,7 @@ class UnusedFamilies:
             is_ended = local.records_moves and local.directory.target_of(first) != target.number
             return is_ended or local.directory.home_of(first) == target.number
 
-        if not await local.until(is_over, deadline_ms):
+        if not await local.until_or_cut_off(is_over, deadline_ms):
             raise moving
         if local.directory.home_of(first) != target.number:
             move = local.directory.moves.get(first)

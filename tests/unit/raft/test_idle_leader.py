@@ -105,6 +105,7 @@ def test_a_publish_that_found_the_leader_silent_goes_on_when_it_is_heard_before_
     held: list[tuple[str, Frame]] = []
     monkeypatch.setattr(driver, "frame_received", lambda peer, frame: held.append((peer, frame)))
     monkeypatch.setattr(driver, "request_step", lambda: None)
+    monkeypatch.setattr(driver.contact, "_has_contact", lambda _: True)  # The other follower still answers.
     cluster.until(lambda: driver.live_leader is None)
     answers: list[Request] = []
     cluster.run_.clients.publish(follower, answers.append, deadline_ms=3000)
