@@ -249,6 +249,7 @@ class SharedModel:
             message.message
             for topic in self._consumers
             for message in views.peek(topic, partition=None, offset=0, count=1_000_000, bytes_max=1 << 40)
+            if message.headers is None  # A redriven copy may be for one consumer alone, and outlive its original.
         }
         for body, sent in self.sent.items():
             if sent.published is None or sent.ttl_ms or (sent.topic, sent.published.id) in self._cancelled:
