@@ -67,6 +67,8 @@ async def test_an_isolated_leader_acknowledges_nothing_and_healing_deposes_nobod
     old = await cluster.leader()
     others = [node for node in cluster.nodes.values() if node is not old]
     assert {outcome.kind for outcome in await publish_many(http, old, ledger, 5)} == {"acknowledged"}
+    assert (await http.get(old, "/topic/t/consume", consumerID="c", batch=10)).body["count"] == 5
+    polling = asyncio.create_task(http.get(old, "/topic/t/consume", consumerID="c", waitMs=20_000))
     isolated = time.monotonic()
     (proxies.isolate if how == "cut" else proxies.hold_all)(old.name)
     alone, beside = await asyncio.gather(
@@ -74,6 +76,8 @@ async def test_an_isolated_leader_acknowledges_nothing_and_healing_deposes_nobod
     )
     print(f"\n{how}: the majority acknowledged {beside - isolated:.2f} s after the partition")
     assert "acknowledged" not in {outcome.kind for outcome in alone}, alone
+    poll = await polling
+    assert (poll.status, poll.body["code"], poll.headers["Connection"]) == (503, "no_leader", "close")
     new = await until("the majority agrees on a leader", lambda: leadership(cluster, others))
     assert new[0] != old.name
     assert "acknowledged" not in {outcome.kind for outcome in await publish_many(http, old, ledger, 3)}

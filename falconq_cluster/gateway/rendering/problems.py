@@ -43,7 +43,8 @@ def problem(error: FalconQError) -> Response:
         headers["Allow"] = str(error.details["allow"])
     if error.code.code == "unauthenticated":
         headers["WWW-Authenticate"] = "Bearer"
-    if CONNECTIONS in error.details:
+    # Behind a load balancer, only a new connection can reach a node that has a leader.
+    if CONNECTIONS in error.details or error.code.code == "no_leader":
         headers["Connection"] = "close"
     headers["Cache-Control"] = "no-store"
     return Response(encode_problem(error), status=error.code.status, content_type=PROBLEM_JSON, headers=headers)
