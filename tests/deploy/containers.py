@@ -25,14 +25,13 @@ from tests.cluster.support.clients import Http
 from tests.cluster.support.waiting import until
 from tests.deploy.tools import ROOT, need, run, running, tool
 
-BASE = "docker.io/library/python:3.11-slim-bookworm"
+BASE = "localhost/python:3.11-slim-bookworm"
 IMAGE = "localhost/falconq-cluster:test"
 JUDGE = "localhost/falconq-judge:test"
-PACKAGES = "python3,python3-venv,python3-pip,python-is-python3,ca-certificates"
+KUBE_STORAGE = Path(os.environ.get("KUBE_DIR", ROOT / "build/kube")).resolve() / "build"
+"""If `make kube-test` has built its images, the base and all unchanged layers are read from here."""
 BUILD_SECONDS = 1200
 """A build shares the processors with the other tests."""
-QUICK = "--dpkgopt=force-unsafe-io"
-"""Nothing of it need survive a power loss."""
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 CONF = """\
 [containers]
@@ -45,7 +44,7 @@ POOLS = range(100, 200)
 end of one run would take the addresses and rules of another one's."""
 PLACE = Path(tempfile.gettempdir()) / "falconq-podman"
 """Directories of all runs, each named after its process."""
-NEEDED = ("podman", "runc", "mmdebstrap", "iptables", "ip", "tar")
+NEEDED = ("podman", "runc", "mmdebstrap", "iptables", "ip", "unshare")
 HARDENED = (
     *("--read-only", "--cap-drop", "all", "--security-opt", "no-new-privileges"),
     *("--memory", "512m", "--cpus", "1", "--pids-limit", "100"),
@@ -62,6 +61,8 @@ class Podman:
             *(tool("podman"), "--root", str(directory / "storage"), "--runroot", str(directory / "run")),
             *("--network-config-dir", str(directory / "networks"), "--runtime", "runc"),
         ]
+        if (KUBE_STORAGE / "overlay-images").exists():
+            self._words += ["--storage-driver", "overlay", "--storage-opt", f"overlay.imagestore={KUBE_STORAGE}"]
         self._environment = {**os.environ, "CONTAINERS_CONF": str(directory / "containers.conf")}
 
     @classmethod
@@ -106,11 +107,10 @@ class Podman:
 
     def make_base(self) -> None:
         """What the Dockerfile's FROM names, since no registry need be reachable: Debian with its Python."""
+        if self.attempt("image", "exists", BASE).returncode == 0:
+            return
         root = self.directory / "root.tar"
-        words = ("--quiet", "--variant=minbase", QUICK, f"--include={PACKAGES}", "bookworm", root)
-        run(tool("mmdebstrap"), *words, timeout=BUILD_SECONDS)
-        # Debian's mark that pip must leave its packages alone; the official image has none.
-        run("tar", "--delete", "-f", root, "./usr/lib/python3.11/EXTERNALLY-MANAGED")
+        run(Path(__file__).with_name("base.sh"), root, timeout=BUILD_SECONDS)
         self("import", str(root), BASE, timeout=BUILD_SECONDS)
         root.unlink()
 
