@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import fcntl
+import hashlib
 import json
 import shutil
+import tempfile
 from pathlib import Path
 
 from tests.clients.tools import HERE, MODULES, modules_with, run, tool
 from tests.deploy.tools import need
 
 SOURCE = HERE.parents[1] / "clients/typescript"
+PACKAGES = HERE.parents[1] / "build/typescript"
 OFFLINE = ("--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--silent")
 
 
@@ -19,17 +23,31 @@ def need_tools() -> None:
     need("npm")
 
 
+def _packed() -> Path:
+    """Returns the client's package. Packing type-checks it, which is slow, so all workers share one for each source."""
+    with tempfile.TemporaryDirectory() as directory:
+        source = Path(directory, "source")
+        shutil.copytree(SOURCE, source, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
+        files = {str(path.relative_to(source)): path.read_bytes() for path in source.rglob("*") if path.is_file()}
+        inputs = (sorted(files.items()), (MODULES / "typescript/package.json").read_bytes())
+        package = PACKAGES / f"{hashlib.sha256(repr(inputs).encode()).hexdigest()}.tgz"
+        PACKAGES.mkdir(parents=True, exist_ok=True)
+        with (PACKAGES / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not package.exists():
+                (source / "node_modules").symlink_to(MODULES)
+                places = ("--cache", f"{directory}/cache", "--pack-destination", str(PACKAGES))
+                (PACKAGES / run(source, "npm", "pack", *OFFLINE, *places).split()[-1]).rename(package)
+    return package
+
+
 def install(directory: Path) -> Path:
-    """Returns a new project in this directory, whose only package is the client. Packing type-checks the client."""
+    """Returns a new project in this directory, whose only package is the client."""
     need_tools()
-    source, project = directory / "source", directory / "project"
-    shutil.copytree(SOURCE, source, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
-    (source / "node_modules").symlink_to(MODULES)
-    cache = ("--cache", str(directory / "cache"))
-    package = run(source, "npm", "pack", *OFFLINE, *cache).split()[-1]
-    project.mkdir()
+    package, project = _packed(), directory / "project"
+    project.mkdir(parents=True)
     (project / "package.json").write_text(json.dumps({"private": True, "type": "module"}))
-    run(project, "npm", "install", *OFFLINE, *cache, str(source / package))
+    run(project, "npm", "install", *OFFLINE, "--cache", str(directory / "cache"), str(package))
     return project
 
 

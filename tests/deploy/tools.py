@@ -105,8 +105,14 @@ def running(
 
 
 def render(path: str) -> list[dict[str, Any]]:
-    """The resources that `kubectl apply -k` would apply."""
-    return [resource for resource in yaml.safe_load_all(run(tool("kubectl"), "kustomize", path)) if resource]
+    """The resources that `kubectl apply -k` would apply. A relative path lies in the repository, so it is cached."""
+    text = _kustomized.__wrapped__(path) if Path(path).is_absolute() else _kustomized(path)
+    return [resource for resource in yaml.load_all(text, yaml.CSafeLoader) if resource]
+
+
+@cache
+def _kustomized(path: str) -> str:
+    return run(tool("kubectl"), "kustomize", path)
 
 
 def rendered_with(directory: Path, *, components: list[str], **more: Any) -> list[dict[str, Any]]:

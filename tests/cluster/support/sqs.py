@@ -6,6 +6,7 @@ import os
 import shutil
 import tempfile
 from contextlib import contextmanager
+from functools import cache
 from itertools import count
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import botocore.session
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
+from botocore.loaders import create_loader
 
 from tests.cluster.support.processes import free_ports
 from tests.deploy.tools import leave_out
@@ -57,12 +59,19 @@ def open_endpoints(cluster):
         node.settings["sqs_address"] = sqs_address()
 
 
+@cache
+def _loader(protocol):
+    """Clients of one protocol share a loader, because reading Amazon's models is most of the cost of a client."""
+    return create_loader()
+
+
 def sqs_client(url, protocol="json", *, keys=("test", "test"), region="us-east-1", tries=1, verify=None):
     """Returns a boto3 client that leaves all validation to the server."""
     with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory() as models:
         for name, value in ENVIRONMENT.items():
             patch.setenv(name, value)
         session = botocore.session.Session()
+        session.register_component("data_loader", _loader(protocol))
         if protocol == "query":
             if not QUERY_MODEL.exists():
                 leave_out("the Query protocol's model is not installed (Debian: awscli)")
