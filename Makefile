@@ -48,7 +48,7 @@ $(VENV)/.runtime: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
 
 $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
 	@echo "Installing FalconQ Cluster and all tools for its tests into $(VENV), about a minute ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dev]'
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --use-pep517 --editable '.[dev]'
 	@touch $(VENV)/.runtime $@
 
 .venv-lowest/.installed: tests/lowest.py $(VENV)/.installed
@@ -57,7 +57,7 @@ $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
 
 .venv-audit/.installed: Makefile
 	@test -x .venv-audit/bin/python || $(PYTHON) -m venv .venv-audit
-	@.venv-audit/bin/python -m pip install --quiet --disable-pip-version-check 'bandit>=1.9,<2' 'pip-audit>=2.10,<3' 'cyclonedx-bom>=7.5,<8'
+	@.venv-audit/bin/python -m pip install --quiet --disable-pip-version-check --no-compile 'bandit>=1.9,<2' 'pip-audit>=2.10,<3' 'cyclonedx-bom>=7.5,<8'
 	@touch $@
 
 ##@ Every day
