@@ -22,7 +22,7 @@ $(TESTED)/bin/python -m pytest --suite $(SUITE) -n $(JOBS) --maxprocesses 8 $(AR
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-all quick prove prove-fixed fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
+.PHONY: help run test test-all quick prove prove-fixed fuzz chaos partitions power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: tutorial first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
 .PHONY: typescript-types
@@ -152,8 +152,14 @@ shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions, mov
 
 chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a local cluster; needs root
 	for group in mesh/c mesh/i mesh/n mesh/p mesh/s mesh/t disk/; do \
-	  $(BIN)/python -m chaos run chaos/$$group*.yaml --seconds $(or $(SECONDS),120) \
+	  $(BIN)/python -m chaos run chaos/$$group*.yaml --seconds $(or $(SECONDS),120) --clients \
 	    --target "build/chaos/$$(echo $$group | tr -d /)" $(ARGS) || exit 1; done
+	$(MAKE) partitions MEMBERS=5
+
+partitions: $(VENV)/.installed ## What each partition costs the Python and the TypeScript client, with MEMBERS (default "3 5"); needs root
+	for members in $(or $(MEMBERS),3 5); do \
+	  $(BIN)/python -m chaos run chaos/mesh/partition-*.yaml --seconds $(or $(SECONDS),6) --clients --members $$members \
+	    --target build/chaos/partitions-$$members $(ARGS) || exit 1; done
 
 power-loss: $(VENV)/.installed ## All nodes lose power at once TIMES times (default 100), unsynced data is dropped; needs root
 	$(BIN)/python -m chaos run chaos/disk/power-loss.yaml --times $(or $(TIMES),100) --target build/chaos/power-loss $(ARGS)

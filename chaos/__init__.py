@@ -2,3 +2,4 @@
 
 ROLE = "falconq.io/role"
 """The label by which an experiment selects a `leader` or a `follower`."""
+NAME_LABEL = "app.kubernetes.io/name"

@@ -42,6 +42,9 @@ def run(
     files: Annotated[list[Path], typer.Argument(help="Experiments, which run in turn on one cluster.")],
     seconds: Annotated[float, typer.Option(help="Duration of each experiment.")] = 30.0,
     times: Annotated[int | None, typer.Option(help="Repeat each experiment this often, ignoring --seconds.")] = None,
+    *,
+    members: Annotated[int, typer.Option(min=3, max=7, help="Size of the cluster.")] = 3,
+    clients: Annotated[bool, typer.Option(help="Also measure the Python and the TypeScript client.")] = False,
     patience: PatienceOption = 120.0,
     seed: SeedOption = None,
     target: Annotated[Path, typer.Option(help="Directory for the history and the report.")] = Path("build/chaos/last"),
@@ -50,7 +53,15 @@ def run(
     from chaos.run import run as run_files  # noqa: PLC0415 (The judge's image lacks its dependencies.)
 
     verdict = run_files(
-        files, seconds=seconds, times=times, patience=patience, seed=_seed(seed), target=target, console=console
+        files,
+        seconds=seconds,
+        times=times,
+        members=members,
+        has_libraries=clients,
+        patience=patience,
+        seed=_seed(seed),
+        target=target,
+        console=console,
     )
     raise typer.Exit(0 if verdict.kind == "valid" else 1)
 

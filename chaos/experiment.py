@@ -6,7 +6,6 @@ A file with anything that the local runner can't inject is refused as a whole.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +13,8 @@ from typing import Any
 
 import yaml
 
-from chaos import ROLE
+from chaos import NAME_LABEL, ROLE
+from chaos.durations import duration
 
 ONE_SHOT_SECONDS = 15.0
 """A kill has no duration, so its effects are observed for this long."""
@@ -29,8 +29,6 @@ KINDS = {
 DISK_KIND = "DiskChaos"
 """The kind of the files in `chaos/disk`, which Chaos Mesh does not have."""
 DISK_ACTIONS = ("power-loss", "wipe", "full", "flip")
-UNITS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-DURATION = re.compile(r"([0-9.]+)(ns|us|ms|s|m|h)")
 KILLS = ("pod-kill", "container-kill")
 
 
@@ -86,15 +84,6 @@ class Experiment:
         )
 
 
-def duration(text: str) -> float:
-    """Converts a Go duration, such as 1m30s, to seconds. Raises: ValueError."""
-    sign, rest = (-1.0, text[1:]) if text.startswith("-") else (1.0, text.removeprefix("+"))
-    parts = DURATION.findall(rest)
-    if not parts or "".join(number + unit for number, unit in parts) != rest:
-        raise ValueError(f"{text!r} is not a duration; write one such as 1m30s")
-    return sign * sum(float(number) * UNITS[unit] for number, unit in parts)
-
-
 def role_of(spec: dict[str, Any]) -> str | None:
     """Returns the role that a fault selects: `leader`, `follower`, or None for any node."""
     labels = spec.get("selector", {}).get("labelSelectors", {})
@@ -131,11 +120,26 @@ def load(path: Path) -> Experiment:
 
 
 def _fault(kind: str, spec: dict[str, Any], at: float, deadline: str | None) -> Fault:
+    for part in (spec, spec["target"]) if "target" in spec else (spec,):
+        _check_selection(part)
     length = spec.get("duration") or deadline
     is_at_once = spec.get("action") in KILLS
     if not is_at_once and length is None:
         raise ValueError(f"a {kind} needs a duration")
     return Fault(kind, spec, at, 0.0 if is_at_once or length is None else duration(length))
+
+
+def _check_selection(spec: dict[str, Any]) -> None:
+    """Refuses what the local runner would ignore, because it would then hit other nodes than the file names."""
+    selector = spec.get("selector", {})
+    unknown = selector.keys() - {"namespaces", "labelSelectors"}
+    unknown |= selector.get("labelSelectors", {}).keys() - {NAME_LABEL, ROLE}
+    if unknown:
+        raise ValueError(
+            f"the local runner selects nodes only by the label {ROLE}, not by {', '.join(sorted(unknown))}"
+        )
+    if spec["mode"] not in ("one", "all"):
+        raise ValueError(f"the local runner has the modes one and all, but not {spec['mode']}")
 
 
 def _scheduled(spec: dict[str, Any]) -> tuple[list[Fault | Ready], float]:

@@ -1,25 +1,21 @@
 """Writes a run's report as one self-contained HTML page, and an index of all runs.
 
-The report has a timeline, the longest pause of acknowledgements during each fault, the verdict, and the command that
+The report has a timeline, each client's longest pause during each fault, the verdict, and the command that
 repeats the run.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
 from html import escape
-from itertools import pairwise
 from pathlib import Path
 
 from chaos.judge.judge import Verdict
-from chaos.judge.operations import NANOSECONDS, Fault, History
+from chaos.judge.operations import NANOSECONDS, History
+from chaos.pauses import pauses, pauses_by_class
 
 WIDTH, HEIGHT, LEFT, BAND = 1100, 220, 60, 26
 CHARACTER_WIDTH = 7
 BUCKETS = 220
-RECOVERY_NS = 5 * NANOSECONDS
-"""A fault's effects outlast it, so pauses up to this long after its end are attributed to it."""
 STYLE = (
     "body{font:15px/1.5 system-ui,sans-serif;margin:2rem auto;max-width:1180px;color:#1d2430}table{border-collapse:"
     "collapse}td,th{padding:.2rem .8rem;border-bottom:1px solid #dde;text-align:left}pre{background:#f4f5f8;padding:"
@@ -27,30 +23,34 @@ STYLE = (
 )
 
 
-def unavailability(history: History, fault: Fault, ends: Sequence[int]) -> float:
-    """Returns the longest pause between acknowledgements, in seconds, during the fault and the recovery from it.
-
-    `ends` has the sorted times of all acknowledgements.
-    """
-    last = min(fault.end + RECOVERY_NS, history.end)
-    moments = ends[bisect_right(ends, fault.start) : bisect_left(ends, last)]
-    return max(after - before for before, after in pairwise([fault.start, *moments, last])) / NANOSECONDS
-
-
 def percentile(values: list[float], percent: int) -> float:
     """Returns the nearest-rank percentile. `values` must be sorted and not empty."""
     return values[-(-len(values) * percent // 100) - 1]
 
 
-def by_class(history: History) -> Iterator[tuple[str, int, float, float]]:
-    """Yields each class of fault, with its count and the p50 and p99 of its unavailability."""
-    found: dict[str, list[float]] = {}
-    ends = sorted(publish.end for publish in history.publishes.values() if publish.end is not None)
-    for fault in history.faults:
-        found.setdefault(fault.mode, []).append(unavailability(history, fault, ends))
-    for mode, values in sorted(found.items()):
-        values.sort()
-        yield mode, len(values), percentile(values, 50), percentile(values, 99)
+def pause_tables(history: History) -> str:
+    """Returns a table of the classes of fault and one of all faults, each with a column for each meter."""
+
+    def cells(found: dict[str, float]) -> str:
+        return "".join(f"<td>{found[meter]:.2f} s</td>" if meter in found else "<td></td>" for meter in history.waits)
+
+    meters = "".join(f"<th>{escape(meter)}</th>" for meter in history.waits)
+    classes = "".join(
+        f"<tr><td>{escape(mode)}</td><td>{count}</td>{cells({meter: each[-1] for meter, each in found.items()})}</tr>"
+        for mode, count, found in pauses_by_class(history)
+    )
+    faults = "".join(
+        f"<tr><td>{escape(fault.name)}</td><td>{escape(fault.mode)}</td><td>{history.moment(fault.start)}</td>"
+        f"<td>{(fault.end - fault.start) / NANOSECONDS:.1f} s</td>{cells(pauses(history, fault))}</tr>"
+        for fault in history.faults
+    )
+    return (
+        "<h2>Longest pause of a client</h2><p>This is the longest time that one publish took, with its retries. The "
+        "client of a member uses no other address, so it waits for as long as that member is out.</p>"
+        f"<table><tr><th>class</th><th>faults</th>{meters}</tr>{classes}</table>"
+        "<details><summary>Each fault</summary><table><tr><th>fault</th><th>class</th><th>start</th><th>duration</th>"
+        f"{meters}</tr>{faults}</table></details>"
+    )
 
 
 def timeline(history: History) -> str:
@@ -110,27 +110,13 @@ def timeline(history: History) -> str:
 
 def write_report(target: Path, history: History, verdict: Verdict, *, repeat: str, pictures: str = "") -> None:
     """Writes `report.html` into the run's directory, and `index.html` beside it. `pictures` is further HTML."""
-    rows = "".join(
-        f"<tr><td>{escape(mode)}</td><td>{count}</td><td>{median:.2f} s</td><td>{high:.2f} s</td></tr>"
-        for mode, count, median, high in by_class(history)
-    )
-    ends = sorted(publish.end for publish in history.publishes.values() if publish.end is not None)
-    faults = "".join(
-        f"<tr><td>{escape(fault.name)}</td><td>{escape(fault.mode)}</td><td>{history.moment(fault.start)}</td>"
-        f"<td>{(fault.end - fault.start) / NANOSECONDS:.1f} s</td>"
-        f"<td>{unavailability(history, fault, ends):.2f} s</td></tr>"
-        for fault in history.faults
-    )
     lines = "\n".join(verdict.describe())
     (target / "report.html").write_text(
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{escape(target.name)}: {verdict.kind}</title>'
         f'<link rel="icon" href="data:,"><style>{STYLE}</style><h1>{escape(target.name)}: '
         f'<span class="{verdict.kind}">{verdict.kind}</span></h1><p>Blue: acknowledgements. '
         f"Grey and brown: p50 and p99 of their latency. "
-        f"Red: faults. Green: the leader.</p>{timeline(history)}<h2>Longest pause of acknowledgements</h2>"
-        f"<table><tr><th>class</th><th>faults</th><th>p50</th><th>p99</th></tr>{rows}</table>"
-        f"<details><summary>Each fault</summary><table><tr><th>fault</th><th>class</th><th>start</th><th>duration</th>"
-        f"<th>longest pause</th></tr>{faults}</table></details>{pictures}<h2>Verdict</h2>"
+        f"Red: faults. Green: the leader.</p>{timeline(history)}{pause_tables(history)}{pictures}<h2>Verdict</h2>"
         f"<pre>{escape(lines)}</pre><h2>To repeat the run</h2><pre>{escape(repeat)}</pre></html>\n"
     )
     (target / "verdict").write_text(verdict.kind)

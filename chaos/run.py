@@ -10,27 +10,27 @@ import shutil
 import time
 from collections.abc import Sequence
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 
 from rich.console import Console
 
 from chaos.clients.leasing import Queue
+from chaos.clients.meters import NO_TYPESCRIPT, TYPESCRIPT, Meters, library_commands
 from chaos.clients.workloads import Clients
 from chaos.cluster.namespaces import Sandbox
 from chaos.cluster.pods import RAFT, Pod, build_shim
 from chaos.cluster.resources import Sample, pictures, watch, write_samples
 from chaos.cluster.stores import digests
 from chaos.experiment import Experiment, Fault, load, paced
-from chaos.faults.faults import End, Injector
+from chaos.faults.faults import End, Injector, NotInForceError
 from chaos.judge.coverage import Requirements
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import Verdict, judge_history
 from chaos.judge.operations import fold
+from chaos.pauses import describe_pauses
 from chaos.report import write_report
 from chaos.shutdown import WATCH_SECONDS, Ending
 
-NODES = ("n1", "n2", "n3")
 START_SECONDS = 60.0
 ACKNOWLEDGED_MIN_PER_SECOND = 10
 DIGEST_TRIES = 100
@@ -43,17 +43,19 @@ class Run(Ending):
     """One run, in a sandbox that already exists."""
 
     def __init__(self, sandbox: Sandbox, target: Path, seed: int, console: Console, patience: float) -> None:
-        super().__init__(NODES, patience, console)
+        super().__init__(sandbox.nodes, patience, console)
         self.sandbox = sandbox
         self.target = target
         self.seed = seed
+        self.libraries: dict[str, list[str]] = {}
+        """The commands of the client libraries that are measured."""
 
     async def run(self, experiments: Sequence[Experiment], seconds: float, times: int | None) -> Verdict:
         """Runs each experiment for `seconds`, or `times` times if that is given, and returns the verdict."""
         with HistoryWriter(self.target / "history.jsonl") as writer:
             pods = self._pods(experiments)
             clients = Clients({name: pod.url for name, pod in pods.items()}, writer, self.seed)
-            queue = Queue(clients, self.seed)
+            queue, meters = Queue(clients, self.seed), Meters(clients)
             injector = Injector(self.sandbox, pods, self.seed)
             supervisors = [asyncio.create_task(pod.supervise()) for pod in pods.values()]
             watchers: list[asyncio.Task[None]] = []
@@ -66,10 +68,14 @@ class Run(Ending):
                 await self.until("a leader is known", injector.knows_leader)
                 clients.start(publishers=6, keyed=4, batches=2, consumers=2, readers=2)
                 queue.start(publishers=2, workers=3)
+                for name, command in self.libraries.items():
+                    await meters.start_library(name, command, [pod.url for pod in pods.values()])
+                meters.start_addresses(self.nodes)
                 try:
                     # A fault that comes before the first acknowledgement has nothing to lose.
                     loaded = partial(clients.have_more_than, ACKNOWLEDGED_PER_ROUND)
                     await self.until("publishes are acknowledged", loaded, at_least=START_SECONDS)
+                    await self.until("all meters publish", meters.have_all_measured, at_least=START_SECONDS)
                     for experiment in experiments:
                         await self._experiment(experiment, seconds, times, clients, injector)
                     await self.end(clients, queue)
@@ -82,6 +88,7 @@ class Run(Ending):
                 await asyncio.gather(*supervisors, *watchers, return_exceptions=True)
                 injector.close()
                 await clients.close()
+                await meters.close()
                 for pod in pods.values():
                     pod.kill()
                     if pod.log.exists():
@@ -90,7 +97,10 @@ class Run(Ending):
         verdict = judge_history(history, _requirements(experiments, seconds, times))
         files = " ".join(str(experiment.path) for experiment in experiments)
         length = f"--seconds {seconds:g}" if times is None else f"--times {times}"
-        again = f"python -m chaos run {files} {length} --seed {self.seed}"
+        again = f"python -m chaos run {files} {length} --members {len(self.nodes)} --seed {self.seed}"
+        again += " --clients" if self.libraries else ""
+        for line in describe_pauses(history):
+            self.console.print(line)
         write_samples(self.target / "resources.csv", samples)
         write_report(self.target, history, verdict, repeat=again, pictures=pictures(samples))
         return verdict
@@ -103,9 +113,9 @@ class Run(Ending):
             preload.append(build_shim(self.sandbox.directory, "io_log"))
         if "TimeChaos" in kinds:
             preload.append(build_shim(self.sandbox.directory, "clock"))
-        peers = ",".join(f"{name}={self.sandbox.addresses[name]}:{RAFT}" for name in NODES)
+        peers = ",".join(f"{name}={self.sandbox.addresses[name]}:{RAFT}" for name in self.nodes)
         settings = {"FALCONQ_REQUEST_TIMEOUT_MS": "4000"}
-        pods = {name: Pod(name, self.sandbox, peers, preload, settings) for name in NODES}
+        pods = {name: Pod(name, self.sandbox, peers, preload, settings) for name in self.nodes}
         if "full" in actions:
             for pod in pods.values():
                 self.sandbox.mount_small_disk(pod.disk)
@@ -114,7 +124,7 @@ class Run(Ending):
     async def _watch(self, clients: Clients, injector: Injector) -> None:
         """Records each change of leader, going by the highest term that any node reports."""
         while True:
-            views = await asyncio.gather(*(clients.view(node) for node in NODES))
+            views = await asyncio.gather(*(clients.view(node) for node in self.nodes))
             known = [(view["term"], view["leader"]) for view in views if view is not None and view["leader"]]
             if known:
                 leader = str(max(known)[1])
@@ -133,12 +143,7 @@ class Run(Ending):
             enough = partial(clients.have_more_than, len(clients.acknowledged) + ACKNOWLEDGED_PER_ROUND)
             await self.until("publishes are acknowledged again", enough)
         done = len(clients.acknowledged) - acknowledged
-        moments = [begin, *clients.acknowledged[acknowledged:], time.monotonic()]
-        gap = max(after - before for before, after in pairwise(moments))
-        self.console.print(
-            f"{experiment.name}: {time.monotonic() - begin:.1f} s, {done} acknowledged, "
-            f"at most {gap:.2f} s without an acknowledgement"
-        )
+        self.console.print(f"{experiment.name}: {time.monotonic() - begin:.1f} s, {done} acknowledged")
         async with clients.paused():
             await self._compare_stores(experiment.name, clients, injector)
 
@@ -163,7 +168,7 @@ class Run(Ending):
             await asyncio.sleep(max(0.0, begin + at - time.monotonic()))
             if isinstance(step, Fault):
                 name = f"{experiment.name} {turn}.{number}"
-                tasks.append(asyncio.create_task(self._fault(name, step, clients, injector)))
+                tasks.append(asyncio.create_task(self._fault(experiment.name, name, step, clients, injector)))
             else:
                 await asyncio.gather(*tasks)
                 await self.until("the cluster is ready", clients.are_ready)
@@ -171,26 +176,31 @@ class Run(Ending):
         await asyncio.sleep(max(0.0, begin + (seconds or 0.0) - time.monotonic()))
         await self.until(f"the cluster has recovered from {experiment.name}", clients.are_ready)
 
-    async def _fault(self, name: str, fault: Fault, clients: Clients, injector: Injector) -> None:
-        clients.note("info", "fault begins", detail=name, mode=fault.mode)
+    async def _fault(self, experiment: str, name: str, fault: Fault, clients: Clients, injector: Injector) -> None:
+        clients.note("info", "fault begins", detail=name, mode=fault.mode, topic=experiment)
         end: End | None = None
         try:
             names, end = await asyncio.to_thread(injector.begin, fault)
             self.console.print(f"  {fault.mode} on {', '.join(names)} for {fault.seconds:.1f} s")
             await asyncio.sleep(fault.seconds or 1.0)
         finally:
-            if end is not None:
-                await asyncio.to_thread(end)
-            clients.note("info", "fault ends", detail=name)
+            try:
+                if end is not None:
+                    await asyncio.to_thread(end)
+                clients.note("info", "fault ends", detail=name)
+            except NotInForceError as error:
+                self.console.print(f"  {name} does not count: {error}")
+                clients.note("info", "fault withdrawn", detail=name)
 
 
 def _requirements(experiments: Sequence[Experiment], seconds: float, times: int | None) -> Requirements:
     each = int(seconds * ACKNOWLEDGED_MIN_PER_SECOND) if times is None else times * ACKNOWLEDGED_PER_ROUND // 2
     turns = times or 1
+    steps = [step for experiment in experiments for _, step in paced(experiment, None if times else seconds)]
     return Requirements(
         acknowledged_min=each * len(experiments),
         leader_changes_min=sum(experiment.changes_leader for experiment in experiments),
-        faults_min=turns * len(experiments),
+        faults_min=turns * sum(isinstance(step, Fault) for step in steps),
         digests_min=len(experiments),
         dropped_min=int(any("power-loss" in experiment.disk_actions for experiment in experiments)),
     )
@@ -201,6 +211,8 @@ def run(
     *,
     seconds: float,
     times: int | None,
+    members: int,
+    has_libraries: bool,
     patience: float,
     seed: int,
     target: Path,
@@ -209,10 +221,15 @@ def run(
     """Runs the experiments, writes the history and the report into `target`, and returns the verdict. Needs root."""
     experiments = [load(path) for path in files]
     target.mkdir(parents=True, exist_ok=True)
-    sandbox = Sandbox(list(NODES))
+    sandbox = Sandbox([f"n{number + 1}" for number in range(members)])
     try:
         sandbox.enter()
-        verdict = asyncio.run(Run(sandbox, target, seed, console, patience).run(experiments, seconds, times))
+        one = Run(sandbox, target, seed, console, patience)
+        if has_libraries:
+            one.libraries = library_commands(sandbox.directory)
+            if TYPESCRIPT not in one.libraries:
+                console.print(NO_TYPESCRIPT)
+        verdict = asyncio.run(one.run(experiments, seconds, times))
     finally:
         sandbox.close()
     lines = [*verdict.describe(), f"seed {seed}"]

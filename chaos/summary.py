@@ -9,10 +9,11 @@ from pathlib import Path
 from chaos.judge.coverage import leader_changes
 from chaos.judge.history import read_history
 from chaos.judge.operations import NANOSECONDS, History, fold
-from chaos.report import percentile, unavailability
+from chaos.pauses import pauses
+from chaos.report import percentile
 
-Figures = dict[str, list[tuple[float, int]]]
-"""Maps a class to each fault's longest pause in seconds, and the number of acknowledgements during that fault."""
+Figures = dict[tuple[str, str], list[tuple[float, int]]]
+"""Maps a class and a meter to each fault's pause in seconds, and the number of acknowledgements during that fault."""
 
 
 def summary(targets: Sequence[Path]) -> Iterator[str]:
@@ -28,7 +29,8 @@ def summary(targets: Sequence[Path]) -> Iterator[str]:
         within += _within(history, ends)
         for fault in history.faults:
             met = bisect_right(ends, fault.end) - bisect_left(ends, fault.start)
-            classes.setdefault(fault.mode, []).append((unavailability(history, fault, ends), met))
+            for meter, seconds in pauses(history, fault).items():
+                classes.setdefault((fault.mode, meter), []).append((seconds, met))
         minutes = (history.end - history.start) / NANOSECONDS / 60
         kind = (target / "verdict").read_text()
         changes, faults = leader_changes(history), len(history.faults)
@@ -36,13 +38,13 @@ def summary(targets: Sequence[Path]) -> Iterator[str]:
     yield ""
     yield f"Together {total:,} acknowledged publishes, {within:,} of them while a fault was on."
     yield ""
-    yield "| class of faults | faults | acknowledged within | p50 | p99 | longest |"
-    yield "|---|---|---|---|---|---|"
-    for mode, found in sorted(classes.items()):
+    yield "| class of faults | client | faults | acknowledged within | p50 | p99 | longest |"
+    yield "|---|---|---|---|---|---|---|"
+    for (mode, meter), found in sorted(classes.items(), key=lambda item: item[0][0]):
         silent = sorted(silence for silence, _ in found)
         met = sum(count for _, count in found)
         half, most = percentile(silent, 50), percentile(silent, 99)
-        yield f"| {mode} | {len(found)} | {met:,} | {half:.2f} s | {most:.2f} s | {silent[-1]:.2f} s |"
+        yield f"| {mode} | {meter} | {len(found)} | {met:,} | {half:.2f} s | {most:.2f} s | {silent[-1]:.2f} s |"
 
 
 def _histories(runs: Sequence[Path]) -> Iterator[Path]:

@@ -5,7 +5,7 @@ history, and its clients send to the nodes of all shards.
 
 The judge infers a fault when a node is not ready, so it can't see one that only slows a node down. For that reason, it
 demands a fault only with `--faults-min`. A tool that proves its faults appends `begins NAME` and `ends NAME` to the
-load file. That time counts as a fault too, and the outages within it get the name. One that never ends does not count.
+load file. That time counts as one fault, whatever outages it has. One that never ends does not count.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ from typing import Any, TextIO, TypeVar
 from rich.console import Console
 
 from chaos.clients.leasing import Queue
+from chaos.clients.meters import Meters
 from chaos.clients.workloads import PAUSE_SECONDS, Clients
 from chaos.discovery import Credentials, Layout, UnavailableError, call, discover, group_by_shard
 from chaos.judge.coverage import Requirements
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import Verdict, judge_history
 from chaos.judge.operations import fold
+from chaos.pauses import describe_pauses
 from chaos.report import write_report
 from chaos.shutdown import WATCH_SECONDS, Ending
 
@@ -104,7 +106,16 @@ class Watch:
             acknowledged_min=max(1, int(seconds * ACKNOWLEDGED_MIN_PER_SECOND / len(directories))),
             faults_min=self._options.faults_min or 0,
         )
-        return {shard: _judge(directory, required) for shard, directory in directories.items()}
+        return {shard: self._judge(directory, required) for shard, directory in directories.items()}
+
+    def _judge(self, directory: Path, required: Requirements) -> Verdict:
+        history = fold(read_history(directory / "history.jsonl"))
+        verdict = judge_history(history, required)
+        repeat = f"python -m chaos judge {directory}/history.jsonl --faults-min {required.faults_min}"
+        write_report(directory, history, verdict, repeat=repeat)
+        for line in describe_pauses(history):
+            self._console.print(line if directory == self._target else f"{directory.name}: {line}")
+        return verdict
 
     async def _prepare(self) -> Layout:
         """Finds the members, and places one family of topics in each shard."""
@@ -173,6 +184,7 @@ class Watch:
         for load in self._loads:
             load.clients.start(publishers=6, keyed=4, batches=1, consumers=2, readers=2)
             load.queue.start(publishers=2, workers=3)
+            Meters(load.clients).start_addresses([*([SERVICE] if self._options.service else []), *load.members])
         for load in self._loads:
             is_loaded = partial(load.clients.have_more_than, WARM_UP_PUBLISHES)
             await load.ending.until("publishes are acknowledged", is_loaded, at_least=START_SECONDS)
@@ -225,15 +237,15 @@ class Watch:
             while await clients.is_ready(node):
                 await asyncio.sleep(WATCH_SECONDS)
             name, start = f"{clients.urls[node]} {FAULT_CLASS} {number}", time.monotonic()
-            self._record("fault begins", detail=name, mode=self._experiment[0] if self._experiment else FAULT_CLASS)
-            has_restarted = False
+            self._record("fault begins", detail=name, mode=FAULT_CLASS)
+            has_restarted, is_of_experiment = False, self._experiment is not None
             try:
                 while not await clients.is_ready(node) or (status := await clients.view(node)) is None:
                     await asyncio.sleep(WATCH_SECONDS)
                 has_restarted, started_at = status["startedAt"] != started_at, status["startedAt"]
             finally:
                 is_fault = has_restarted or time.monotonic() - start >= self._options.outage_seconds_min
-                self._record("fault ends" if is_fault else "fault withdrawn", detail=name)
+                self._record("fault ends" if is_fault and not is_of_experiment else "fault withdrawn", detail=name)
 
     def _record(self, event: str, **fields: Any) -> None:
         for load in self._loads:
@@ -257,14 +269,6 @@ async def _watch_leader(load: Load) -> None:
             known = max(claims)[1]
             load.clients.note("info", "leader", node=known)
         await asyncio.sleep(WATCH_SECONDS)
-
-
-def _judge(directory: Path, required: Requirements) -> Verdict:
-    history = fold(read_history(directory / "history.jsonl"))
-    verdict = judge_history(history, required)
-    repeat = f"python -m chaos judge {directory}/history.jsonl --faults-min {required.faults_min}"
-    write_report(directory, history, verdict, repeat=repeat)
-    return verdict
 
 
 def _worst(verdicts: Sequence[Verdict]) -> str:

@@ -97,6 +97,10 @@ class Clients:
     def new_client(self) -> int:
         return next(self._clients)
 
+    def new_value(self) -> int:
+        """Returns a message that is unique in the run."""
+        return next(self._numbers)
+
     async def finish(self, seconds: float) -> None:
         """Lets each client complete its operation, and stops it. Raises: TimeoutError, or what a client raised."""
         self.is_over.set()
@@ -158,12 +162,14 @@ class Clients:
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
             return "unknown", {"detail": str(error)}, {}
 
-    async def publish(self, client: int, level: int, topic: str) -> tuple[Kind, int]:
-        """Publishes a new message without retries. Returns the outcome, and the log index or -1."""
-        return await self._publish(client, next(self._numbers), level, topic, keyed=False)
+    async def publish(self, client: int, level: int, topic: str, node: str = "") -> tuple[Kind, int]:
+        """Publishes a new message without retries, to this node or any. Returns the outcome, and the index or -1."""
+        return await self._publish(client, next(self._numbers), level, topic, keyed=False, node=node)
 
-    async def _publish(self, client: int, v: int, level: int, topic: str, *, keyed: bool) -> tuple[Kind, int]:
-        node = self.any_node()
+    async def _publish(
+        self, client: int, v: int, level: int, topic: str, *, keyed: bool, node: str = ""
+    ) -> tuple[Kind, int]:
+        node = node or self.any_node()
         headers = {"Idempotency-Key": f"k{v}"} if keyed else {}
         self.note("invoke", "publish", p=client, v=v, level=level, topic=topic, node=node, keyed=keyed)
         body = {"message": v, "priority": LEVELS[level]}

@@ -42,6 +42,7 @@ class Sandbox:
         clean_all()
         self.directory = Path(tempfile.mkdtemp(prefix=PREFIX))
         self.run = self.directory.name.removeprefix(PREFIX)
+        self.nodes = nodes
         self.addresses = {name: f"{SUBNET}.{number + 1}" for number, name in enumerate([*nodes, CLIENT])}
         (self.directory / OWNER).write_text(str(os.getpid()))
         self._guard, self._pipe = _start_guardian(self.directory)

@@ -12,12 +12,15 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from chaos.cluster.namespaces import CLIENT, Sandbox
 from chaos.cluster.pods import Pod
-from chaos.experiment import Fault, duration, role_of
+from chaos.durations import duration
+from chaos.experiment import Fault, role_of
 from chaos.faults.disks import Disks
 from chaos.faults.network import DEVICE
 
@@ -30,6 +33,10 @@ BUSY = "while True: pass"
 HOLD = "import sys, time; kept = bytearray(b'x' * int(sys.argv[1])); time.sleep(3600)"
 RATE = re.compile(r"([0-9.]+)([kmgt]?)(bit|bps)")
 PREFIXES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
+
+
+class NotInForceError(Exception):
+    """Ending a fault has shown that it had no effect."""
 
 
 def nothing() -> None:
@@ -106,15 +113,7 @@ class Injector:
     def _network(self, spec: dict[str, Any], names: list[str]) -> End:
         pairs = self._pairs(spec, names)
         if spec["action"] == "partition":
-            cuts = [(sender, ["OUTPUT", "-d", self._sandbox.addresses[other], "-j", "DROP"]) for sender, other in pairs]
-            for name, rule in cuts:
-                self._sandbox.inside(name, "iptables", "-w", "-A", *rule)
-
-            def heal() -> None:
-                for name, rule in cuts:
-                    self._sandbox.inside(name, "iptables", "-w", "-D", *rule)
-
-            return heal
+            return self._partition(pairs)
         impaired = _rule(spec)
         self._start_switch()
         links = [
@@ -133,6 +132,30 @@ class Injector:
             self._send_rules()
 
         return end
+
+    def _partition(self, pairs: set[tuple[str, str]]) -> End:
+        def change(verb: str, sender: str) -> None:
+            receivers = ",".join(self._sandbox.addresses[other] for name, other in sorted(pairs) if name == sender)
+            self._sandbox.inside(sender, "iptables", "-w", verb, "OUTPUT", "-d", receivers, "-j", "DROP")
+
+        def change_all(verb: str) -> None:
+            """All links change at once, or the clients' pauses would include the time that this takes."""
+            with ThreadPoolExecutor(len(self._sandbox.addresses)) as threads:
+                list(threads.map(partial(change, verb), {sender for sender, _ in pairs}))
+
+        def heal() -> None:
+            dropped_any = any(self._dropped_count(sender, other) for sender, other in pairs)
+            change_all("-D")
+            if not dropped_any:
+                raise NotInForceError("its rules have dropped no packet")
+
+        change_all("-A")
+        return heal
+
+    def _dropped_count(self, sender: str, receiver: str) -> int:
+        listed = self._sandbox.inside(sender, "iptables", "-w", "--list", "OUTPUT", "--verbose", "--exact", "--numeric")
+        rules = (line.split() for line in listed.splitlines())
+        return sum(int(words[0]) for words in rules if words[-1:] == [self._sandbox.addresses[receiver]])
 
     def _start_switch(self) -> None:
         if self._switch is not None:

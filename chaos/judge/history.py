@@ -2,7 +2,7 @@
 
 Times are nanoseconds of one monotonic clock. A client has one operation in progress at a time. The operation begins
 with an `invoke` event, and ends with that client's next `ok`, `fail` (it definitely had no effect) or `unknown`. One
-that never ends has an unknown outcome. `info` events record faults, leaders and the stored messages.
+that never ends has an unknown outcome. `info` events record faults, leaders, waits and stored messages.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ class Event(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     rejects: list[int] | None = None
     lost: list[int] | None = None
     """The leases that an ack's response reported as already ended."""
+    waited: int = 0
+    """The nanoseconds for which a meter has waited until `t`."""
     detail: str = ""
 
 

@@ -105,6 +105,14 @@ class Fault:
     mode: str
     start: int
     end: int
+    experiment: str = ""
+
+
+class Wait(msgspec.Struct, gc=False):
+    """The time from a meter's first try to publish until it succeeded, or the load ended."""
+
+    start: int
+    end: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +145,8 @@ class History:
     not_whole: list[str] = field(default_factory=list)
     """The timeouts that show that the cluster did not recover."""
     faults: list[Fault] = field(default_factory=list)
+    waits: dict[str, list[Wait]] = field(default_factory=dict)
+    """The waits of each meter, in order."""
     leaders: list[tuple[int, str]] = field(default_factory=list)
     """The time at which each leader was first seen, and its name."""
     dropped_bytes: int = 0
@@ -265,13 +275,17 @@ class _Folding:
             stored.values.extend([row[1] for row in rows])
             stored.levels.extend([row[2] for row in rows])
         elif event.f == "fault begins":
-            fault = Fault(event.detail, event.mode, event.t, event.t)
+            fault = Fault(event.detail, event.mode, event.t, event.t, event.topic)
             self._faults[event.detail] = fault
             history.faults.append(fault)
         elif event.f == "fault ends":
             self._faults.pop(event.detail).end = event.t
         elif event.f == "fault withdrawn":
             history.faults.remove(self._faults.pop(event.detail))
+        elif event.f == "meter":
+            history.waits[event.node] = []
+        elif event.f == "waited":
+            history.waits[event.node].append(Wait(event.t - event.waited, event.t))
         elif event.f == "leader":
             history.leaders.append((event.t, event.node))
         elif event.f == "store":

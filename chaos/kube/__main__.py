@@ -32,11 +32,14 @@ class Experiment:
     def __init__(self, file: Path, target: Target) -> None:
         if not file.is_file():
             raise DeployError(f"{file} is not a file.")
-        documents = [aimed(each, target) for each in parse(file.read_text(encoding="utf-8"))]
+        try:
+            documents = [aimed(each, target) for each in parse(file.read_text(encoding="utf-8"))]
+        except DeployError as error:
+            raise DeployError(f"{file}: {error}") from error
         if not documents:
             raise DeployError(f"{file} has no experiment.")
         self.file = file
-        self.injections = [Injection(target, document) for document in documents]
+        self.injections = [Injection(target, document, target.members) for document in documents]
         faults = [fault for injection in self.injections for fault in injection.faults.values()]
         self.actions = {spec.get("action") for _, spec in faults}
         self.has_disk_fault = any(kind == "IOChaos" for kind, _ in faults)
@@ -102,7 +105,7 @@ def prove_daemon(target: Target) -> None:
     selector = {"namespaces": [namespace], "pods": {namespace: names}}
     spec = {"action": "container-kill", "mode": "all", "containerNames": ["probe"], "selector": selector}
     kill = {"apiVersion": f"{GROUP}/v1alpha1", "kind": "PodChaos", "metadata": {"name": name}, "spec": spec}
-    injection = Injection(target, kill)
+    injection = Injection(target, kill, names)
     with target.created(*pods):
         for each in names:
             target.wait_for_pod(each)

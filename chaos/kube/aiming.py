@@ -1,4 +1,7 @@
-"""Rewrites an experiment for its target. The files are written for three members named falconq, in that namespace."""
+"""Rewrites an experiment for its target. The files are written for three members named falconq, in that namespace.
+
+Only what is known to stay within the target's members is allowed. Everything else is refused.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,19 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from chaos import ROLE
+from chaos import NAME_LABEL, ROLE
 from chaos.kube.target import ROLE_LABEL, Target
 from k8s.deploy.kubectl import DeployError, Resource
 
 WRITTEN_FOR = "falconq"
-NAME_LABEL = "app.kubernetes.io/name"
 MEMBER_HOST = re.compile(r"//falconq-(\d)\.falconq-peers\.falconq\.svc:")
 WITHOUT_DAEMON = ("pod-kill", "pod-failure")
+KINDS = tuple(f"{kind}Chaos" for kind in ("Pod", "Network", "IO", "Time", "Stress", "DNS", "HTTP", "Kernel", "Block"))
+"""The kinds of fault that select pods. Others hit machines, or resources of a cloud."""
+NARROWING = {f"{kind}Selectors" for kind in ("label", "annotation", "expression", "field", "node", "podPhase")} | {
+    "nodes"
+}
+"""A pod must match all of these fields. `pods` is not among them, because it overrides all others."""
 
 
 def parts(value: Any) -> Iterator[Resource]:
@@ -27,22 +35,53 @@ def parts(value: Any) -> Iterator[Resource]:
 
 
 def aimed(written: Resource, target: Target) -> Resource:
-    """Returns the object for the target's namespace, shard and members."""
+    """Returns the object for the target's namespace, shard and members. Raises DeployError."""
     document, namespace = copy.deepcopy(written), target.kubectl.namespace
     document["metadata"]["namespace"] = namespace
+    for name, (kind, spec) in faults_of(document).items():
+        peers = spec.get("target", spec) if kind == "NetworkChaos" else spec
+        if kind not in KINDS or "selector" not in spec or "selector" not in peers:
+            raise _refusal(target, f"{name} does not select pods")
     for part in parts(document["spec"]):
-        if part.get("namespaces") == [WRITTEN_FOR]:
-            part["namespaces"] = [namespace]
-        labels = part.get("labelSelectors", {})
-        if labels.get(NAME_LABEL) == WRITTEN_FOR:
-            labels |= target.labels
-        if ROLE in labels:
-            labels[ROLE_LABEL] = labels.pop(ROLE)
+        if "remoteCluster" in part:
+            raise _refusal(target, "it names a remoteCluster")
+        if "selector" in part:
+            part["selector"] = _aimed_selector(part["selector"] or {}, target)
         if "url" in part:
             part["url"] = part["url"].replace("//falconq.falconq:", f"//{target.name}.{namespace}:")
     if document["kind"] == "Workflow":
         _check_every_member(document["spec"]["templates"], target)
     return document
+
+
+def _aimed_selector(written: Resource, target: Target) -> Resource:
+    namespace, pods = target.kubectl.namespace, written.get("pods") or {}
+    if unknown := written.keys() - NARROWING - {"namespaces", "pods"}:
+        raise _refusal(target, f"a selector has the unknown field {min(unknown)}")
+    if others := {*(written.get("namespaces") or ()), *pods} - {WRITTEN_FOR, namespace}:
+        raise _refusal(target, f"it selects the namespace {min(others)}")
+    labels = dict(written.get("labelSelectors") or {})
+    if labels.get(NAME_LABEL) == WRITTEN_FOR:
+        del labels[NAME_LABEL]
+    if conflicts := [name for name, value in target.labels.items() if labels.get(name, value) != value]:
+        raise _refusal(target, f"it selects the label {conflicts[0]}={labels[conflicts[0]]}")
+    if ROLE in labels:
+        labels[ROLE_LABEL] = labels.pop(ROLE)
+    selector = written | {"namespaces": [namespace], "labelSelectors": labels | target.labels}
+    if pods:
+        members = {f"{WRITTEN_FOR}-{number}": member for number, member in enumerate(target.members)}
+        names = [members.get(name, name) for listed in pods.values() for name in listed]
+        if strangers := set(names) - set(target.members):
+            raise _refusal(target, f"it selects the pod {min(strangers)}")
+        selector["pods"] = {namespace: names}
+    return selector
+
+
+def _refusal(target: Target, reason: str) -> DeployError:
+    return DeployError(
+        f"An experiment may hit only the members of {target.statefulset} in the namespace {target.kubectl.namespace}, "
+        f"but {reason}. Nothing was applied."
+    )
 
 
 def _check_every_member(templates: list[Resource], target: Target) -> None:

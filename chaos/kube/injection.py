@@ -2,15 +2,20 @@
 
 The evidence is in each fault's own records. A workflow ends as accomplished even if a step was never injected, and
 deletes the step's object when the step ends, so the objects are watched while they exist.
+
+A record's `injectedCount` proves nothing. When a fault that has always failed is withdrawn, Chaos Mesh first applies
+it once more, with nothing left to set, and counts that as a success.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import datetime
 
+from chaos.durations import duration
 from chaos.kube.aiming import faults_of
 from chaos.kube.target import POLL_SECONDS, Target
 from k8s.deploy.kubectl import DeployError, Resource
@@ -24,18 +29,45 @@ STUCK = """\
 or return, with no experiment to show for it."""
 
 
+def was_in_force(fault: Resource) -> bool:
+    """Returns whether all of the fault's records are injected while it should run, or were before its end."""
+    experiment, metadata = fault.get("status", {}).get("experiment", {}), fault["metadata"]
+    records = experiment.get("containerRecords") or []
+    if experiment.get("desiredPhase") == "Run" and all(record["phase"] == "Injected" for record in records):
+        return bool(records)
+    ends = [_seconds(metadata["deletionTimestamp"])] if "deletionTimestamp" in metadata else []
+    if length := fault["spec"].get("duration"):
+        ends.append(_seconds(metadata["creationTimestamp"]) + duration(length))
+    return bool(records and ends) and all(_was_applied_before(record, min(ends)) for record in records)
+
+
+def _was_applied_before(record: Resource, end_s: float) -> bool:
+    """Times have whole seconds, so an event counts only if its whole second lies before the end."""
+    events = (
+        each for each in record.get("events") or () if (each["operation"], each["type"]) == ("Apply", "Succeeded")
+    )
+    return any(_seconds(event["timestamp"]) + 1 <= end_s for event in events)
+
+
+def _seconds(timestamp: str) -> float:
+    return datetime.fromisoformat(timestamp).timestamp()
+
+
 class Injection:
     """One object of Chaos Mesh, and what has been seen of its faults."""
 
-    def __init__(self, target: Target, document: Resource) -> None:
+    def __init__(self, target: Target, document: Resource, allowed: Sequence[str]) -> None:
+        """`allowed` names the pods of the target's namespace that it may hit."""
         self._target, self._document = target, document
+        self._allowed = {f"{target.kubectl.namespace}/{name}" for name in allowed}
+        self._strangers: set[str] = set()
         self._kind, self._name = document["kind"], document["metadata"]["name"]
         self.faults = faults_of(document)
         self.pods: set[str] = set()
         """The pods that its faults have selected."""
         self._own: Resource | None = None
         self._seen: dict[str, tuple[str, bool]] = {}
-        """Maps the id of each fault's object to its step, and whether it was injected."""
+        """Maps the id of each fault's object to its step, and whether it was ever seen in force."""
 
     def _step_of(self, found: Resource) -> str | None:
         """Returns None for an object that is not one of this experiment's faults."""
@@ -57,9 +89,11 @@ class Injection:
         for fault, step in steps:
             if step is not None:
                 records = fault.get("status", {}).get("experiment", {}).get("containerRecords") or []
-                is_injected = bool(records) and all(record.get("injectedCount") for record in records)
-                self._seen[fault["metadata"]["uid"]] = step, is_injected
-                self.pods |= {record["id"].split("/")[1] for record in records if "/" in record["id"]}
+                uid = fault["metadata"]["uid"]
+                self._seen[uid] = step, self._seen.get(uid) == (step, True) or was_in_force(fault)
+                hit = {"/".join(record["id"].split("/")[:2]) for record in records}
+                self._strangers |= hit - self._allowed
+                self.pods |= {each.partition("/")[2] for each in hit & self._allowed}
         return self._own is not None or any(step for _, step in steps)
 
     @property
@@ -80,6 +114,8 @@ class Injection:
         deadline, awaited = time.monotonic() + seconds, self._missing
         while True:
             self._look()
+            if self._strangers:
+                raise self._failure(f"{self._name} has hit {', '.join(sorted(self._strangers))}, outside the target.")
             own = self._own or {"metadata": {}}
             if own["metadata"].get("annotations", {}).get(f"workflow.{GROUP}/abort") == "true":
                 raise self._failure(f"The workflow {self._name} was aborted, as when one of its checks fails.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.clients.tools import tool
 from tests.cluster.support.waiting import until
 from tests.deploy.tools import need, need_root
 
@@ -49,6 +51,14 @@ def test_every_experiment_of_a_short_pass_is_valid(group: str, tmp_path: Path) -
     shown, code = perform(*files, "--seconds", SECONDS, "--target", tmp_path)
     print(shown)
     assert code == 0, shown
+
+
+def test_both_client_libraries_are_measured_and_judged_with_five_members(tmp_path: Path) -> None:
+    tool("tsc")
+    file = ROOT / "chaos/mesh/partition-leader.yaml"
+    shown, code = perform(file, "--seconds", 3, "--members", 5, "--clients", "--target", tmp_path)
+    assert code == 0, shown
+    assert re.search(r"longest pause in partition-leader: Python client .* TypeScript client .* n5 ", shown), shown
 
 
 def test_losing_the_power_of_all_nodes_with_what_was_not_synced_loses_nothing_acknowledged(tmp_path: Path) -> None:

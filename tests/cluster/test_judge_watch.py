@@ -97,6 +97,30 @@ async def test_an_experiment_that_the_judge_is_told_of_counts_as_a_fault_only_if
     assert [fault.mode for fault in history.faults] == ["time-back"]
 
 
+async def test_a_kill_within_an_experiment_is_one_fault_with_the_pause_of_its_member(tmp_path, make_cluster):
+    cluster = make_cluster(count=1)
+    cluster.start()
+    await cluster.wait_ready()
+    async with watching(tmp_path, "--nodes", f"n1={cluster['n1'].url}") as judge:
+        await judge.wait_for_load()
+        (path,) = judge.runs.glob("*/history.jsonl")
+
+        async def has_begun(mode):
+            return any(event.mode == mode for event in read_history(path))
+
+        with judge.load_file.open("a", buffering=1) as told:
+            told.write("begins kill\n")
+            await until("the judge knows of the experiment", lambda: has_begun("kill"))
+            cluster["n1"].kill()
+            await until("the judge sees the outage", lambda: has_begun("not ready"))
+            cluster["n1"].start()
+            await cluster.wait_ready()
+            told.write("ends kill\n")
+        _, output = await judge.verdict()
+    assert [fault.mode for fault in fold(read_history(path)).faults] == ["kill"]
+    assert "longest pause in kill: n1 " in output
+
+
 async def test_a_topic_whose_every_deletion_failed_is_read_after_the_run_like_the_others(tmp_path, make_cluster):
     cluster = make_cluster(count=1)
     cluster.start()

@@ -9,6 +9,7 @@ import yaml
 
 from chaos.kube.__main__ import Experiment, check_all_can_run, check_injector
 from chaos.kube.aiming import aimed, faults_of, parts
+from chaos.kube.injection import Injection
 from chaos.kube.target import Target
 from k8s.deploy.kubectl import DeployError
 from tests.deploy.crds import DEFINITIONS, mistakes
@@ -33,6 +34,9 @@ class Installed:
 
     def items(self, *_):
         return self.pods
+
+    def items_if_permitted(self, *_):
+        return []
 
 
 def target_with(directory, *components):
@@ -74,6 +78,95 @@ def test_a_run_that_cannot_succeed_is_refused_before_its_first_experiment(tmp_pa
     target = target_with(tmp_path, *components)
     with pytest.raises(DeployError, match=reason):
         check_all_can_run([Experiment(MESH / f"{name}.yaml", target) for name in names], target)
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory):
+    return target_with(tmp_path_factory.mktemp("overlay"))
+
+
+def partition(**changes):
+    document = yaml.safe_load((MESH / "partition-leader.yaml").read_text())
+    document["spec"] |= changes
+    return document
+
+
+def test_pods_that_an_experiment_names_become_the_members_of_the_target(target):
+    spec = aimed(partition(selector={"pods": {"falconq": ["falconq-0"]}}), target)["spec"]
+    assert spec["selector"]["pods"] == {"queues": ["falconq-0"]}
+
+
+@pytest.mark.parametrize("selector", [{}, None, {"nodes": ["machine-1"]}, {"labelSelectors": {"team": "shop"}}])
+def test_a_selector_that_names_no_cluster_is_narrowed_to_the_target(target, selector):
+    found = aimed(partition(target={"mode": "all", "selector": selector}), target)["spec"]["target"]["selector"]
+    assert found["namespaces"] == ["queues"]
+    assert found["labelSelectors"].items() >= target.labels.items()
+
+
+@pytest.mark.parametrize(
+    ("document", "reason"),
+    [
+        (partition(selector={"pods": {"production": ["falconq-0"]}}), "the namespace production"),
+        (partition(selector={"namespaces": ["falconq", "production"]}), "the namespace production"),
+        (partition(selector={"pods": {"queues": ["postgres-0"]}}), "the pod postgres-0"),
+        (partition(selector={"pods": {"falconq": ["falconq-4"]}}), "the pod falconq-4"),
+        (partition(selector={"labelSelectors": {"app.kubernetes.io/name": "shop"}}), "the label"),
+        (partition(selector={"physicalMachines": {}}), "unknown field"),
+        (partition(target={"mode": "all"}), "does not select pods"),
+        (partition(remoteCluster="production"), "remoteCluster"),
+        (partition() | {"kind": "AWSChaos"}, "does not select pods"),
+    ],
+)
+def test_an_experiment_that_could_hit_anything_else_is_refused(target, tmp_path, document, reason):
+    (tmp_path / "own.yaml").write_text(json.dumps(document))
+    with pytest.raises(DeployError, match=f"own.yaml: .*{reason}"):
+        Experiment(tmp_path / "own.yaml", target)
+
+
+def record(phase, applied_at=None, pod="queues/falconq-0"):
+    applied = {"operation": "Apply", "type": "Succeeded", "timestamp": f"2026-01-01T00:00:{applied_at or 0:02}Z"}
+    events = [applied | {"type": "Failed"} if applied_at is None else applied]
+    return {"id": pod, "phase": phase, "injectedCount": int(applied_at is not None), "events": events}
+
+
+def prove(target, monkeypatch, desired_phase, records, **metadata):
+    """Proves a partition of 20 seconds, whose object is in this state."""
+    fault = aimed(partition(), target)
+    fault["metadata"] |= {"uid": "1", "creationTimestamp": "2026-01-01T00:00:00Z", **metadata}
+    fault["status"] = {"experiment": {"desiredPhase": desired_phase, "containerRecords": records}}
+    monkeypatch.setattr(target.kubectl, "pods", [fault])
+    monkeypatch.setattr(target, "timeout_s", 0)
+    Injection(target, fault, target.members).prove()
+
+
+@pytest.mark.parametrize(
+    ("desired_phase", "records"),
+    [("Run", [record("Injected", 1)]), ("Stop", [record("Not Injected", 19)])],
+    ids=["in force", "between two looks"],
+)
+def test_a_fault_counts_if_it_was_injected_within_its_time(target, monkeypatch, desired_phase, records):
+    prove(target, monkeypatch, desired_phase, records)
+
+
+@pytest.mark.parametrize(
+    ("desired_phase", "records", "metadata"),
+    [
+        ("Run", [], {}),
+        ("Run", [record("Injected", 1), record("Not Injected/Wait")], {}),
+        ("Stop", [record("Injected", 20)], {}),
+        ("Stop", [record("Not Injected", 1), record("Not Injected", 21)], {}),
+        ("Stop", [record("Not Injected", 10)], {"deletionTimestamp": "2026-01-01T00:00:10Z"}),
+    ],
+    ids=["no pod", "one pod waits", "being withdrawn", "withdrawn", "deleted at a step's deadline"],
+)
+def test_a_fault_that_succeeds_only_when_it_is_withdrawn_fails(target, monkeypatch, desired_phase, records, metadata):
+    with pytest.raises(DeployError, match="did not inject partition-leader"):
+        prove(target, monkeypatch, desired_phase, records, **metadata)
+
+
+def test_a_fault_on_a_pod_of_the_same_name_in_another_namespace_fails(target, monkeypatch):
+    with pytest.raises(DeployError, match="has hit falconq/falconq-0, outside the target"):
+        prove(target, monkeypatch, "Run", [record("Injected", 1, pod="falconq/falconq-0/falconq")])
 
 
 def test_adding_the_judge_restarts_no_node(tmp_path):

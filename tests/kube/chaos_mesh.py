@@ -2,7 +2,8 @@
 
 Like the controller, it selects a fault's targets only once, reports in the fault's records and events, deletes a step's
 fault at the step's deadline, and calls a workflow accomplished whether or not its faults were injected. It can't inject
-a network fault, as on a kernel without netem. Such a fault keeps its finalizer until the test releases it.
+a network fault, as on a kernel without netem. When its duration is over, such a fault is counted as injected and
+recovered, as the controller does. It keeps its finalizer until the test releases it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from chaos.experiment import duration
+from chaos.durations import duration
 from tests.history import ROOT
 from tests.kube import faults
 from tests.kube.kubectl import items, kubectl, until
@@ -101,6 +102,12 @@ class Controller:
         record = {"phase": phase, "injectedCount": int(phase == "Injected"), "recoveredCount": 0, "selectorKey": "."}
         records = [record | {"id": f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"} for pod in pods]
         self._patch(fault, {"status": {"experiment": {"desiredPhase": "Run", "containerRecords": records}}})
+        if phase == "Not Injected/Wait" and "duration" in spec and not self.stopped.wait(duration(spec["duration"])):
+            now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+            events = [{"operation": each, "type": "Succeeded", "timestamp": now} for each in ("Apply", "Recover")]
+            ended = {"phase": "Not Injected", "injectedCount": 1, "recoveredCount": 1, "events": events}
+            experiment = {"desiredPhase": "Stop", "containerRecords": [each | ended for each in records]}
+            self._patch(fault, {"status": {"experiment": experiment}})
 
     def _spawn(self, owner, kind, holder, prefix, labels):
         reference = {name: (owner | owner["metadata"])[name] for name in ("apiVersion", "kind", "name", "uid")}

@@ -93,6 +93,7 @@ def test_a_fault_that_cannot_be_deleted_ends_the_run_with_advice(installation, c
         controller.keeps_finalizers = False
         until("the fault is gone", lambda: not installation.k("get", "networkchaos", "-o", "name"))
     assert "Don't remove the finalizer" in output
+    assert "did not inject network-delay" in output
     assert "unable to set tcs" in output
 
 

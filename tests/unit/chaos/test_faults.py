@@ -10,7 +10,7 @@ import pytest
 
 from chaos.cluster.pods import Pod
 from chaos.experiment import load
-from chaos.faults.faults import Injector, bytes_per_second
+from chaos.faults.faults import Injector, NotInForceError, bytes_per_second
 
 MESH = Path(__file__).parents[3] / "chaos" / "mesh"
 
@@ -36,3 +36,13 @@ def test_bit_counts_bits_and_bps_counts_bytes(rate):
 def test_a_rate_without_a_unit_is_refused():
     with pytest.raises(ValueError, match="not a rate"):
         bytes_per_second("100")
+
+
+def test_a_partition_that_has_dropped_no_packet_does_not_count():
+    addresses = {"n1": "10.77.0.1", "n2": "10.77.0.2"}
+    listed = "".join(f" 0 0 DROP all -- * * 0.0.0.0/0 {address}\n" for address in addresses.values())
+    injector = Injector(SimpleNamespace(addresses=addresses, inside=lambda *_: listed), dict.fromkeys(addresses), 1)
+    injector.leader = "n1"
+    _, end = injector.begin(*load(MESH / "partition-leader.yaml").steps)
+    with pytest.raises(NotInForceError):
+        end()

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from chaos.experiment import Fault, duration, load, paced
+from chaos.durations import duration
+from chaos.experiment import Fault, load, paced
 from tests.deploy.crds import DEFINITIONS, mistakes
 
 ROOT = Path(__file__).parents[3]
@@ -79,6 +80,10 @@ def test_what_nothing_performs_is_refused(tmp_path: Path) -> None:
     path.write_text("kind: DiskChaos\nspec: {action: melt, mode: all}\n")
     with pytest.raises(ValueError, match="'melt' is not an action"):
         load(path)
+    for selection, reason in (("one, selector: {pods: {falconq: [falconq-0]}}", "not by pods"), ("fixed", "not fixed")):
+        path.write_text(f"kind: PodChaos\nspec: {{action: pod-kill, mode: {selection}}}\n")
+        with pytest.raises(ValueError, match=reason):
+            load(path)
 
 
 @pytest.mark.parametrize("text", ["", "5", "5 s", "s", "1x"])
