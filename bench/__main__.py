@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
@@ -14,7 +13,8 @@ from functools import partial
 from pathlib import Path
 
 from bench import compare, dashboard, fairness, growth, moves, outcomes, shards, timed, workers
-from bench.falconq import ROOT, FalconQ
+from bench.cost import run as cost
+from bench.falconq import ROOT, FalconQ, export
 from bench.overload import run as overload
 from bench.peers.moto import Moto
 from bench.peers.nats import Nats, SyncingNats
@@ -30,9 +30,7 @@ def speed(options: argparse.Namespace) -> str:
     kinds: dict[str, Callable[[Path], Servers]] = {"FalconQ": FalconQ}
     with tempfile.TemporaryDirectory() as tree:
         if options.against:
-            archive = subprocess.check_output(["git", "archive", options.against, "falconq_cluster"], cwd=ROOT)
-            subprocess.run(["tar", "-xC", tree], input=archive, check=True)
-            kinds["earlier"] = partial(FalconQ, tree=Path(tree))
+            kinds["earlier"] = partial(FalconQ, tree=export(options.against, Path(tree)))
         for name in options.peers:
             if shutil.which(PEERS[name].program):
                 kinds[name] = PEERS[name]
@@ -55,8 +53,16 @@ def longest_steps(options: argparse.Namespace) -> str:
     return stalls.report(periods, chosen)
 
 
+def instructions(options: argparse.Namespace) -> str:
+    report, options.has_failed = cost.measure(
+        options.only, options.against, records=options.record, reason=options.reason
+    )
+    return report
+
+
 BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
+    "cost": instructions,
     "workers": of_workers,
     "growth": lambda options: "\n".join(growth.measure(options.rounds, options.seconds)),
     "fairness": lambda options: "\n".join(fairness.measure(options.rounds, options.seconds, options.only)),
@@ -75,7 +81,12 @@ def main() -> None:
     parser.add_argument("benchmark", nargs="?", choices=BENCHMARKS, default="speed")
     parser.add_argument("--against", metavar="REVISION", help="also measure this revision of the repository")
     parser.add_argument("--peers", nargs="*", choices=PEERS, default=list(PEERS), help="other brokers, if installed")
-    parser.add_argument("--only", default="", metavar="PATTERN", help="only the works whose titles match")
+    parser.add_argument(
+        "--only",
+        default="",
+        metavar="PATTERN",
+        help="only the works whose titles match; for cost, the paths whose names do",
+    )
     parser.add_argument("--seconds", type=float, help=f"length of a turn; default {compare.TURN_S} for speed, else 2")
     parser.add_argument("--rounds", type=int, help=f"turns of each server; default {compare.ROUNDS} for speed, else 3")
     of_stalls = parser.add_argument_group("stalls")
@@ -85,11 +96,18 @@ def main() -> None:
     )
     of_stalls.add_argument("--clients", type=int, default=stalls.CLIENTS, help=f"default {stalls.CLIENTS}")
     of_stalls.add_argument("--data", type=Path, help="keep the built states in this new directory, or start from it")
+    of_cost = parser.add_argument_group("cost")
+    of_cost.add_argument("--record", action="store_true", help="lower the recorded figures of cheaper paths")
+    of_cost.add_argument("--reason", default="", help="with --record, also raise figures, and say why they rise")
     parser.set_defaults(has_failed=False)
     options = parser.parse_args()
     rounds, seconds = (compare.ROUNDS, compare.TURN_S) if options.benchmark == "speed" else (3, 2)
     options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
-    has_turns = options.benchmark != "stalls"
+    has_turns = options.benchmark not in ("stalls", "cost")
+    if options.reason and not options.record:
+        parser.error("--reason needs --record.")
+    if options.benchmark == "cost" and shutil.which("valgrind") is None:
+        parser.error("valgrind is needed to count instructions.")
     if has_turns and shutil.which("wrk") is None:
         parser.error("wrk is needed to generate the load.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

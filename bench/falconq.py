@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -50,6 +51,13 @@ SHAPES = {
     "to 50 topics in turn": ("plain", 50),
 }
 """Title -> the shape of wrk/shapes.lua, and the number of topics."""
+
+
+def export(revision: str, tree: Path) -> Path:
+    """Writes the product's code of a revision into this directory, and returns the directory."""
+    archive = subprocess.check_output(["git", "archive", revision, "falconq_cluster"], cwd=ROOT)
+    subprocess.run(["tar", "-xC", tree], input=archive, check=True)
+    return tree
 
 
 class FalconQ(Servers):

@@ -1,0 +1,162 @@
+"""Runs three whole nodes and their clients in the repeatable process of `world.py`, and counts each path."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import ctypes
+import heapq
+import os
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+import falconq_cluster.sqs.endpoint  # noqa: F401 (a node would import it later)
+from bench.cost.paths import PATHS, Connection, Ports, RefusedError
+from bench.cost.world import HOST, clock, give_turns
+from bench.servers import MEMBERS
+from falconq_cluster.app import _Process
+from falconq_cluster.config.settings import load_settings
+from falconq_cluster.node.open_files import raise_limit
+from falconq_cluster.telemetry import configure_logging
+
+HTTP_PORT, SQS_PORT, RAFT_PORT = 8000, 8100, 8200
+# All times are virtual.
+START_STEP_NS, STEP_NS = 2_000_000, 50_000
+"""The time that one iteration takes while the nodes start, and afterwards."""
+SETTLE_S = 0.012
+"""After this time without requests, only periodic timers are left."""
+START_S_MAX, PATH_S_MAX, COUNTED_S_MAX = 30, 2, 0.1
+
+
+class Loop(uvloop.Loop):
+    """The nodes' event loop, with virtual timers. It never sleeps."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.step_ns = START_STEP_NS
+        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._timer_count = 0
+        self.call_soon(self._tick)
+
+    def time(self) -> float:
+        return clock.monotonic
+
+    def call_later(self, delay: float, callback: Callable[..., object], *arguments: Any, context: Any = None) -> Any:
+        return self.call_at(clock.monotonic + delay, callback, *arguments, context=context)
+
+    def call_at(self, when: float, callback: Callable[..., object], *arguments: Any, context: Any = None) -> Any:
+        timer = asyncio.TimerHandle(when, callback, arguments, self, context or contextvars.copy_context())
+        self._timer_count += 1
+        heapq.heappush(self._timers, (when, self._timer_count, timer))
+        return timer
+
+    @contextmanager
+    def without_periodic_work(self) -> Iterator[None]:
+        """Holds the present timers back. A heartbeat or a sample would otherwise land in one count and miss another."""
+        held, self._timers = self._timers, []
+        try:
+            yield
+        finally:
+            self._timers = sorted(self._timers + held)
+
+    def _timer_handle_cancelled(self, _timer: asyncio.TimerHandle) -> None:
+        """A cancelled timer stays in the heap until it is due."""
+
+    def _tick(self) -> None:
+        self.call_soon(self._tick)
+        clock.advance(self.step_ns)
+        give_turns()
+        due = []
+        while self._timers and self._timers[0][0] <= clock.monotonic:
+            due.append(heapq.heappop(self._timers)[2])
+        for timer in due:
+            if not timer.cancelled():
+                timer._run()  # noqa: SLF001
+
+    async def getaddrinfo(self, host: str, port: int, **options: Any) -> Any:
+        """Resolves at once, because uvloop's own threads take no turns."""
+        return socket.getaddrinfo(host, port, **options)
+
+    async def create_connection(self, protocol_factory: Any, host: str, port: int, **options: Any) -> Any:
+        """Connects through Python's sockets, which uvloop would bypass."""
+        connecting = socket.socket(socket.AF_INET)
+        connecting.connect((host, port))
+        return await self.create_unix_connection(protocol_factory, sock=connecting, **options)
+
+
+def instruction_count(reports: Path) -> int:
+    """Returns the instructions of this process so far.
+
+    Cachegrind reports only when a process ends. A fork inherits the counters, so one that ends at once reports them.
+    """
+    libc = ctypes.PyDLL(None)  # Unlike `os.fork`, this runs no hooks.
+    if not (pid := libc.fork()):
+        os._exit(0)
+    os.waitpid(pid, 0)
+    with (reports / f"{pid}.count").open("rb") as report:
+        report.seek(-100, os.SEEK_END)
+        return int(report.read().rpartition(b"summary:")[2])
+
+
+async def start_cluster(directory: Path) -> Ports:
+    """Starts three nodes with the default settings, and returns the leader's ports once all are ready."""
+    peers = ",".join(f"n{member}={HOST}:{RAFT_PORT + member}" for member in MEMBERS)
+    nodes = []
+    for member in MEMBERS:
+        (data_dir := directory / f"n{member}").mkdir()
+        addresses = {"http_address": f"{HOST}:{HTTP_PORT + member}", "sqs_address": f"{HOST}:{SQS_PORT + member}"}
+        settings = load_settings({"node_id": f"n{member}", "data_dir": data_dir, "peers": peers, **addresses})
+        nodes.append(asyncio.create_task(_Process(settings, raise_limit()).run()))
+    while True:
+        await asyncio.sleep(0.2)
+        for node in filter(asyncio.Task.done, nodes):
+            node.result()  # This raises the error of a node that could not start.
+        try:
+            for member in MEMBERS:
+                connection = await Connection.open(HTTP_PORT + member)
+                await connection.call("GET", "/readyz")
+        except (ConnectionRefusedError, RefusedError):
+            continue
+        leader = int((await connection.call("GET", "/v1/cluster"))["leader"][1:])
+        return Ports(HTTP_PORT + leader, SQS_PORT + leader)
+
+
+async def measure_path(loop: Loop, reports: Path, ports: Ports, name: str) -> float:
+    """Returns the instructions for one message on this path."""
+    path = PATHS[name]
+    load = path.load(ports, name, path.client_count)
+    await load.open()
+    await load.prepare(path.warm_up_count)
+    await load.run(path.warm_up_count)
+    await load.prepare(path.count)
+    await asyncio.sleep(SETTLE_S)
+    with loop.without_periodic_work():
+        async with asyncio.timeout(COUNTED_S_MAX):
+            before = instruction_count(reports)
+            await load.run(path.count)
+            count = instruction_count(reports) - before
+    await load.close(path.warm_up_count + path.count)
+    return count / path.count
+
+
+def measure(reports: Path, directory: Path, names: list[str]) -> dict[str, float]:
+    """Returns the instructions for a message on each path. The nodes are left as they are, for the process to end."""
+    configure_logging(level="info", log_format="json")
+    loop = Loop()
+
+    async def measure_all() -> dict[str, float]:
+        async with asyncio.timeout(START_S_MAX):
+            ports = await start_cluster(directory)
+        loop.step_ns = STEP_NS
+        counts = {}
+        for name in names:
+            async with asyncio.timeout(PATH_S_MAX):
+                counts[name] = await measure_path(loop, reports, ports, name)
+        return counts
+
+    return loop.run_until_complete(measure_all())
