@@ -40,17 +40,16 @@ def in_trace_of_message(handle: Handle, topic: str, consumer: str, *, is_async: 
     def handled(message: Message) -> Any:
         if message.headers is None or TRACEPARENT not in message.headers:
             return handle(message)
+        if is_async:
+            return awaited(message)
         with _processing(message, topic, consumer):
             return handle(message)
 
     async def awaited(message: Message) -> None:
-        if message.headers is None or TRACEPARENT not in message.headers:
-            await handle(message)
-            return
         with _processing(message, topic, consumer):
             await handle(message)
 
-    return awaited if is_async else handled
+    return handled
 
 
 @contextmanager

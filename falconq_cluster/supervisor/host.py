@@ -71,6 +71,8 @@ class SupervisedHost(Host[Engine]):
     # The ledger.
 
     def pull_sent(self, engine: Engine, source: Source, pull_id: str, count: int) -> None:
+        if free := self._reserve(1):
+            self._times[free[-1]] = time.monotonic()
         self._record(self._queues[engine, source], PULLING, [pull_id], [str(count)])
 
     def pull_ended(self, pull_id: str) -> bool:
@@ -113,16 +115,19 @@ class SupervisedHost(Host[Engine]):
                 states[slot] = FREE
                 free.append(slot)
 
+    def _reserve(self, count: int) -> list[int]:
+        """Returns the free slots, which are taken from the end. There are at least `count`, unless the ledger is full."""
+        self._free += islice(self._unused, max(count - len(self._free), 0))
+        return self._free
+
     def _record(self, queue: int, state: int, names: Sequence[str], details: Sequence[str]) -> None:
-        states, times, free, now = self._states, self._times, self._free, time.monotonic()
-        free += islice(self._unused, max(len(names) - len(free), 0))
+        states, free = self._states, self._reserve(len(names))
         taken = free[: -len(names) - 1 : -1]
         del free[len(free) - len(taken) :]
         self._slots.update(zip(names, taken, strict=False))
         records, pack, size = self._shared.records, RECORD.pack_into, RECORD.size
-        for slot, name, detail in zip(taken, map(str.encode, names), map(str.encode, details), strict=False):
-            times[slot] = now
-            pack(records, slot * size, queue, name, detail)
+        for slot, name, detail in zip(taken, names, details, strict=False):
+            pack(records, slot * size, queue, name.encode(), detail.encode())
             states[slot] = state
 
     # Reports and orders.

@@ -106,7 +106,7 @@ class Entry(NamedTuple):
     id: str
     detail: str
     at: float
-    """When the slot was taken, or when its handler was started."""
+    """When the pull was sent, or when the handler was started. It means nothing in the other states."""
 
 
 class Mailbox(Generic[T]):

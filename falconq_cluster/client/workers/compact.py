@@ -47,6 +47,7 @@ def _read_group(body: bytes, position: int, jobs: list[Message], ranges: list[tu
     position += _GROUP.size + name_size
     priority, nonce, end = body[position - name_size : position].decode(), secret.hex(), position + size
     timestamp, expires_at, unpack = _time(time_ms), _time(expires_ms), _RECORD.unpack_from
+    id_start, lease_start, lease_end = f"{index}.", f"{partition}.", f".{nonce}"
     for number, offset in enumerate(range(first, first + count), first_id):
         message_size, key_size, headers_size = unpack(body, position)
         start = position + _RECORD.size
@@ -64,9 +65,9 @@ def _read_group(body: bytes, position: int, jobs: list[Message], ranges: list[tu
             value: Any = _decode_value(raw)
         except msgspec.ValidationError:
             value = _read_value(raw)  # It is slower, but reads any number.
-        lease = Lease(f"{partition}.{offset}.{nonce}", expires_at)
+        lease = Lease(f"{lease_start}{offset}{lease_end}", expires_at)
         job: Job = Job(
-            f"{index}.{number}", value, priority, offset, partition, timestamp, headers, key, deliveries, lease
+            f"{id_start}{number}", value, priority, offset, partition, timestamp, headers, key, deliveries, lease
         )
         state = job.__dict__
         state["raw"], state["forwarded"] = raw, None

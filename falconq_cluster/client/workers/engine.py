@@ -54,6 +54,8 @@ log = logging.getLogger("falconq.client")
 GATHER_S = 0.003
 """How long finished handlers wait for the others, which is about the time of one request. Without this wait, fast
 handlers split their batch into ever smaller pulls and acks."""
+COLLECT_S = 0.001
+"""While handlers have a stock of jobs, their outcomes are collected this often, since each switch of threads is costly."""
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""
 SETTLE_S = 2.0
@@ -146,6 +148,7 @@ class Engine:
         """This is set when a handler ends or leases are settled."""
         self._gathering: asyncio.TimerHandle | None = None
         self._overdue: asyncio.TimerHandle | None = None
+        self._collecting: asyncio.TimerHandle | None = None
         self._stopped = asyncio.Event()
         self._is_aborted = False
         self._is_connected = False
@@ -489,7 +492,11 @@ class Engine:
             self._ended([(work, Released()) for work in self.runner.take_waiting(ahead_count)])
 
     def _collect(self) -> None:
-        if ended := self.runner.take_ended():
+        if self._collecting is not None:
+            self._collecting.cancel()
+        has_stock = self.runner.has_stock
+        self._collecting = asyncio.get_running_loop().call_later(COLLECT_S, self._collect) if has_stock else None
+        if ended := self.runner.take_ended(will_return=has_stock):
             is_busy = bool(self.runner.waiting or self.runner.running)
             self._ahead.pace.ended(len(ended), time.monotonic(), is_busy=is_busy)
             self._ended(ended)

@@ -88,9 +88,16 @@ class Runner(ABC):
                 taken.append(self.waiting.pop())
         return taken[::-1]
 
-    def take_ended(self) -> list[Ended]:
-        self._is_engine_called = False
-        return [self._ended.popleft() for _ in range(len(self._ended))]
+    @property
+    def has_stock(self) -> bool:
+        """Whether calls have ended, and the handlers have enough waiting work to go on without the engine."""
+        return bool(self._ended) and len(self.waiting) > self._count
+
+    def take_ended(self, *, will_return: bool = False) -> list[Ended]:
+        """With `will_return`, the engine soon calls this again by itself, and is not called until then."""
+        self._is_engine_called = will_return
+        ended = self._ended
+        return [ended.popleft() for _ in range(len(ended))]
 
     def abandon(self, running: Running) -> bool:
         """Cancels the call, gives its place to other work, and ignores its result. Returns False if it has ended."""

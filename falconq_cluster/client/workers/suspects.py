@@ -13,7 +13,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from operator import attrgetter
 from typing import Any
 
 from falconq_cluster.client.calls import jobs as of_jobs
@@ -31,7 +30,6 @@ LOOKUP_S = 1.0
 LOOKUPS_MAX = 10
 """So many jobs are looked up at a time."""
 CLEARED_MAX = 1_000
-_TOPIC, _DELIVERY_COUNT = attrgetter("topic"), attrgetter("delivery_count")
 
 
 class Suspects:
@@ -58,8 +56,9 @@ class Suspects:
     async def first_of(self, jobs: Sequence[Job]) -> Job | None:
         """Returns a job of this pull that must run alone, if there is one."""
         limits, known = self._deliveries_max, self._host.suspects
-        has_retries = max(map(_DELIVERY_COUNT, jobs), default=1) > 1
-        for job in dict(zip(map(_TOPIC, jobs), jobs, strict=True)).values():
+        has_retries = bool([job for job in jobs if job.delivery_count > 1])
+        is_spread = bool(jobs) and jobs[0].topic is not None
+        for job in {job.topic: job for job in (jobs if is_spread else jobs[:1])}.values():
             if has_retries or limits.get(job.topic, 1) == 1:
                 await self._read_limit(job)
         if not known and not has_retries:
