@@ -51,8 +51,12 @@ def _run_with_client_alone(arguments: list[str]) -> int:
             return int(importlib.import_module("subprocess").call([command, *arguments]))
         os.execv(command, [command, *arguments])  # noqa: S606  # nosec B606
     advice = f"for the other commands, {installation.HOW_TO_GET_THE_WHOLE}"
+    if arguments == ["--help"]:
+        sys.stdout.write(importlib.import_module("falconq_cluster.supervisor.command").parser().format_help())
+        sys.stdout.write(f"\nOnly the client is installed; {advice}.\n")
+        return 0
     sys.stderr.write(f"falconq: only the client is installed, which has 'falconq worker'; {advice}\n")
-    return 0 if arguments == ["--help"] else exit_codes.USAGE
+    return exit_codes.USAGE
 
 
 def import_node() -> None:

@@ -6,6 +6,7 @@ all of its processes are killed, and only then are the leases in its ledger sett
 | the job | its lease |
 |---|---|
 | has succeeded | is acknowledged. |
+| has hung while an older job hung too, perhaps for that one's lock | is released, unless both were excused before. |
 | was given up by the child | gets the outcome that the child has reported. |
 | was the only one that ran when the child crashed or passed a time limit | fails. |
 | was one of several that ran then | is released, and the job runs alone next time. |
@@ -22,7 +23,6 @@ import re
 import secrets
 import signal
 import time
-from collections.abc import Callable, Iterable
 from functools import partial
 
 from falconq_cluster import exit_codes
@@ -33,6 +33,7 @@ from falconq_cluster.client.workers.options import WARN_AFTER_S
 from falconq_cluster.client.workers.outcomes import Failed
 from falconq_cluster.client.workers.watch import CANCEL_S, NAMED_MAX, time_limit_failure
 from falconq_cluster.supervisor import processes
+from falconq_cluster.supervisor.history import History, Suspect
 from falconq_cluster.supervisor.program import STACKS_SIGNAL, Program
 from falconq_cluster.supervisor.shared import (
     LINGER_S,
@@ -50,9 +51,6 @@ from falconq_cluster.supervisor.stand_in import StandIn, for_each_queue
 
 log = logging.getLogger("falconq.supervisor")
 
-Suspect = tuple[str, str, str]
-"""The topic, consumer and id of a message."""
-
 SILENT_S = 1.0
 """A child that has not reported for this long is not ready, and the supervisor keeps its leases."""
 STACKS_S = 0.2
@@ -63,11 +61,8 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 class Child:
     """One process that runs the application. `watch` looks after it."""
 
-    def __init__(
-        self, program: Program, suspects: Iterable[Suspect], on_suspects: Callable[[list[Suspect]], None]
-    ) -> None:
-        """`suspects` is the supervisor's current collection, to which `on_suspects` adds."""
-        self._suspects, self._on_suspects = suspects, on_suspects
+    def __init__(self, program: Program, history: History) -> None:
+        self._history, self._started_at = history, time.monotonic()
         self._file = processes.memory_file(SIZE)
         self._shared = Shared(self._file.fileno())
         self._report: Report | None = None
@@ -96,6 +91,8 @@ class Child:
     @property
     def is_live(self) -> bool:
         """Whether it works, or will be killed if it does not."""
+        if self._report is None:
+            return time.monotonic() - self._started_at < self._history.start_s_max
         return self._silent_s() < SILENT_S or min(self._frozen_deadline(), self._stop_deadline()) < math.inf
 
     @property
@@ -109,6 +106,10 @@ class Child:
         """Sends it a signal, unless it is starting or exiting, when the application may have no handler."""
         if self._report is not None and self._report.exit_code is None:
             self._process.send_signal(number)
+
+    def set_suspended(self, *, is_suspended: bool) -> None:
+        if self._process.poll() is None:
+            processes.signal_group(self.id, signal.SIGSTOP if is_suspended else signal.SIGCONT)
 
     def stop(self) -> None:
         """Lets it finish its jobs within its `stop_s`."""
@@ -153,21 +154,27 @@ class Child:
             if self._must_stop if report is None else report.must_be_killed:
                 break  # Without a report it is still importing the application, and has no job.
             if now > self._frozen_deadline():
-                await self._log_stacks("has not responded for %.0f s, and is killed at a job's time limit")
+                await self._log_stacks(f"has not responded for {self._silent_s():.0f} s, and is killed at a time limit")
                 return True
             if now > self._stop_deadline():
-                await self._log_stacks("has not ended in time, and is killed; its last report was %.0f s ago")
+                await self._log_stacks("has not ended in time, and is killed")
                 break
+            is_slow = report is None and now - self._started_at > min(self._history.start_s_max, WARN_AFTER_S)
+            if is_slow and now - logged_at > WARN_AFTER_S:
+                logged_at = now
+                await self._log_stacks(f"has not started its workers after {now - self._started_at:.0f} s")
             if min(self._silent_s(), now - logged_at) > WARN_AFTER_S:
                 logged_at = now
-                await self._log_stacks("has not responded for %.0f s, perhaps in a call that holds the GIL")
+                await self._log_stacks(f"has not responded for {self._silent_s():.0f} s, and may hold the GIL")
             await asyncio.sleep(POLL_S)
         return False
 
     def _exchange(self) -> None:
         now = time.monotonic()
-        self._shared.orders.write(Orders(now, self._must_stop, list(self._suspects)))
-        self._report = report = self._shared.reports.read()
+        self._shared.orders.write(Orders(now, self._must_stop, self._history.suspects))
+        if (report := self._shared.reports.read()) is not None and self._report is None:
+            self._history.add_start(now - self._started_at)
+        self._report = report
         if report is not None and report.is_stopping:
             self._stopping_since = min(self._stopping_since, now)
         if report is not None and report.exit_code is not None:
@@ -207,17 +214,19 @@ class Child:
                 await for_each_queue(report.queues, entries, StandIn.extend)
 
     async def _log_stacks(self, what: str) -> None:
-        """Logs where the child's handlers are, or else its main thread."""
-        silent_s, threads = self._silent_s(), []
+        """Logs where the child's handlers are, or else its main thread. At its exit, that waits for any other."""
+        threads = []
         if STACKS_SIGNAL is not None:
             start = self._file.tell()
             self._process.send_signal(STACKS_SIGNAL)
             await asyncio.sleep(STACKS_S)
             dump = os.pread(self._file.fileno(), self._file.tell() - start, start).decode(errors="replace")
             threads = [_frames(each) for each in dump.split("\n\n") if _FRAME.search(each)]
-        self._stacks = list(filter(None, map(_of_handler, threads))) or threads[-1:]
+        self._stacks = list(filter(None, map(_of_handler, threads))) or (
+            threads[-NAMED_MAX:] if self._ended_at < math.inf else threads[-1:]
+        )
         places = "".join(f"\nA thread is here:\n{format_frames(each)}" for each in self._stacks)
-        log.error("Worker process %d %s.%s", self.id, what % silent_s, places)
+        log.error("Worker process %d %s.%s", self.id, what, places)
 
     # Its end.
 
@@ -244,7 +253,7 @@ class Child:
                     "Message %s of topic %s has failed: %s", each.detail, report.queues[each.queue].topic, failure
                 )
         if suspects:
-            self._on_suspects([_suspect(report, each) for each in suspects])
+            self._history.add_suspects([_suspect(report, each) for each in suspects])
             await asyncio.sleep(3 * POLL_S)  # The other children learn of them before they can get them.
         outcomes = {each.id: None for each in entries if each.state == SUCCEEDED} | failures
         settling = asyncio.create_task(
@@ -262,6 +271,10 @@ class Child:
         """Returns the failures by lease, and the jobs that must run alone, as the table above says."""
         verdicts, now = report.verdicts, time.monotonic()
         failures = {name: Failed(each.error, traceback=each.traceback) for name, each in verdicts.items() if each.error}
+        hung = [(each.at, _suspect(report, each), each.id) for each in running if each.id in failures]
+        for _, (topic, _, name), lease_id in self._history.excuse(hung):
+            log.warning("Message %s of topic %s is released, because an older job may have held it up.", name, topic)
+            del failures[lease_id]
         unjudged = [each for each in running if each.id not in verdicts]
         if not any(crash or now > _limit_at(report, each) for each in unjudged):
             return failures, []
@@ -293,7 +306,10 @@ def _exit_code(code: int | None) -> int:
 
 
 def _fate(code: int | None) -> str:
-    return f"was ended by {signal.strsignal(-code)!r}" if code is not None and code < 0 else f"exited with code {code}"
+    if code is None or code >= 0:
+        return f"exited with code {code}"
+    name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
+    return f"was ended by {name}" + (", which often means a lack of memory" if name == "SIGKILL" else "")
 
 
 def _frames(dump: str) -> list[Frame]:

@@ -116,7 +116,7 @@ class SupervisedHost(Host[Engine]):
                 free.append(slot)
 
     def _reserve(self, count: int) -> list[int]:
-        """Returns the free slots, which are taken from the end. There are at least `count`, unless the ledger is full."""
+        """Returns the free slots, which are taken from the end. Unless the ledger is full, `count` are there."""
         self._free += islice(self._unused, max(count - len(self._free), 0))
         return self._free
 
@@ -145,7 +145,7 @@ class SupervisedHost(Host[Engine]):
         """The main thread may be blocked for good, so this one reports the end."""
         if isinstance(error, ProblemError):
             sys.stderr.write(f"falconq: {error.message}\n")
-        has_work = any(engine.watch.given_up for engine in self.engines)
+        has_work = any(engine.watch.given_up or engine.watch.has_work for engine in self.engines)
         if has_work:
             flush_output()
         self._report(exit_code_of(error), must_be_killed=has_work)
@@ -172,8 +172,8 @@ class SupervisedHost(Host[Engine]):
         if self._spent_at is None and job_count:
             memory_bytes = 0 if most is None else processes.memory_bytes()
             if not self.jobs_left or (most is not None and memory_bytes > most):
-                memory = f", and uses {memory_bytes / 2**20:.0f} MiB" if memory_bytes else ""
-                log.info("The process has taken %d jobs%s, so another will replace it.", job_count, memory)
+                why = f"uses {memory_bytes / 2**20:.0f} MiB" if self.jobs_left else "has reached --max-jobs"
+                log.info("The process %s, so another will replace it.", why)
                 self.jobs_left, self._spent_at = 0, time.monotonic()
         if self._spent_at is not None and not any(engine.is_busy for engine in self.engines):
             self.stop()
@@ -190,7 +190,7 @@ class SupervisedHost(Host[Engine]):
                 lease_id: Verdict(str(outcome), outcome.traceback) if isinstance(outcome, Failed) else Verdict()
                 for lease_id, outcome in islice(verdicts, VERDICTS_MAX)
             },
-            is_ready=all(engine.is_ready for engine in engines),
+            is_ready=self._spent_at is None and all(engine.is_ready for engine in engines),
             is_stopping=any(engine.runner.is_stopped for engine in engines),
             is_retiring=is_slow_to_end or any(engine.stuck for engine in engines),
             is_spent=self._spent_at is not None,

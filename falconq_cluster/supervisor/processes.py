@@ -112,8 +112,7 @@ def _environment() -> dict[str, str]:
 def kill(child_id: int, mark: str) -> bool:
     """Kills a child, which may have ended, and what it has started. Blocks, and returns whether all have ended."""
     if sys.platform != "win32":
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(child_id, signal.SIGSTOP)  # The death of its subprocesses would fail the jobs that wait for them.
+        signal_group(child_id, signal.SIGSTOP)  # The death of its subprocesses would fail the jobs that wait for them.
     began_at, family, entry = time.monotonic(), set[int](), f"{_MARK_VARIABLE}={mark}".encode()
     while True:
         living, waited_s = list(_living()), time.monotonic() - began_at
@@ -139,8 +138,13 @@ def kill_group(child_id: int) -> None:
     if sys.platform == "win32":
         subprocess.run(["taskkill", "/F", "/T", "/PID", str(child_id)], capture_output=True, check=False)  # noqa: S603, S607  # nosec
     else:
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(child_id, signal.SIGKILL)
+        signal_group(child_id, signal.SIGKILL)
+
+
+def signal_group(child_id: int, number: int) -> None:
+    """Windows can't do this."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(child_id, number)
 
 
 def reap_orphans(own_ids: Collection[int]) -> None:

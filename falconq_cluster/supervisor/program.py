@@ -13,7 +13,7 @@ Its name and the version's place must never change, because an upgrade may repla
 LOG_FORMAT = "%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s"
 STACKS_SIGNAL = signal.SIGRTMIN + 9 if hasattr(signal, "SIGRTMIN") else getattr(signal, "SIGINFO", None)
 """It makes a child write the stacks of its threads, even while one holds the GIL. Applications hardly use it."""
-HANGUP = getattr(signal, "SIGHUP", None)
+HANGUP, SUSPEND = getattr(signal, "SIGHUP", None), getattr(signal, "SIGTSTP", None)
 USER_SIGNALS = tuple(getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2") if hasattr(signal, name))
 """The supervisor passes these on to its children, and `HANGUP` too if the application handles it."""
 

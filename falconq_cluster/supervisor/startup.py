@@ -31,6 +31,8 @@ def main() -> None:
         descriptor = msvcrt.open_osfhandle(start.memory, os.O_RDWR)
     elif STACKS_SIGNAL is not None:
         faulthandler.register(STACKS_SIGNAL, descriptor)
+    if sys.stderr is not None:
+        faulthandler.enable()  # A crash in native code shows where each thread was.
     for each in USER_SIGNALS:
         signal.signal(each, lambda *_: None)  # Subprocesses would inherit SIG_IGN.
     os.set_inheritable(descriptor, False)

@@ -12,16 +12,15 @@ from contextlib import contextmanager
 
 from falconq_cluster.client.workers.signals import StopSignals, handling
 from falconq_cluster.supervisor import processes
-from falconq_cluster.supervisor.child import Child, Suspect
-from falconq_cluster.supervisor.program import HANGUP, USER_SIGNALS, Program
+from falconq_cluster.supervisor.child import Child
+from falconq_cluster.supervisor.history import History
+from falconq_cluster.supervisor.program import HANGUP, SUSPEND, USER_SIGNALS, Program
 from falconq_cluster.supervisor.shared import POLL_S
 
 log = logging.getLogger("falconq.supervisor")
 
 CHILDREN_PER_PROCESS_MAX = 4
 """Children that are being replaced still use memory. With this many in all, a replacement waits for one to end."""
-SUSPECTS_MAX = 2_000
-"""The oldest are forgotten. One that is still a danger becomes a suspect again."""
 DEBOUNCE_MS = 200
 
 
@@ -31,7 +30,8 @@ class Supervisor:
     def __init__(self, program: Program, count: int = 1, *, reloads: bool = False) -> None:
         self._program, self._count, self._reloads = program, count, reloads
         self._children: dict[asyncio.Task[int | None], Child] = {}
-        self._suspects: dict[Suspect, None] = {}
+        self._history = History()
+        self._is_full = False
         self._signals = StopSignals(lambda: None, lambda: None)
         self._has_changed = threading.Event()
         self._other_signals: deque[int] = deque()
@@ -42,7 +42,7 @@ class Supervisor:
         """This is cleared when such a child fails to start, as it does if its predecessor holds a port or a lock."""
 
     def is_ready(self) -> bool:
-        """Whether each place has a child that responds, is not stopping, and got a response to its last pulls."""
+        """Whether each place has a child that responds, takes jobs, and got a response to its last pulls."""
         return (
             not self._signals.has_come and sum(each.is_ready for each in self._children.copy().values()) >= self._count
         )
@@ -53,10 +53,11 @@ class Supervisor:
 
     def run(self) -> int:
         """Returns the exit code of the first child that has failed, or 0. Only the main thread may call it."""
-        hangup = [] if HANGUP is None or signal.getsignal(HANGUP) == signal.SIG_IGN else [HANGUP]  # `nohup` ignores it.
+        # An ignored signal stays so, as under `nohup`.
+        of_terminal = [each for each in (HANGUP, SUSPEND) if each and signal.getsignal(each) != signal.SIG_IGN]
         with (
             handling((signal.SIGINT, signal.SIGTERM), self._signals),
-            handling((*hangup, *USER_SIGNALS), lambda number, _: self._other_signals.append(number)),
+            handling((*of_terminal, *USER_SIGNALS), lambda number, _: self._other_signals.append(number)),
             self._watching_files(),
         ):
             code = asyncio.run(self._run())
@@ -71,7 +72,6 @@ class Supervisor:
                     await self._pause()
             if self._signals.has_come or not self._reloads:
                 return code
-            log.info("A file has changed, so the workers start again.")
             self._has_changed.clear()
 
     async def _run_children(self) -> int:
@@ -95,14 +95,22 @@ class Supervisor:
                     if self._signals.second is not None:
                         child.abort()
             else:
-                retiring_count = sum(each.is_retiring for each in children.values()) if self._may_overlap else 0
-                missing = self._count - len(children) + retiring_count
-                for _ in range(min(missing, CHILDREN_PER_PROCESS_MAX * self._count - len(children))):
-                    child = Child(self._program, self._suspects, self._add_suspects)
-                    children[asyncio.create_task(child.watch())] = child
-                    if retiring_count:
-                        self._successors.add(child)
+                self._start_children()
             await self._pause()
+
+    def _start_children(self) -> None:
+        children = self._children
+        retiring_count = sum(each.is_retiring for each in children.values()) if self._may_overlap else 0
+        missing = self._count - len(children) + retiring_count
+        room = CHILDREN_PER_PROCESS_MAX * self._count - len(children)
+        if missing > room and not self._is_full:
+            log.warning("No process can start, because %d that are being replaced still have jobs.", retiring_count)
+        self._is_full = missing > room
+        for _ in range(min(missing, room)):
+            child = Child(self._program, self._history)
+            children[asyncio.create_task(child.watch())] = child
+            if retiring_count:
+                self._successors.add(child)
 
     def _is_interrupted(self) -> bool:
         return self._signals.has_come or self._has_changed.is_set()
@@ -117,19 +125,24 @@ class Supervisor:
         children = self._children.values()
         self._handles_hangup |= any(each.handles_hangup for each in children)
         while self._other_signals:
-            if (number := self._other_signals.popleft()) != HANGUP:
-                receivers = list(children)
-            else:
-                receivers = [each for each in children if each.handles_hangup]
-                if not self._handles_hangup and not self._signals.has_come:
-                    self._signals(number, None)
-            for each in receivers:
-                each.pass_on(number)
+            if (number := self._other_signals.popleft()) == SUSPEND:
+                self._suspend(number)
+            elif number != HANGUP or self._handles_hangup:
+                for each in children:
+                    if number != HANGUP or each.handles_hangup:
+                        each.pass_on(number)
+            elif not self._signals.has_come:
+                self._signals(number, None)
 
-    def _add_suspects(self, suspects: list[Suspect]) -> None:
-        self._suspects |= dict.fromkeys(suspects)
-        for oldest in list(self._suspects)[:-SUSPECTS_MAX]:
-            del self._suspects[oldest]
+    def _suspend(self, number: int) -> None:
+        """Ctrl-Z reaches only this process, because each child has a session of its own."""
+        for child in self._children.values():
+            child.set_suspended(is_suspended=True)
+        handler = signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+        signal.signal(number, handler)
+        for child in self._children.values():
+            child.set_suspended(is_suspended=False)
 
     @contextmanager
     def _watching_files(self) -> Iterator[None]:
@@ -153,7 +166,8 @@ class Supervisor:
 
         def watch() -> None:
             for changes in batches:
-                if any(is_python(*each) for each in changes):
+                if any(is_python(*each) for each in changes) and not self._has_changed.is_set():
+                    log.info("A file has changed, so the workers stop and start again.")
                     self._has_changed.set()
 
         logging.getLogger("watchfiles").setLevel(logging.WARNING)

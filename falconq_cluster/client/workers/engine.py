@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import math
 import time
@@ -55,7 +56,7 @@ GATHER_S = 0.003
 """How long finished handlers wait for the others, which is about the time of one request. Without this wait, fast
 handlers split their batch into ever smaller pulls and acks."""
 COLLECT_S = 0.001
-"""While handlers have a stock of jobs, their outcomes are collected this often, since each switch of threads is costly."""
+"""While handlers have a stock of jobs, their outcomes are collected this often, since a switch of threads is costly."""
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""
 SETTLE_S = 2.0
@@ -138,6 +139,8 @@ class Engine:
         )
 
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._context = contextvars.copy_context()
+        """What a handler's thread asks of the engine runs in this context, and not in that of its job."""
         self._unfinished: dict[str, float] = {}
         """The jobs that wait for a handler, run or are being forwarded: their lease ids, and since when."""
         self._forwards: set[asyncio.Task[None]] = set()
@@ -192,7 +195,7 @@ class Engine:
     def _call(self, function: Callable[[], object]) -> None:
         if self._loop is not None:
             with suppress(RuntimeError):  # The loop is closed, so the run is over.
-                self._loop.call_soon_threadsafe(function)
+                self._loop.call_soon_threadsafe(function, context=self._context)
 
     async def run(self) -> None:
         """Raises: ProblemError for an error that a retry can't fix, and HandlersStuck."""
@@ -356,7 +359,7 @@ class Engine:
     async def _run_alone(self, job: Job) -> None:
         """Waits until the process holds no other lease, and keeps it so until the job has ended."""
         host, deadline = self._host, time.monotonic() + ALONE_WAIT_S
-        text = "Message %s of topic %s runs alone, because a process may have died or frozen of it."
+        text = "Message %s of topic %s runs alone, because it may have crashed or frozen a process."
         log.warning(text, job.id, self._source.topic)
         host.is_isolating = True
         try:
@@ -576,15 +579,21 @@ class Engine:
             self._sweeper.sweep()
             if due := self.watch.take_ended():
                 self._ended(due)
-            # This comes before the look, because handlers that were just cancelled have had no time to end.
-            if not self.runner.is_stopped and (stuck := self.watch.stuck()) is not None:
-                log.error("The worker stops, because %s.", stuck)
-                self.stuck = stuck
-                self.stop()
-            if due := self.watch.look():
+            self._stop_if_stuck()  # This comes before the look, since handlers need time to end once cancelled.
+            due = self.watch.look()
+            if self.watch.is_starved:
+                self._stop_if_stuck()  # The job that is released must not return to the same pool.
+            if due:
                 self._ended(due)
             if self.runner.is_stopped:
                 self._has_moved.set()  # A stop waits for the clock too, and for other engines.
+
+    def _stop_if_stuck(self) -> None:
+        if not self.runner.is_stopped and (stuck := self.watch.stuck()) is not None:
+            fate = " in this process, which will be replaced" if self._host.is_supervised else ""
+            log.error("The worker stops%s, because %s.", fate, stuck)
+            self.stuck = stuck
+            self.stop()
 
     # Keeping leases.
 
@@ -679,7 +688,7 @@ class Engine:
         """Cancels the handlers that still run, and releases their jobs, unless a supervisor must end their work."""
         if running := self.runner.running.copy().values():
             why = "must end now" if self._is_aborted else f"has waited for its stop_s of {self.stop_s:g} s"
-            text = "The worker of topic %s %s, and releases %s."
+            text = "The worker of topic %s %s, and releases what still runs: %s."
             log.warning(text, self._source.topic, why, self.watch.described(running))
         for each in running:
             self.watch.give_up(each, Released())

@@ -1,26 +1,26 @@
-"""Follows the work that an `async` handler hands to threads, pools, subprocesses and other tasks.
+"""Follows the work that a handler hands to pools, and an `async` one also to threads, subprocesses and other tasks.
 
-Cancelling a task does not end such work, so the end of the task is not the end of its job. `asyncio.to_thread`,
-Django's `sync_to_async`, `asyncio.create_subprocess_exec` and `asyncio.create_task` all pass through a few methods of
-the loop. These are wrapped, and behave as before for a caller that is not part of a job. AnyIO's threads bypass the
-loop, and are recognised by the context in which they run.
+Such work outlasts the wait for it, so the end of the handler is not the end of its job. It all passes through the
+`submit` of a pool, or through a few methods of the event loop. These are wrapped, and behave as before for a caller
+that is not part of a job. AnyIO's threads bypass both, and are recognised by the context in which they run.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
-from concurrent.futures import CancelledError, Executor, Future
+from concurrent.futures import Executor, Future
 from contextvars import Context, ContextVar
-from functools import partial
+from functools import cache, partial, wraps
 from itertools import pairwise
 from typing import Any
 
 Offload = Future[Any] | asyncio.Task[Any] | asyncio.SubprocessTransport
 Offloads = dict[Offload, Executor | None]
-"""The calls, tasks and subprocesses of one job. Each call has its pool, which is None for the loop's default one."""
+"""The calls, tasks and subprocesses of one job. Each call has its pool."""
 
 current: ContextVar[Offloads | None] = ContextVar("falconq_offloads", default=None)
 
@@ -29,8 +29,20 @@ class Common(Offloads):
     """The offloads of all jobs of a worker. They omit tasks, since one that a library keeps would delay a stop."""
 
 
+@cache
+def follow_pools() -> None:
+    """Makes the standard library's pools add to the `current` offloads."""
+
+    def followed(submit: Callable[..., Future[Any]]) -> Callable[..., Future[Any]]:
+        return wraps(submit)(lambda pool, /, *args, **kwargs: _add(submit(pool, *args, **kwargs), pool))
+
+    for kind in (concurrent.futures.ThreadPoolExecutor, concurrent.futures.ProcessPoolExecutor):
+        kind.submit = followed(kind.submit)  # type: ignore[method-assign]
+
+
 def follow(loop: asyncio.AbstractEventLoop, *, with_tasks: bool) -> None:
     """Makes the loop add to the `current` offloads. It may be called again for the same loop."""
+    follow_pools()
     wrappers: dict[str, Callable[..., Any]] = {
         "run_in_executor": _run_in_executor,
         "subprocess_exec": _start_process,
@@ -49,10 +61,10 @@ def task_creator(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task[
     return create.args[0] if getattr(create, "func", None) is _create_task else create  # type: ignore[no-any-return]
 
 
-def have_ended(offloads: Offloads) -> bool:
-    """Cancels the calls that have not started, and returns whether nothing runs any more."""
-    ended = [(isinstance(each, Future) and each.cancel()) or _is_done(each) for each in offloads.copy()]
-    return all(ended) and not _is_in_anyio(offloads)
+def have_ended(offloads: Offloads, *, with_tasks: bool = True) -> bool:
+    """Returns whether nothing runs any more, or waits to do so."""
+    counted = [each for each in offloads.copy() if with_tasks or not isinstance(each, asyncio.Task)]
+    return all(map(_is_done, counted)) and not _is_in_anyio(offloads)
 
 
 def _is_in_anyio(offloads: Offloads) -> bool:
@@ -78,38 +90,25 @@ def _is_done(offload: Offload) -> bool:
     return offload.done() if isinstance(offload, Future | asyncio.Task) else offload.get_returncode() is not None
 
 
-def _add(offloads: Offloads, call: Future[Any], pool: Executor | None) -> Future[Any]:
-    offloads[call] = pool
-    call.add_done_callback(offloads.pop)
+def _add(call: Future[Any], pool: Executor) -> Future[Any]:
+    if (offloads := current.get()) is not None:
+        offloads[call] = pool
+        call.add_done_callback(lambda done: offloads.pop(done, None))
     return call
 
 
 class _FollowedPool(Executor):
-    def __init__(self, pool: Executor, offloads: Offloads) -> None:
-        self._pool, self._offloads = pool, offloads
+    """Stands for a pool that may have a `submit` of its own."""
+
+    def __init__(self, pool: Executor) -> None:
+        self._pool = pool
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        return _add(self._offloads, self._pool.submit(fn, *args, **kwargs), self._pool)
+        return _add(self._pool.submit(fn, *args, **kwargs), self._pool)
 
 
 def _run_in_executor(run: Callable[..., Any], executor: Executor | None, func: Callable[..., Any], *args: Any) -> Any:
-    if (offloads := current.get()) is None:
-        return run(executor, func, *args)
-    if executor is not None:
-        return run(_FollowedPool(executor, offloads), func, *args)
-    call = _add(offloads, Future(), None)  # The loop does not show its default pool, or the futures of that pool.
-
-    def called() -> Any:
-        if not call.set_running_or_notify_cancel():
-            raise CancelledError
-        try:
-            return func(*args)
-        finally:
-            call.set_result(None)
-
-    result = run(None, called)
-    result.add_done_callback(lambda _: call.cancel())
-    return result
+    return run(executor if executor is None or current.get() is None else _FollowedPool(executor), func, *args)
 
 
 def _create_task(create: Callable[..., asyncio.Task[Any]], *args: Any, **kwargs: Any) -> asyncio.Task[Any]:

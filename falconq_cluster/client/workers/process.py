@@ -105,7 +105,7 @@ def _exit_if_stuck(engines: Sequence[Engine], *, is_ending: bool) -> None:
         return any(engine.runner.can_cancel and engine.runner.lost for engine in engines)
 
     def has_work() -> bool:
-        return any(not engine.runner.has_ended(each.running) for engine in engines for each in engine.watch.given_up)
+        return any(engine.watch.has_work for engine in engines)
 
     if has_tasks():
         time.sleep(LAST_CHANCE_S)

@@ -22,8 +22,8 @@ import time
 import traceback
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from queue import SimpleQueue
 from types import FrameType
@@ -34,13 +34,17 @@ from falconq_cluster.client.workers import offloads
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Work, jobs_of
 from falconq_cluster.client.workers.offloads import Offloads
-from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.client.workers.outcomes import Failed, Released
 from falconq_cluster.client.workers.signals import StopSignals
+
+TASKS_S = 2.0
+"""How long a failure waits for the tasks that its handler has left. They may be a library's, and never end."""
+LOOK_S = 0.02
 
 Ended = tuple[Work, BaseException | None]
 """The work, and the exception of its handler if there was one."""
 Running = tuple[Work, float, Any, Offloads]
-"""The work, the monotonic time of its start, the id of its thread or its task, and what that task has offloaded."""
+"""The work, the monotonic time of its start, the id of its thread or its task, and what it has offloaded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,6 +75,11 @@ class Runner(ABC):
         """The calls in progress, by the `id` of their work."""
         self.lost: set[int] = set()
         """The same ids of the calls that were abandoned and have not ended."""
+        self.held: dict[int, Failed] = {}
+        """The failures of the calls that count as running only because of their offloads, by the same ids."""
+        self.leftovers: dict[int, Offloads] = {}
+        """The offloads of calls that have their outcome, by their own `id`. Whoever reads it removes the ended ones."""
+        self._has_time_limit = duty.has_time_limit
         self.is_stopped = False
         """Whether waiting work must not start any more."""
         self._ended: deque[Ended] = deque()
@@ -160,6 +169,25 @@ class Runner(ABC):
             _exit_as_by(raised)
         return self._conclude(work, _as_outcome(raised))
 
+    def _waits_for_offloads(self, work: Work, error: BaseException | None, own: Offloads) -> Generator[float]:
+        """Yields the pauses until a call that has a time limit may end.
+
+        A handler with a timeout of its own fails while its work goes on. That must not meet the retry, so the call
+        lasts until the work has ended, or is given up at its time limit. That needs a supervisor, which can end it.
+        """
+        key, failed_at = id(work), time.monotonic()
+        if isinstance(error, Failed) and self._host.is_supervised:
+            self.held[key] = error
+            try:
+                while key in self.running:
+                    if offloads.have_ended(own, with_tasks=time.monotonic() - failed_at < TASKS_S):
+                        break
+                    yield LOOK_S
+            finally:
+                del self.held[key]
+        if own:
+            self.leftovers[id(own)] = own
+
     def _end(self, work: Work, error: BaseException | None) -> bool:
         """Reports the result of a call, unless it was abandoned. Returns whether it did."""
         is_wanted = self.running.pop(id(work), None) is not None
@@ -189,6 +217,8 @@ class Threads(Runner):
         self._unstarted: deque[None] = deque([None] * duty.count)
         """These two are counters that threads can lower without a lock."""
         self._is_thread_called = False
+        if duty.has_time_limit:
+            offloads.follow_pools()
 
     def close(self) -> None:
         super().close()
@@ -220,7 +250,6 @@ class Threads(Runner):
 
     def _serve(self) -> None:
         thread_id = threading.get_ident()
-        no_offloads: Offloads = {}
         while self._calls.get():
             self._is_thread_called = False
             while not self.is_stopped:
@@ -230,15 +259,22 @@ class Threads(Runner):
                     break
                 now = time.monotonic()
                 self._host.started(work, now)
-                self.running[id(work)] = work, now, thread_id, no_offloads
-                if not self._end(work, self._context.copy().run(self._outcome_of, work)):
+                own: Offloads = {}
+                self.running[id(work)] = work, now, thread_id, own
+                error = self._context.copy().run(self._outcome_of, work, own)
+                if (own or error is not None) and self._has_time_limit:
+                    for pause_s in self._waits_for_offloads(work, error, own):
+                        time.sleep(pause_s)
+                if not self._end(work, error):
                     return
                 del work
             self._idle.append(None)
         self._calls.put(False)
 
-    def _outcome_of(self, work: Work) -> Exception | None:
+    def _outcome_of(self, work: Work, own: Offloads) -> Exception | None:
         try:
+            if self._has_time_limit:
+                offloads.current.set(own)
             if not self._is_thread_called:
                 self._call()
             self._handle(work)
@@ -355,6 +391,8 @@ class Tasks(Runner):
                 raise
             error = self._failure(work, raised)
         finally:
+            if self._has_time_limit and (own or error is not None):
+                await _pause(self._waits_for_offloads(work, error, own))
             if self._end(work, error):
                 self._leave(task)
 
@@ -362,6 +400,13 @@ class Tasks(Runner):
         self._tasks.discard(task)
         if self.waiting and not self.is_stopped:
             self._start_task()
+
+
+async def _pause(pauses: Generator[float]) -> None:
+    """A cancellation only ends the wait, since the handler's outcome is known."""
+    with closing(pauses), suppress(asyncio.CancelledError):
+        for pause_s in pauses:
+            await asyncio.sleep(pause_s)
 
 
 def _as_outcome(raised: BaseException) -> Exception:

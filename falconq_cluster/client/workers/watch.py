@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterable
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import PurePath
 from traceback import StackSummary
@@ -59,8 +60,8 @@ class Watch:
         self.given_up: list[GivenUp] = []
         self._warned: dict[int, tuple[float, float]] = {}
         """The calls that were logged, by the `id` of their work: their start, and when to log them again."""
-        self._is_starved = False
-        """Whether a job has waited in vain for a pool that calls which were given up occupy."""
+        self.is_starved = False
+        """Whether a job has waited in vain for a pool that the work of ended or given-up calls occupies."""
 
     @property
     def pending_count(self) -> int:
@@ -72,11 +73,21 @@ class Watch:
         """Whether an outcome is held back for a call that still has time to clean up."""
         return any(each.is_pending and time.monotonic() - each.at < CANCEL_S for each in self.given_up)
 
+    @property
+    def has_work(self) -> bool:
+        """Whether work goes on that nobody waits for, and that could keep the process alive."""
+        is_left = self.is_starved and any(self._runner.leftovers.copy().values())
+        return is_left or not all(self._runner.has_ended(each.running) for each in self.given_up)
+
     def look(self) -> list[Ended]:
         """Gives up the calls that have reached their time limit, and returns the outcomes that are now due."""
         now, limit_s = time.monotonic(), self._options.time_limit_s
         running = self._runner.running.copy()
         self._log_long(running, now)
+        leftovers = self._runner.leftovers
+        for key, each in leftovers.copy().items():
+            if not any(isinstance(one, Future) and not one.done() for one in each.copy()):
+                del leftovers[key]
         due: list[Ended] = []
         if limit_s is not None and running:
             is_blocked = self._runner.blocked_s() > limit_s / 2
@@ -121,17 +132,18 @@ class Watch:
     def stuck(self) -> HandlersStuck | None:
         """Returns the error if the worker can't or shouldn't go on in this process."""
         count, of_topic = len(self.given_up), f"of topic {self._topic}"
+        if self.is_starved:
+            return HandlersStuck(f"calls that handlers {of_topic} have left behind fill a pool")
         if not count:
             return None
         waited_s = time.monotonic() - self.given_up[0].at
         if self._host.is_supervised:
-            name = _named(self.given_up[0].running[0])
+            culprit = next((each for each in self.given_up if isinstance(each.outcome, Failed)), self.given_up[0])
+            name = _named(culprit.running[0])
             is_over = waited_s > CANCEL_S
             return HandlersStuck(f"the work of {name} {of_topic} goes on after its time limit") if is_over else None
         if count > self._options.concurrency:
             return HandlersStuck(f"{count} handlers {of_topic} still run after their time limit")
-        if self._is_starved:
-            return HandlersStuck(f"calls that handlers {of_topic} have left after their time limit fill a pool")
         if min(self._runner.blocked_s(), waited_s) > max(self._options.time_limit_s or 0, BLOCKED_S_MIN):
             return HandlersStuck(f"the event loop of the handlers {of_topic} stays blocked")
         return None
@@ -163,15 +175,21 @@ class Watch:
         """Fails a call that has reached its time limit, or releases it if another job has held it up."""
         runner, name, limit_s = self._runner, _named(running[0]), self._options.time_limit_s or 0
         lost = [each.running for each in self.given_up]
-        is_starved = any(waits_behind(running[3], each[3]) for each in lost)
+        left = [*(each[3] for each in lost), *runner.leftovers.copy().values()]
+        is_starved = any(waits_behind(running[3], each) for each in left)
         is_shut_out = (
             is_blocked and not runner.is_executing(running) and any(map(runner.is_executing, [*neighbours, *lost]))
         )
-        self._is_starved |= is_starved
+        self.is_starved |= is_starved
         if is_starved or is_shut_out:
             if self.give_up(running, Released()):
                 text = "The worker of topic %s releases %s at its time limit, because another job has blocked its %s."
                 log.warning(text, self._topic, name, "pool" if is_starved else "event loop")
+            return
+        if (failure := runner.held.get(id(running[0]))) is not None:
+            text = f"{failure}; the handler has left work that exceeded its time limit of {limit_s:g} s"
+            if self.give_up(running, Failed(text, traceback=failure.traceback)):
+                log.error("The work that %s of topic %s has left exceeded its time limit.", name, self._topic)
             return
         stack = runner.stack(running)
         if self.give_up(running, time_limit_failure(limit_s, _frames(stack))):

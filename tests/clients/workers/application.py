@@ -16,7 +16,8 @@ import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
+from contextlib import suppress
 from fractions import Fraction
 from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
@@ -26,6 +27,7 @@ from falconq_cluster.client import AsyncClient, Client, Spread
 THREADS = ThreadPoolExecutor(2)
 PROCESSES = ProcessPoolExecutor(1)
 LEAKED = []
+SHARED_LOCK = threading.Lock()
 SLEEPER = ("sleep", "3600")
 
 
@@ -85,6 +87,17 @@ def fork():
     assert os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1]) == 3
 
 
+def with_shared_lock(function):
+    with SHARED_LOCK:
+        function()
+
+
+def heed(job):
+    call = THREADS.submit(in_lock)
+    while not job.is_cancelled:
+        wait([call], 0.02)
+
+
 def act(kind, lock):
     actions = {
         "socket": in_socket,
@@ -100,6 +113,10 @@ def act(kind, lock):
         "detach and freeze": lambda: (detach(lock), wait_for_gate(), note("frozen", "yes"), in_expression()),
         "share memory": share_memory,
         "fork": fork,
+        "own timeout": lambda: THREADS.submit(in_lock).result(0.05),
+        "hang with the lock": lambda: with_shared_lock(in_lock),
+        "use the lock": lambda: with_shared_lock(int),
+        "segfault": lambda: ctypes.string_at(0),
         "print": lambda: print("printed"),
         "hold": hold,
         "gate": wait_for_gate,
@@ -114,8 +131,10 @@ def act(kind, lock):
 
 def handle(job):
     lock = begin(job)
+    if job.message == "heed":
+        return heed(job)
     act(job.message, lock)
-    os.close(lock)
+    return os.close(lock)
 
 
 async def handle_async(job):
@@ -126,6 +145,16 @@ async def handle_async(job):
         from anyio import to_thread  # noqa: PLC0415 (libraries import it late too)
 
         await to_thread.run_sync(in_lock)
+    elif job.message == "own timeout":
+        await asyncio.wait_for(asyncio.to_thread(in_lock), 0.05)
+    elif job.message == "submit":
+        await asyncio.wrap_future(THREADS.submit(in_lock))
+    elif job.message == "leave a thread":
+        with suppress(TimeoutError):
+            await asyncio.wait_for(loop.run_in_executor(THREADS, in_lock), 0.05)
+    elif job.message == "use pool":
+        fcntl.flock(lock, fcntl.LOCK_UN)  # Its wait is cancelled, and leaves no work.
+        await loop.run_in_executor(THREADS, int)
     elif job.message == "task":
         await asyncio.wait([asyncio.create_task(asyncio.sleep(3600))])
     elif job.message == "pool":

@@ -6,6 +6,7 @@ import os
 import secrets
 import shutil
 import signal
+import sys
 from collections import Counter
 from pathlib import Path
 
@@ -69,7 +70,11 @@ def test_handlers_that_hang_among_a_thousand_sound_jobs_harm_none_and_leave_noth
 
 
 @pytest.mark.parametrize(
-    ("kind", "hang"), [("threads", "lock"), *(("tasks", each) for each in ("to_thread", "anyio", "task"))]
+    ("kind", "hang"),
+    [
+        *(("threads", each) for each in ("lock", "own timeout", "heed")),
+        *(("tasks", each) for each in ("to_thread", "own timeout", "submit", "anyio", "task")),
+    ],
 )
 def test_a_key_keeps_its_order_when_a_job_outlasts_its_time_limit(site, kind, hang):
     site.client.put_topic(site.topic, AT_ONCE | {"maxDeliveries": 2})
@@ -79,6 +84,37 @@ def test_a_key_keeps_its_order_when_a_job_outlasts_its_time_limit(site, kind, ha
     site.wait_until_settled(1)
     site.stop(process)
     assert [each[:2] for each in site.starts()] == [[1, 1], [hang, 1], [hang, 2], [2, 1]]
+
+
+def test_jobs_that_wait_for_the_lock_of_a_hung_job_count_no_failure(site):
+    site.client.publish(site.topic, "hang with the lock")
+    process = site.start("threads", time_limit_s=LIMIT_S, stop_s=3600)
+    site.wait_for_starts(1)
+    site.client.publish_batch(site.topic, ["use the lock"] * 5)
+    site.wait_until_settled(1)
+    site.stop(process)
+    assert site.errors().keys() == {"hang with the lock"}
+
+
+def test_a_pool_that_successful_jobs_have_filled_fails_no_job(site):
+    site.client.publish_batch(site.topic, ["leave a thread"] * 2)
+    process = site.start("tasks", time_limit_s=LIMIT_S)
+    site.wait_until_settled()
+    site.client.publish(site.topic, "use pool")
+    site.wait_until_settled()
+    site.stop(process)
+    assert site.errors() == {}
+
+
+def test_a_replacement_that_hangs_in_its_import_is_logged_and_not_live(site):
+    (site.folder / "slow.py").write_text("from application import *\nif Path('starts').exists(): wait_for_gate()")
+    site.client.publish(site.topic, 1)
+    process = site.start("slow:threads", "--max-jobs", "1")
+    site.wait_for_output("in wait_for_gate")
+    assert status(site.port, "/livez") == 503
+    (site.folder / "gate").touch()
+    site.wait_for("it has recovered", lambda: status(site.port, "/livez") == 200)
+    site.stop(process)
 
 
 def test_a_replacement_starts_while_the_other_jobs_finish_and_the_hung_one_keeps_its_lease(site):
@@ -202,8 +238,20 @@ def test_a_job_that_crashes_its_process_is_found_among_the_jobs_of_several_worke
     site.wait_until_settled(1)
     site.wait_until_settled(topic=other)
     site.stop(process)
-    assert site.errors() == {"crash": "the worker's process was ended by 'Killed'"}
+    assert site.errors() == {"crash": "the worker's process was ended by SIGKILL, which often means a lack of memory"}
     assert site.client.topic(other).dead_letter_count == 0
+
+
+def test_the_neighbours_of_a_crash_run_together_again_once_the_culprit_is_found(site):
+    site.client.publish_batch(site.topic, [NewMessage("gate", priority="low")] * 2)
+    process = site.start("threads", before=["sh", "-c", 'ulimit -c 0; exec "$0" "$@"'])
+    site.wait_for_starts(2)
+    site.client.publish(site.topic, "segfault", priority="high")
+    site.wait_for("both run beside each other", lambda: site.errors() and len(site.starts()) == 6)
+    (site.folder / "gate").touch()
+    site.wait_until_settled(1)
+    site.stop(process)
+    assert "in string_at" in site.read("output")
 
 
 def test_a_detached_subprocess_does_not_outlive_the_crash_of_its_job(site):
@@ -267,6 +315,7 @@ def test_a_process_that_uses_too_much_memory_is_replaced_and_its_jobs_may_outlas
     site.wait_for_starts(2)
     site.client.publish(site.topic, "leak")
     site.wait_for_output("another will replace it")
+    site.wait_for("it is not ready", lambda: status(site.port, "/readyz") == 503)
     site.client.publish(site.topic, 2)
     (site.folder / "gate").touch()
     site.wait_until_settled()
@@ -310,6 +359,20 @@ def test_a_hangup_stops_the_command_after_its_jobs_and_other_signals_do_nothing(
     (site.folder / "gate").touch()
     assert process.wait(DEADLINE_SECONDS) == 0
     site.wait_until_settled()
+
+
+def test_ctrl_z_suspends_the_children_too(site):
+    as_job = "import os, signal, sys; os.setpgid(0, 0); signal.signal(signal.SIGTSTP, signal.SIG_DFL); "
+    site.client.publish(site.topic, 1)
+    process = site.start("threads", before=[sys.executable, "-c", as_job + "os.execv(sys.argv[1], sys.argv[1:])"])
+    site.wait_for_starts(1)
+    process.send_signal(signal.SIGTSTP)
+    states = [Path(f"/proc/{each}/status") for each in (process.pid, site.starts()[0][2])]
+    site.wait_for("both are stopped", lambda: all("T (stopped)" in each.read_text() for each in states))
+    process.send_signal(signal.SIGCONT)
+    site.client.publish(site.topic, 2)
+    site.wait_until_settled()
+    site.stop(process)
 
 
 def test_the_signals_that_an_application_handles_reach_each_of_its_processes(site):

@@ -238,7 +238,7 @@ export class Run<T> {
     const { signal } = this.#stopped;
     const { id } = job.delivery;
     this.#options.logger.warn(
-      `Message ${id} of ${this.#queue.name} runs alone, because a process may have died of it.`,
+      `Message ${id} of ${this.#queue.name} runs alone, because it may have crashed a process.`,
     );
     const endsAt = performance.now() + ALONE_WAIT_MS;
     while ([...runs].some(({ isBusy }) => isBusy) && !signal.aborted && performance.now() < endsAt) {
