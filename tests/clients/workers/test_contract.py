@@ -230,6 +230,7 @@ def test_a_worker_whose_handlers_have_left_too_many_calls_in_a_pool_ends_its_pro
     stage.publish(["offload"], count=10)
     worker = stage.start(concurrency=1, timeLimitMs=200)
     assert worker.exit_code() != 0
+    assert worker.logged("The worker stops")
     assert stage.consumer().in_flight == 0
 
 

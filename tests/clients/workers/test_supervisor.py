@@ -86,14 +86,17 @@ def test_a_key_keeps_its_order_when_a_job_outlasts_its_time_limit(site, kind, ha
     assert [each[:2] for each in site.starts()] == [[1, 1], [hang, 1], [hang, 2], [2, 1]]
 
 
-def test_jobs_that_wait_for_the_lock_of_a_hung_job_count_no_failure(site):
-    site.client.publish(site.topic, "hang with the lock")
+@pytest.mark.parametrize(
+    ("hang", "sound"), [("hang with the lock", "use the lock"), ("process pool", "use process pool")]
+)
+def test_jobs_that_wait_for_the_lock_or_pool_of_a_hung_job_count_no_failure(site, hang, sound):
+    site.client.publish(site.topic, hang)
     process = site.start("threads", time_limit_s=LIMIT_S, stop_s=3600)
     site.wait_for_starts(1)
-    site.client.publish_batch(site.topic, ["use the lock"] * 5)
+    site.client.publish_batch(site.topic, [sound] * 5)
     site.wait_until_settled(1)
     site.stop(process)
-    assert site.errors().keys() == {"hang with the lock"}
+    assert site.errors().keys() == {hang}
 
 
 def test_a_pool_that_successful_jobs_have_filled_fails_no_job(site):
