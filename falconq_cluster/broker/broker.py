@@ -13,13 +13,13 @@ from functools import partial
 from itertools import islice
 from typing import TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
 from falconq_cluster.broker.api.deliveries import IN_FLIGHT_FULL, Deliveries
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, JobSteps, LookupRequest, MessageId
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
@@ -44,6 +44,7 @@ from falconq_cluster.broker.jobs.lists import JobLists
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.search import Search
 from falconq_cluster.broker.jobs.selections import Selections
+from falconq_cluster.broker.jobs.steps import StepLookups
 from falconq_cluster.broker.jobs.waits import JobWaits
 from falconq_cluster.broker.messages import Messages
 from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
@@ -63,10 +64,17 @@ from falconq_cluster.machine.commands.consumers import (
     PauseConsumer,
     Redriven,
 )
-from falconq_cluster.machine.commands.deliver import AckAndAppend, AckAndAppendKept, LeaseSettled
-from falconq_cluster.machine.commands.topics import DeleteTopic, Purge, Purged, PurgeWithDelayed, SetTopic, TopicSet
+from falconq_cluster.machine.commands.deliver import AckAndAppend, AckAndAppendKept, ForwardJobs, LeaseSettled
+from falconq_cluster.machine.commands.topics import (
+    DeleteOutcomes,
+    DeleteTopic,
+    Purge,
+    Purged,
+    PurgeWithDelayed,
+    SetTopic,
+    TopicSet,
+)
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
-from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
 
@@ -92,6 +100,7 @@ class Broker:
         self._messages = Messages(engine, self._waits, search)
         self.job_waits = JobWaits(engine)
         self._lookups = Lookups(engine, self._waits, search, self.job_waits, self.responses, self.confirm_read)
+        self._steps = StepLookups(engine, self._waits, self._lookups, self.confirm_read)
         self.jobs = JobLists(engine, self._waits)
         self.selections = Selections(engine, self._waits, self.confirm_read)
         self.schedules = Schedules(engine, self._waits, self.confirm_read)
@@ -208,6 +217,9 @@ class Broker:
         self._settler.settle(request, partial(_resolve, future))
         return future
 
+    def count_left_out_result(self) -> None:
+        self._engine.metrics.left_out_result_count += 1
+
     async def forward(
         self, request: ForwardRequest, *, account: Account | None = None, deadline_ms: int
     ) -> PublishResult:
@@ -216,6 +228,9 @@ class Broker:
 
         def wrap(append: AppendMany) -> AckAndAppend:
             fields = NO_DEADLINE, request.topic, request.consumer, leases
+            if self._engine.views().version >= ForwardJobs.since:
+                kept = AppendManyKept(**{"keeps_ms": [0] * len(append.parts)} | asdict(append))
+                return ForwardJobs(*fields, kept, self.workers.names(*fields[1:3], (each[2] for each in leases)))
             return (
                 AckAndAppendKept(*fields, append)
                 if isinstance(append, AppendManyKept)
@@ -253,6 +268,10 @@ class Broker:
     async def look_up_job(self, request: LookupRequest) -> JobLookup:
         """Returns a message and what has become of its job, if need be after waiting for the job's end."""
         return await self._lookups.look_up(request)
+
+    async def look_up_steps(self, request: LookupRequest, check_topic: Callable[[str], None]) -> JobSteps:
+        """Returns a job with all its later steps, if need be after waiting for their end."""
+        return await self._steps.look_up(request, check_topic)
 
     async def change_message(self, request: ChangeRequest) -> JobLookup:
         """Updates a message that was never delivered; returns it as it is when the update is applied."""
@@ -300,6 +319,12 @@ class Broker:
         """Removes all messages of the topic, for every consumer. Delayed messages stay unless `delayed` is set."""
         outcome = await self._waits.outcome((PurgeWithDelayed if delayed else Purge)(NO_DEADLINE, topic), deadline_ms)
         return TopicPurge(accepted(outcome, Purged).count, outcome.index)
+
+    async def delete_outcomes(self, topic: str, *, deadline_ms: int) -> int:
+        """Begins to delete the outcomes of the topic's jobs that have ended; returns the log index of that."""
+        outcome = await self._waits.outcome(DeleteOutcomes(NO_DEADLINE, topic), deadline_ms)
+        accepted(outcome, Done)
+        return outcome.index
 
     async def topic(self, topic: str) -> TopicInfo:
         """The topic's settings on this node, whose state is refreshed first if the topic is missing there."""
@@ -399,11 +424,6 @@ class Broker:
         """What the consumer's workers hold. Raises: FalconQError (topic_not_found, consumer_not_found)."""
         await self.consumer(topic, consumer)
         return self._engine.views().consumers.leases(topic, consumer, self._engine.raft.elapsed_ms())
-
-    async def keys(self, topic: str, consumer: str, limit: int) -> KeysView:
-        """The consumer's keys with the largest backlog. Raises: FalconQError (topic_not_found, consumer_not_found)."""
-        await self.consumer(topic, consumer)
-        return self._engine.views().consumers.keys(topic, consumer, limit)
 
     async def dead_letters(self, request: DeadLettersRequest) -> DeadLetterPage:
         """Reads one page of the topic's dead letters on this node."""

@@ -28,6 +28,7 @@ from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redriven, RedriveToFailed
+from falconq_cluster.machine.format.records import read_headers
 from falconq_cluster.machine.operations.dead_letters import dead_letters as marks
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import dead_letter_topic
@@ -135,7 +136,7 @@ def _queue_page(views: Views, queue: TopicState, request: DeadLettersRequest, by
             return letters, last, read_count
         last, read_count = (message.offset, message.partition), read_count + 1
         bytes_left -= _size_of(message)
-        is_shown = shows_all or marks.source_queue_topic(marks.read_headers(message.headers)) == request.topic
+        is_shown = shows_all or marks.source_queue_topic(read_headers(message.headers)) == request.topic
         if is_shown and _is_wanted(request, message) and is_undeleted(views, queue, message):
             letters.append(replace(_letter(message, queue.config.levels), is_in_queue=True))
     return letters, None, read_count
@@ -146,7 +147,7 @@ def _is_wanted(request: DeadLettersRequest, message: DeliveredMessage) -> bool:
         return False
     if request.consumer is None and request.origin is None and not request.wanted.error:
         return True
-    headers = marks.read_headers(message.headers)
+    headers = read_headers(message.headers)
     return (
         request.consumer in (None, headers.get(marks.CONSUMER))
         and request.origin in (None, headers.get(marks.TOPIC))
@@ -159,13 +160,13 @@ def _size_of(message: DeadLetter | DeliveredMessage) -> int:
 
 
 def _letter(message: DeliveredMessage, levels: tuple[str, ...]) -> DeadLetter:
-    headers = marks.read_headers(message.headers)
+    headers = read_headers(message.headers)
     return DeadLetter(
         id=message.id,
         message=message.message,
         priority=levels[message.level],
         partition_key=message.key,
-        headers=marks.write_headers(marks.without_marks(headers)),
+        headers=marks.own_headers(message.headers),
         died_ms=message.timestamp_ms,
         reason=headers.get(marks.REASON),
         error=headers.get(marks.ERROR),
@@ -175,6 +176,7 @@ def _letter(message: DeliveredMessage, levels: tuple[str, ...]) -> DeadLetter:
         partition=_number(headers.get(marks.PARTITION)),
         offset=_number(headers.get(marks.OFFSET)),
         original_id=headers.get(marks.ID),
+        job_id=marks.job_id_of(headers.get(marks.ID, message.id), message.headers),
     )
 
 

@@ -54,6 +54,8 @@ class BrokerLimits:
     job_waits_max: int = _DEFAULTS.job_waits_max
     keep_outcome_ms_max: int = _DEFAULTS.keep_outcome_ms_max
     result_bytes_max: int = _DEFAULTS.result_bytes_max
+    progress_bytes_max: int = _DEFAULTS.progress_bytes_max
+    job_steps_max: int = _DEFAULTS.job_steps_max
     schedules_max: int = _DEFAULTS.schedules_max
     schedule_bytes_max: int = _DEFAULTS.schedule_bytes_max
     schedule_late_ms_max: int = _DEFAULTS.schedule_late_ms_max
@@ -146,6 +148,8 @@ class BrokerMetrics:
     overloaded_count: int = 0
     expired_message_count: int = 0
     """Leader: messages not delivered to a consumer because they had expired."""
+    left_out_result_count: int = 0
+    """Results without room: for a topic's limits on the leader, and else on the node of the acknowledgement."""
     dead_letter_count: int = 0
     """Messages dead-lettered while this node was the leader."""
     expired_consumer_count: int = 0

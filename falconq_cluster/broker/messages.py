@@ -34,7 +34,7 @@ from falconq_cluster.machine.commands.edit import (
     MessageChanged,
 )
 from falconq_cluster.machine.views.delivery_state import MessagePosition
-from falconq_cluster.machine.views.jobs import JobState, JobView
+from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class Messages:
         self._search = search
 
     async def change(self, request: ChangeRequest) -> JobLookup:
-        """Updates the message and returns it. A delay of 0 also retries its job now. Raises: FalconQError."""
+        """Updates the job's message and returns the job. A delay of 0 also retries it now. Raises: FalconQError."""
         topic, message, deadline_ms = request.topic, request.id, request.deadline_ms
         is_now = request.delay_ms == 0 or (
             request.due_ms is not None and request.due_ms <= self._engine.raft.log_time_ms()
@@ -80,13 +80,13 @@ class Messages:
         return report(self._engine, shown, self._follow(request.topic, request.id, position))
 
     async def _change(self, request: ChangeRequest) -> JobLookup:
-        def operation(position: MessagePosition) -> ChangeMessage:
+        def operation(current: MessageId, position: MessagePosition) -> ChangeMessage:
             levels = known_topic(self._engine.views(), request.topic).config.levels
             return ChangeMessage(
                 not_after_ms=NO_DEADLINE,
                 topic=request.topic,
-                log_index=request.id.log_index,
-                number=request.id.number,
+                log_index=current.log_index,
+                number=current.number,
                 partition=position.partition,
                 offset=position.offset,
                 level=-1 if request.priority is None else level_of(request.priority, levels),
@@ -94,28 +94,28 @@ class Messages:
                 delay_ms=-1 if request.delay_ms is None else request.delay_ms,
             )
 
-        def changed(outcome: ProposalResult) -> JobLookup:
+        def changed(current: MessageId, outcome: ProposalResult) -> JobLookup:
             result = accepted(outcome, MessageChanged)
             self._engine.metrics.changed_count += 1
             position = MessagePosition(result.partition, result.level, result.offset)
-            return replace(self._changed(request, position), index=outcome.index)
+            return replace(self._changed(replace(request, id=current), position), index=outcome.index)
 
         return await self._edit(request.topic, request.id, operation, changed, request.deadline_ms)
 
     async def cancel(self, topic: str, message: MessageId, *, deadline_ms: int) -> int:
         """Cancels the message; returns the log index from which on it is never delivered. Raises: FalconQError."""
 
-        def operation(position: MessagePosition) -> CancelMessage:
+        def operation(current: MessageId, position: MessagePosition) -> CancelMessage:
             return CancelMessage(
                 not_after_ms=NO_DEADLINE,
                 topic=topic,
-                log_index=message.log_index,
-                number=message.number,
+                log_index=current.log_index,
+                number=current.number,
                 partition=position.partition,
                 offset=position.offset,
             )
 
-        def cancelled(outcome: ProposalResult) -> int:
+        def cancelled(_current: MessageId, outcome: ProposalResult) -> int:
             accepted(outcome, Done)
             self._engine.metrics.cancelled_count += 1
             return outcome.index
@@ -140,8 +140,31 @@ class Messages:
         self,
         topic: str,
         message: MessageId,
-        operation: Callable[[MessagePosition], EditOperation],
-        done: Callable[[ProposalResult], T],
+        operation: Callable[[MessageId, MessagePosition], EditOperation],
+        done: Callable[[MessageId, ProposalResult], T],
+        deadline_ms: int,
+    ) -> T:
+        """Edits the message with this id, or else the one that a redrive has made of it. Raises: FalconQError."""
+        try:
+            return await self._edit_one(topic, message, operation, done, deadline_ms)
+        except FalconQError as error:
+            if error.code.code not in ("already_delivered", "message_not_found"):
+                raise
+            job = self._follow(topic, message, await self._search.find(topic, message, deadline_ms))
+            current = sorted({each.id for each in (job.consumers if job else ()) if each.status not in ENDED})
+            if current in ([], [str(message)]):
+                raise
+            if len(current) > 1:
+                text = f"the job was redriven, and goes on in {len(current)} messages; {_per_consumer(topic)}"
+                raise FalconQError("already_delivered", text) from error
+        return await self._edit_one(topic, MessageId.of(current[0]), operation, done, deadline_ms)
+
+    async def _edit_one(
+        self,
+        topic: str,
+        message: MessageId,
+        operation: Callable[[MessageId, MessagePosition], EditOperation],
+        done: Callable[[MessageId, ProposalResult], T],
         deadline_ms: int,
     ) -> T:
         """Proposes an operation on the message and returns what `done` makes of its outcome.
@@ -151,11 +174,11 @@ class Messages:
 
         async def propose() -> T | FalconQError:
             """Returns the machine's refusals instead of raising them: a stale state is not their cause."""
-            proposed = operation(await self._find(topic, message, deadline_ms))
+            proposed = operation(message, await self._find(topic, message, deadline_ms))
 
             def result_of(outcome: ProposalResult) -> T | FalconQError:
                 try:
-                    return done(outcome)
+                    return done(message, outcome)
                 except FalconQError as error:
                     return detached(error)
 
@@ -224,7 +247,10 @@ class Messages:
                 raise
             text = (
                 "the job was delivered, so it can't be changed or cancelled, and a consumer will retry it; "
-                'PATCH it with only {"delayMs": 0} to retry it now, or give it up with '
-                f"POST /v1/topics/{topic}/consumers/{{consumer}}/jobs/give-up"
+                f'PATCH it with only {{"delayMs": 0}} to retry it now, or {_per_consumer(topic)}'
             )
             raise FalconQError("already_delivered", text) from error
+
+
+def _per_consumer(topic: str) -> str:
+    return f"end it with POST /v1/topics/{topic}/consumers/{{consumer}}/jobs/cancel or …/jobs/give-up"

@@ -37,7 +37,7 @@ _SECTIONS = ("topics", "queues", _SET)
 _WRONG_SPACE = re.compile(r"""(?: *|[^#"']*[:,{\[] *)\xa0""")
 _JSON_SCALAR = re.compile(r"true|false|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _TAG = "tag:yaml.org,2002:"
-_CONVERTED_OF_SCHEDULES = ("everyMs", "ttlMs", "skipIfUnsettled", "partitionID")
+_CONVERTED_OF_SCHEDULES = ("everyMs", "ttlMs", "keepOutcomeMs", "skipIfUnsettled", "partitionID")
 _CONSUMER_EXAMPLE = "{start: latest, leaseMs: 1m}"
 
 

@@ -86,6 +86,13 @@ class JobsChanged(msgspec.Struct, frozen=True, gc=False):
     """This is the number in their ids, divided by `job_rows.PAGE_SIZE`."""
 
 
+class ResultsLeftOut(msgspec.Struct, frozen=True, gc=False):
+    """Jobs were acknowledged without their results, because the topic had no room for those."""
+
+    topic: str
+    count: int
+
+
 class ExpireApplied(msgspec.Struct, frozen=True, gc=False):
     """An Expire was applied."""
 
@@ -189,6 +196,7 @@ Event = (
     | KeysExpired
     | DeadLettered
     | JobsChanged
+    | ResultsLeftOut
     | ExpireApplied
     | LeftUndone
     | StreamReplaced

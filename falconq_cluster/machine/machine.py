@@ -31,7 +31,15 @@ from falconq_cluster.machine.commands.cluster import (
     Tick,
 )
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, Header, Result, decode_entry, read_command
-from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, PauseConsumer, Redrive, Seek, SetConsumer
+from falconq_cluster.machine.commands.consumers import (
+    DeleteConsumer,
+    Expire,
+    PauseConsumer,
+    Redrive,
+    Redriven,
+    Seek,
+    SetConsumer,
+)
 from falconq_cluster.machine.commands.deliver import (
     AckAndAppend,
     AckRanges,
@@ -43,7 +51,14 @@ from falconq_cluster.machine.commands.deliver import (
     Settle,
 )
 from falconq_cluster.machine.commands.directory import ChangeDirectory, CopyDirectory, DeleteForeign, PlaceFamily
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
+from falconq_cluster.machine.commands.edit import (
+    CancelMessage,
+    ChangeMessage,
+    RedriveFromQueue,
+    RedriveInOrder,
+    RedriveMessage,
+    RedrivenInOrder,
+)
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.commands.schedules import (
     DeleteSchedule,
@@ -56,6 +71,7 @@ from falconq_cluster.machine.commands.schedules import (
 from falconq_cluster.machine.commands.sqs import QueueCommand
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
+    DeleteOutcomes,
     DeleteTopic,
     DropOverflow,
     EraseDeleted,
@@ -79,7 +95,7 @@ from falconq_cluster.machine.operations.delayed.release import release_delayed
 from falconq_cluster.machine.operations.directory import manage_directory
 from falconq_cluster.machine.operations.edit import cancel_message, change_message
 from falconq_cluster.machine.operations.erasure import erase_deleted
-from falconq_cluster.machine.operations.forgetting import help_forgetting
+from falconq_cluster.machine.operations.forgetting import delete_outcomes, help_forgetting
 from falconq_cluster.machine.operations.gaps import remove_settled
 from falconq_cluster.machine.operations.homes import fence
 from falconq_cluster.machine.operations.ids import raise_ids
@@ -90,6 +106,7 @@ from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
 from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each, lease_pull, settle
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.overflow import drop_overflow
+from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
 from falconq_cluster.machine.operations.schedules import manage_schedule, rewind, run_due
@@ -362,6 +379,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return redrive_from_queue(tx, operation)
         case RedriveMessage():
             return redrive_message(tx, operation)
+        case RedriveInOrder():
+            return _redrive_in_order(tx, operation)
         case CreateToken() | RevokeToken():
             return manage_token(tx, operation)
         case ChangeDirectory() | PlaceFamily() | CopyDirectory() | DeleteForeign():
@@ -393,6 +412,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             drop_overflow(tx, operation)
         case Purge():
             return purge(tx, operation)
+        case DeleteOutcomes():
+            return delete_outcomes(tx, operation)
         case SetClockBack():
             return set_clock_back(tx, operation)
         case RaiseIds():
@@ -402,6 +423,19 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
         case _:
             assert_never(operation)
     return Done()
+
+
+def _redrive_in_order(tx: Transaction, operation: RedriveInOrder) -> RedrivenInOrder | Refused:
+    if tx.is_expired(operation.not_after_ms):
+        return refused_early(tx, operation.not_after_ms, operation.topic)
+    results: list[Redriven | Refused] = []
+    for each in operation.redrives:
+        result = _apply_operation(tx, each)
+        assert isinstance(result, Redriven | Refused)
+        if isinstance(result, Refused) and result.code == "overloaded":
+            break
+        results.append(result)
+    return RedrivenInOrder(results)
 
 
 def _open_origin(tx: Transaction, operation: OpenOrigin) -> None:

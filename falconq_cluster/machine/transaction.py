@@ -25,6 +25,7 @@ from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.versions import (
+    JOB_FACTS_VERSION,
     JOBS_VERSION,
     RELEASED_FIRST_VERSION,
     SINGLE_RECALL_VERSION,
@@ -192,6 +193,10 @@ class Transaction:
         return self.state.cluster.version >= JOBS_VERSION
 
     @property
+    def keeps_facts(self) -> bool:
+        return self.state.cluster.version >= JOB_FACTS_VERSION
+
+    @property
     def job_pages(self) -> JobPages:
         if self._job_pages is None:
             self._job_pages = JobPages(self.reader)
@@ -281,6 +286,22 @@ class Transaction:
         """Has the topic's row written at the end of the entry."""
         self._topics[topic.number] = topic
 
+    def count_outcomes(self, topic: TopicState, message_count: int, size_bytes: int) -> None:
+        """Adds to the topic's `OutcomeTotals`."""
+        old = topic.outcomes
+        topic.outcomes = rows.OutcomeTotals(old.message_count + message_count, old.size_bytes + size_bytes, old.next_ms)
+        self._topics[topic.number] = topic
+
+    def put_outcome(self, topic: TopicState, key: bytes, value: bytes | None) -> None:
+        """Writes or deletes a pair of a table in `keys.OF_OUTCOMES` that is no page, and counts its size."""
+        store = self.key_store.rows
+        if size := keys.counted_bytes(key, value) - keys.counted_bytes(key, store.get(key)):
+            self.count_outcomes(topic, 0, size)
+        if value is None:
+            store.delete(key)
+        else:
+            store.put(key, value)
+
     def partition_changed(self, topic: TopicState, partition: PartitionState) -> None:
         self._partitions[topic.number, partition.number] = partition
         topic.change_count += 1
@@ -306,12 +327,15 @@ class Transaction:
 
     def finish(self) -> None:
         """Checks the invariants, and adds the rows that were marked as changed to the changes."""
+        if self._job_pages is not None:
+            for change, counted_in, size in self._job_pages.changes():
+                self.changes.append(change)
+                if counted_in is not None and size:
+                    self.count_outcomes(counted_in, 0, size)
+            self.events += self._job_pages.announced
         for of in self._topics.values():
             if self.state.topics.get(of.name) is of:
                 self.put(keys.topic_key(of.name), of.row())
-        if self._job_pages is not None:
-            self.changes += self._job_pages.changes()
-            self.events += self._job_pages.announced
         for of, consumer in self._consumers.values():
             # The entry may have deleted it, or reused its name.
             if self.state.topics.get(of.name) is of and of.consumers.get(consumer.name) is consumer:

@@ -118,6 +118,18 @@ RAISED_IDS_VERSION = 11
 """Ids can be raised, so that a restored cluster or a family's new home issues none for the second time."""
 AGED_TURNS_VERSION = 11
 """With the policy `aged`, a key's turn stops at a message that is not the most overdue."""
+EXACT_DELAYS_VERSION = 11
+"""A step back of log time moves only the delays that were given while it was ahead, and its index is recorded."""
+EXPIRED_GAPS_VERSION = 11
+"""In a topic that needs room, expired and cancelled messages become gaps before a live one is dropped."""
+REVOKED_SECRETS_VERSION = 11
+"""The secrets of revoked tokens are remembered, and a token can be replaced in one step."""
+JOB_FACTS_VERSION = 11
+"""A job keeps its first id, and a kept one its key, tries and steps. It can have progress, and be cancelled running."""
+OUTCOME_ROOM_VERSION = 11
+"""Outcomes and histories count toward all limits of bytes and can be deleted, and tombstones soon become gaps."""
+READ_LETTERS_VERSION = 11
+"""A dead letter can be redriven or deleted although a consumer of its topic has received it."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:
@@ -137,11 +149,3 @@ def require_version(needed: int, current: int, awaited: Callable[[], list[str]])
             f"the cluster is at version {current}, but this request needs version {needed}; it is waiting for {names}"
         )
         raise FalconQError("operation_unknown", f"{text}; install this release on all nodes")
-
-
-EXACT_DELAYS_VERSION = 11
-"""A step back of log time moves only the delays that were given while it was ahead, and its index is recorded."""
-EXPIRED_GAPS_VERSION = 11
-"""In a topic that needs room, expired and cancelled messages become gaps before a live one is dropped."""
-REVOKED_SECRETS_VERSION = 11
-"""The secrets of revoked tokens are remembered, and a token can be replaced in one step."""

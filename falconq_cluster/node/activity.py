@@ -306,7 +306,7 @@ class Sampler:
                 published = accepted
         topic.number, topic.accepted = state.number, accepted
         shown.is_sqs_queue, shown.partitions = state.sqs is not None, len(state.partitions)
-        shown.stored, shown.stored_bytes = state.retained_count - state.tombstone_count, state.retained_bytes
+        shown.stored, shown.stored_bytes = state.retained_count - state.tombstone_count, state.stored_bytes
         counts = shown.dead_letter_counts = self._dead_letter_counts(state)
         shown.delayed, shown.dead_letters = state.delayed_count, sum(counts.values())
         if state.schedules or shown.skipping_schedules:

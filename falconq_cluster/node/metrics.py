@@ -91,6 +91,7 @@ class NodeMetrics:
         metrics.read_rounds.inc(self._grown("read_rounds", counted.read_round_count))
         metrics.expired_messages.inc(self._grown("expired_messages", counted.expired_message_count))
         metrics.dead_letters.inc(self._grown("dead_letters", counted.dead_letter_count))
+        metrics.left_out_results.inc(self._grown("left_out_results", counted.left_out_result_count))
         metrics.expired_consumers.inc(self._grown("expired_consumers", counted.expired_consumer_count))
         for outcome, count in counted.schedule_run_counts.items():
             metrics.schedule_runs(outcome.name.lower()).inc(self._grown(f"runs {outcome.name}", count))

@@ -33,7 +33,7 @@ from falconq_cluster.gateway.http.gate import BODY_UNIT, LoadGate, units_of_body
 from falconq_cluster.gateway.http.routing import NO_VARIABLES, Request, Route
 from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.rendering.problems import retry_ms
-from falconq_cluster.machine.operations.dead_letters.dead_letters import read_headers
+from falconq_cluster.machine.format.records import read_headers
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import requests

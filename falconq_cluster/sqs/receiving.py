@@ -17,6 +17,7 @@ from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE
 from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, HIDDEN_TOO_LONG, MESSAGE_GONE, Receipt
 from falconq_cluster.machine.format import sqs_messages as stored
+from falconq_cluster.machine.format.records import read_headers
 from falconq_cluster.machine.operations.dead_letters import dead_letters
 from falconq_cluster.machine.operations.dedupe import KEY_REUSED
 from falconq_cluster.machine.state.sqs_queues import queue_name
@@ -197,7 +198,7 @@ def _received(
     *,
     has_id: bool,
 ) -> Result:
-    headers = dead_letters.read_headers(message.headers)
+    headers = read_headers(message.headers)
     body = attributes.as_xml_text(_body_of(message.message))
     result: Result = {
         "MessageId": message_id_of(queue, message.id, headers),

@@ -147,6 +147,10 @@ class Metrics:
         self.dead_letters = self._counter(
             "falconq_dead_letters_total", "On the leader: messages moved to a dead-letter topic."
         )
+        self.left_out_results = self._counter(
+            "falconq_results_left_out_total",
+            "Results that a limit, a quota or the disks had no room for. Sum all nodes.",
+        )
         self.expired_messages = self._counter(
             "falconq_expired_messages_total",
             "On the leader: messages not delivered to a consumer because their time to live had ended.",
@@ -237,7 +241,7 @@ class Metrics:
         self.topic_outcome_bytes = self._rows(
             GaugeMetricFamily,
             "falconq_topic_outcome_bytes",
-            "On the leader: size of the kept outcomes and results, for topics that have any.",
+            "On the leader: size of the results and histories of jobs, for topics that have any.",
             ("topic",),
         )
         self.topic_oldest_age = self._rows(

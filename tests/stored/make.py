@@ -57,9 +57,12 @@ from falconq_cluster.machine.commands.consumers import (
     StartKind,
 )
 from falconq_cluster.machine.commands.deliver import (
+    TAG_BYTES,
     ZERO_LEASE,
     AckAndAppendKept,
     AckRanges,
+    CancelJobs,
+    ForwardJobs,
     GiveUpJobs,
     LeaseEach,
     LeasePull,
@@ -72,9 +75,11 @@ from falconq_cluster.machine.commands.deliver import (
     RetryJobs,
     Settle,
     SettleItem,
+    SettleJobs,
     SettleKind,
     SettleWithDetails,
     StreamKind,
+    WorkerName,
 )
 from falconq_cluster.machine.commands.directory import (
     FIRST,
@@ -94,13 +99,20 @@ from falconq_cluster.machine.commands.directory import (
     TokensChanged,
     TopicSeed,
 )
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage, RedriveMessageToFailed
+from falconq_cluster.machine.commands.edit import (
+    CancelMessage,
+    ChangeMessage,
+    RedriveInOrder,
+    RedriveMessage,
+    RedriveMessageToFailed,
+)
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.commands.schedules import (
     DueRun,
     RunDueSchedules,
     ScheduleOptions,
     ScheduleOwner,
+    SetKeptSchedule,
     SetOwnedSchedule,
     SetSchedule,
     Timing,
@@ -116,6 +128,7 @@ from falconq_cluster.machine.commands.sqs import (
 )
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
+    DeleteOutcomes,
     DeleteTopic,
     Purge,
     PurgeWithDelayed,
@@ -379,6 +392,25 @@ def _version_11(machine: Machine) -> Iterator[AnyOperation]:
     yield CancelMessage(0, "expiring", machine.id_index, 1, 0, 1)
     yield remove_settled_now(machine, "expiring", machine.log_time_ms)
     yield AppendMany(0, "expiring", [Part(0, 0, 1, records("126"), delay_ms=10**10)], may_create=False)
+    yield from _job_facts(machine)
+
+
+def _job_facts(machine: Machine) -> Iterator[AnyOperation]:
+    """Yields operations after which jobs have progress and steps, are cancelled, and begin to be deleted."""
+    workers = {NONCE[-TAG_BYTES:]: WorkerName("w-1", "host", 7, "import")}
+    parts = [Part(0, 0, 5, records(*"01234", key="k"))]
+    yield AppendManyKept(0, "facts", parts, may_create=True, keeps_ms=[10**10])
+    yield lease("facts", "c", 5)
+    kinds = SettleKind.PROGRESS, SettleKind.PROGRESS, SettleKind.REJECT
+    items = [SettleItem(kind, 0, n, NONCE, reason="e" * (n > 1)) for n, kind in enumerate(kinds)]
+    yield SettleJobs(0, "facts", "c", items, [b"10", b"20", b"line 1"], workers)
+    yield RedriveInOrder(0, "facts", [RedriveMessageToFailed(0, "facts", machine.id_index, 0, 0, 0)])
+    yield CancelJobs(0, "facts", machine.state.topics["facts"].receipt_number, "c", [(0, 1), (0, 3)])
+    yield SettleJobs(0, "facts", "c", [SettleItem(SettleKind.RELEASE, 0, 1, NONCE)], [b""], workers)
+    step = AppendManyKept(0, "facts", parts, False, dedupe_id=DedupeId("step", 0, bytes(16)), keeps_ms=[0])
+    yield ForwardJobs(0, "facts", "c", [(0, 4, NONCE)], step, workers)
+    yield DeleteOutcomes(0, "facts")
+    yield SetKeptSchedule(0, "facts", "nightly", *NIGHTLY, None, 5, keep_ms=60_000)
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

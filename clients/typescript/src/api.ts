@@ -12,6 +12,8 @@ export interface components {
          * @description Leases to settle or extend, at most 400 in all; processed in the order of these fields.
          */
         AckBody: {
+            /** @description The progress of jobs, which their lookups and their next deliveries show. It extends no lease. */
+            progress?: components["schemas"]["ProgressBody"][];
             /** @description Processed messages with their results. They are acknowledged like those in `ack`. */
             complete?: components["schemas"]["CompleteBody"][];
             /** @description Leases of processed messages, which are never redelivered to the consumer. */
@@ -162,13 +164,23 @@ export interface components {
             leaseExpired: boolean;
             /**
              * Format: date-time
-             * @description When the `running` delivery began.
+             * @description When its `running` or last delivery began, if that is known.
              */
             startedAt: string | null;
             /** @description For how long it has been `running`, in ms. */
             runningMs: number | null;
-            /** @description The worker of a `running` job, if it has named itself. */
+            /** @description The worker of that delivery, if it has named itself. */
             worker: components["schemas"]["WorkerAnswer"] | null;
+            /** @description How long the delivery that has `acked` it took, in ms. */
+            durationMs: number | null;
+            /** @description The last error of a job that is `acked` since. */
+            earlierError: string | null;
+            /** @description Whether it is `running`, and was cancelled. */
+            cancelRequested: boolean;
+            /** @description Whether it is `skipped` because its consumer was moved past it or deleted. That is no success. */
+            abandoned: boolean;
+            /** @description The jobs that an `acked` job has forwarded, if it is kept. */
+            forwarded: components["schemas"]["ForwardedAnswer"] | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
@@ -179,6 +191,8 @@ export interface components {
             resultError: string | null;
             /** @description The job's result: any JSON, null included. It is absent without one. */
             result?: unknown;
+            /** @description The last progress that a worker has reported. It is absent without one. */
+            progress?: unknown;
         };
         /**
          * DeadLetterAnswer
@@ -187,6 +201,8 @@ export interface components {
         DeadLetterAnswer: {
             /** @description Message id in the topic `storedIn`. */
             id: string;
+            /** @description Id of the job's publish. A redrive or a deletion takes this id too. */
+            jobId: string;
             /** @description The JSON body, byte for byte as published. */
             message: unknown;
             /** @description Name of its priority level. */
@@ -261,6 +277,8 @@ export interface components {
             lease: components["schemas"]["LeaseAnswer"] | null;
             /** @description `true` if the publisher gave `keepOutcomeMs`, so that `complete` can store a result; else absent. */
             keepsOutcome?: boolean;
+            /** @description The last progress that an earlier delivery has reported, from which to resume; else absent. */
+            progress?: unknown;
             /**
              * @description The consumer's `ordering`, if it has one. Process the deliveries of one key or partition one after the other, and release the rest if one fails.
              * @enum {unknown}
@@ -269,13 +287,17 @@ export interface components {
         };
         /**
          * ExplainedMessageAnswer
-         * @description A message and what has become of its job. Once the message is gone, its content and offset are null.
+         * @description A message and what has become of its job. Once the message is gone, its offset and timestamp are null.
          */
         ExplainedMessageAnswer: {
             /** @description Topic name. */
             topic: string;
             /** @description Permanent message id. */
             id: string;
+            /** @description Id of the job's publish. It differs from `id` for a dead letter or a redrive. */
+            jobId: string;
+            /** @description Whether `message` and `headers` are shown. They are null once no copy of them is stored. */
+            hasMessage: boolean;
             /** @description The JSON as it was published, byte for byte. */
             message: unknown;
             /** @description Name of its priority level. */
@@ -291,11 +313,18 @@ export interface components {
              * @description When it entered its level; null while the message is scheduled.
              */
             timestamp: string | null;
+            /**
+             * Format: date-time
+             * @description When it was published, if that is known.
+             */
+            publishedAt: string | null;
+            /** @description The job of which this kept one is a step. */
+            forwardedBy: components["schemas"]["JobAddressAnswer"] | null;
             /** @description Message headers as published. */
             headers: {
                 [key: string]: string;
             } | null;
-            /** @description Key that determined its partition. */
+            /** @description Key that determined its partition. A kept outcome keeps it. */
             partitionKey: string | null;
             /**
              * @description Delivery state for the requested consumer, or for all together.
@@ -320,7 +349,7 @@ export interface components {
             expiresAt: string | null;
             /** @description How long the outcome is kept after the job's end; null if it is not. */
             keepOutcomeMs: number | null;
-            /** @description Number of consumers with a result. Without `consumer`, `result` is present only if this is 1. */
+            /** @description Number of consumers with a result, where null counts only alone. `result` is present if it is 1. */
             resultCount: number;
             /** @description State for the requested consumer, or for each consumer, sorted by name. */
             consumers: components["schemas"]["ConsumerStateAnswer"][];
@@ -355,13 +384,23 @@ export interface components {
             leaseExpired: boolean;
             /**
              * Format: date-time
-             * @description When the `running` delivery began.
+             * @description When its `running` or last delivery began, if that is known.
              */
             startedAt: string | null;
             /** @description For how long it has been `running`, in ms. */
             runningMs: number | null;
-            /** @description The worker of a `running` job, if it has named itself. */
+            /** @description The worker of that delivery, if it has named itself. */
             worker: components["schemas"]["WorkerAnswer"] | null;
+            /** @description How long the delivery that has `acked` it took, in ms. */
+            durationMs: number | null;
+            /** @description The last error of a job that is `acked` since. */
+            earlierError: string | null;
+            /** @description Whether it is `running`, and was cancelled. */
+            cancelRequested: boolean;
+            /** @description Whether it is `skipped` because its consumer was moved past it or deleted. That is no success. */
+            abandoned: boolean;
+            /** @description The jobs that an `acked` job has forwarded, if it is kept. */
+            forwarded: components["schemas"]["ForwardedAnswer"] | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
@@ -372,6 +411,8 @@ export interface components {
             resultError: string | null;
             /** @description The job's result: any JSON, null included. It is absent without one. */
             result?: unknown;
+            /** @description The last progress that a worker has reported. It is absent without one. */
+            progress?: unknown;
         };
         /**
          * ExtendBody
@@ -390,7 +431,7 @@ export interface components {
         FailedAnswer: {
             /** @description Lease id as sent. */
             id: string;
-            /** @description The error code: `lease_lost`, `bad_request` or `unknown_priority`. In a pull, it may also be the code with which the whole acknowledgement failed. */
+            /** @description The error code, such as `lease_lost`, `bad_request` or `unknown_priority`. In a pull, it may be the code with which the whole acknowledgement failed. */
             code: string;
             /** @description Explanation for people. */
             detail: string;
@@ -406,6 +447,26 @@ export interface components {
             code: string;
             /** @description Explanation for people. */
             detail: string;
+        };
+        /**
+         * ForwardedAnswer
+         * @description The next steps of a job.
+         */
+        ForwardedAnswer: {
+            /** @description The topic to which it has forwarded them. */
+            topic: string;
+            /** @description Their ids in that topic. */
+            ids: string[];
+        };
+        /**
+         * JobAddressAnswer
+         * @description Names a job.
+         */
+        JobAddressAnswer: {
+            /** @description Topic name. */
+            topic: string;
+            /** @description The job's id. */
+            id: string;
         };
         /**
          * JobDeadLetterAnswer
@@ -457,18 +518,20 @@ export interface components {
         ListedJobAnswer: {
             /** @description Message id, for the lookup and the actions. */
             id: string;
+            /** @description Id of the job's publish. It differs from `id` after a redrive. */
+            jobId: string;
             /**
              * @description The status that was asked for.
              * @enum {unknown}
              */
-            status: "dead" | "delayed" | "retrying" | "running" | "waiting";
+            status: "acked" | "dead" | "delayed" | "retrying" | "running" | "waiting";
             /** @description Key of the message. */
             partitionKey: string | null;
             /** @description Name of its priority level. */
             priority: string;
             /**
              * Format: date-time
-             * @description When it entered its level; null before that, and once it is dead.
+             * @description When it was published or entered its level; null before that, and once it is dead.
              */
             publishedAt: string | null;
             /** @description Number of deliveries to the consumer. */
@@ -487,9 +550,9 @@ export interface components {
              * @description When its worker got it.
              */
             startedAt: string | null;
-            /** @description Time since then, in ms. */
+            /** @description Time since then, in ms, while it is running. */
             runningMs: number | null;
-            /** @description The worker that runs it, if that has named itself. */
+            /** @description Its worker, if that has named itself. */
             worker: components["schemas"]["WorkerAnswer"] | null;
             /**
              * Format: date-time
@@ -498,6 +561,19 @@ export interface components {
             diedAt: string | null;
             /** @description Its dead letter. */
             deadLetter: components["schemas"]["StoredDeadLetterAnswer"] | null;
+            /**
+             * Format: date-time
+             * @description When it was `acked`.
+             */
+            endedAt?: string | null;
+            /** @description How long the delivery that has `acked` it took, in ms. */
+            durationMs?: number | null;
+            /** @description Whether it is `running`, and was cancelled. Default: `false`. */
+            cancelRequested?: boolean;
+            /** @description Its last progress; absent without one. */
+            progress?: unknown;
+            /** @description Whether the message is stored. Otherwise it and its headers are null. Default: `true`. */
+            hasMessage?: boolean;
             /** @description The JSON body, byte for byte as published. */
             message: unknown;
             /** @description Message headers as published. */
@@ -581,6 +657,16 @@ export interface components {
             id: string;
             /** @description Sequence number: 1, 2, 3 … in each topic. */
             sequence: number;
+        };
+        /**
+         * ProgressBody
+         * @description How far a running job is.
+         */
+        ProgressBody: {
+            /** @description The lease id of one message. */
+            id: string;
+            /** @description Any JSON of up to `progress_bytes_max` bytes. */
+            progress: unknown;
         };
         /**
          * PublishAnswer
@@ -788,6 +874,8 @@ export interface components {
             } | null;
             /** @description Time to live of each message, in ms. */
             ttlMs: number | null;
+            /** @description How long the outcome of each run is kept, in ms. */
+            keepOutcomeMs: number | null;
             /** @description Whether its runs are paused. */
             paused: boolean;
             /**
@@ -847,6 +935,8 @@ export interface components {
             } | null;
             /** @description Time to live of each message, in ms; the default is no limit. */
             ttlMs?: number | null;
+            /** @description How long the outcome of each run is kept after its end, in ms; the default is not at all. */
+            keepOutcomeMs?: number | null;
         };
         /**
          * SettledAnswer
@@ -857,6 +947,8 @@ export interface components {
             ok: number;
             /** @description Failed leases, in the order of the request. */
             failed: components["schemas"]["FailedAnswer"][];
+            /** @description The leases in `progress` and `extend` whose jobs were cancelled; absent without any. Stop their work, and release them. An acknowledgement still counts as a success. */
+            cancelled?: string[];
         };
         /**
          * StoredDeadLetterAnswer

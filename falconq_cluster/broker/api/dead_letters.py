@@ -70,6 +70,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     topic: str | None
     partition: int | None
     offset: int | None
+    job_id: str
     original_id: str | None
     error: str | None = None
     """The last error that a worker gave with a nack."""

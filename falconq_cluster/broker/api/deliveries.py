@@ -52,6 +52,8 @@ class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
     """In an SQS queue, the log time of the first delivery."""
     keeps_outcome: bool = False
     """Whether their publisher has asked for their outcomes. Only a pull or a stream sets this."""
+    progress: bytes = b""
+    """The last progress of an earlier delivery, as JSON."""
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):

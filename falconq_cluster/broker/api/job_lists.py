@@ -17,7 +17,7 @@ SELECTION_MAX = 400
 
 
 class JobsRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A request for one page of a consumer's jobs that have not ended."""
+    """A request for one page of a consumer's jobs that are not dead."""
 
     topic: str
     consumer: str

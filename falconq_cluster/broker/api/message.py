@@ -9,6 +9,7 @@ import msgspec
 from falconq_cluster.broker.api.token_quota import TokenQuota
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.api.workers import WorkerInfo
+from falconq_cluster.machine.commands.deliver import WorkerName
 from falconq_cluster.machine.views.delivery_state import MessageState
 from falconq_cluster.machine.views.jobs import JobState, Status
 
@@ -23,6 +24,12 @@ class MessageId(msgspec.Struct, frozen=True, gc=False):
 
     log_index: int
     number: int
+
+    @classmethod
+    def of(cls, text: str) -> MessageId:
+        """Parses an id that the machine has given."""
+        log_index, _, number = text.partition(".")
+        return cls(int(log_index), int(number))
 
     def __str__(self) -> str:
         return f"{self.log_index}.{self.number}"
@@ -70,7 +77,7 @@ class JobReport(msgspec.Struct, frozen=True, gc=False):
     """JSON text."""
     result_error: str = ""
     running_ms: int | None = None
-    worker: WorkerInfo | None = None
+    worker: WorkerInfo | WorkerName | None = None
 
 
 class MessageDeliveryState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -98,7 +105,13 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     topic: str
     id: str
     message: bytes
-    """JSON text, as published. If the message is gone, it is `null`, and its offset, time, headers and key None."""
+    """JSON text, as published. Once the message is gone, this and the headers are its dead letter's or redrive's."""
+    has_message: bool = True
+    """Otherwise `message` is `null`, and the headers are None."""
+    job_id: str
+    """The id of the job's publish."""
+    published_ms: int | None = None
+    forwarded_by: tuple[str, str] | None = None
     priority: str
     """Name of the level."""
     level: int
@@ -128,3 +141,26 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether consumers follow this page."""
     index: int
     """Log index of the state shown."""
+
+
+class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A job, or one that descends from it by forwards."""
+
+    topic: str
+    id: str
+    parent: int | None
+    """The position of the step that has forwarded it."""
+    is_last: bool
+    """Whether it has forwarded nothing."""
+    partition_key: str | None = None
+    published_ms: int | None = None
+    job: JobReport
+
+
+class JobSteps(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A job with all its later steps, each after its parent."""
+
+    status: Status
+    steps: Sequence[JobStep]
+    is_truncated: bool
+    index: int

@@ -77,6 +77,7 @@ class ScheduleSettings(msgspec.Struct, frozen=True, gc=False):
     timing: Timing
     options: ScheduleOptions
     message: MessageTemplate
+    keep_ms: int = 0
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):

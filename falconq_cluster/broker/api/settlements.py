@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 
 import msgspec
@@ -17,6 +18,7 @@ class ActionKind(IntEnum):
     EXTEND = 3
     RELEASE = 4
     REJECT = 5
+    PROGRESS = 6
 
 
 class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -37,10 +39,12 @@ class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """ACK: why the job has no result."""
     traceback: str = ""
     """NACK and REJECT: where the error happened."""
+    progress: bytes = b""
+    """PROGRESS: how far the job is, as JSON."""
 
     @property
     def has_details(self) -> bool:
-        return bool(self.result or self.result_error or self.traceback)
+        return bool(self.result or self.result_error or self.traceback or self.progress)
 
 
 class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -69,3 +73,5 @@ class Settled(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     failed: list[FailedAction]
     """In the order of the request's actions."""
     index: int
+    cancelled: Sequence[str] = ()
+    """The leases that go on, although their jobs were cancelled."""

@@ -11,7 +11,7 @@ from hashlib import blake2b
 
 import msgspec
 
-TAG_BYTES = 5
+from falconq_cluster.machine.commands.deliver import TAG_BYTES, WorkerName
 
 
 class WorkerInfo(msgspec.Struct, frozen=True, gc=False):
@@ -26,6 +26,10 @@ class WorkerInfo(msgspec.Struct, frozen=True, gc=False):
     @classmethod
     def of(cls, worker_id: str, host: str | None = None, pid: int | None = None, name: str | None = None) -> WorkerInfo:
         return cls(worker_id, host, pid, name, blake2b(worker_id.encode(), digest_size=TAG_BYTES).digest())
+
+    @property
+    def stored(self) -> WorkerName:
+        return WorkerName(self.id, self.host, self.pid, self.name)
 
     def tagged(self, nonce: bytes) -> bytes:
         return nonce[:-TAG_BYTES] + self.tag

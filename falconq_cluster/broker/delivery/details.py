@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from falconq_cluster.broker.api.settlements import LeaseAction
-from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.machine.delivery.failures import shortened_traceback
 from falconq_cluster.machine.format.job_rows import NO_RESULT
 
 
-def details_of(actions: Sequence[LeaseAction], limits: BrokerLimits, disks_low: Sequence[str]) -> list[bytes]:
+def details_of(actions: Sequence[LeaseAction], engine: BrokerEngine) -> list[bytes]:
     """Returns `SettleWithDetails.details` for the items with these actions."""
+    limits, disks_low = engine.limits, engine.raft.disks_low()
     details: list[bytes] = []
     for action in actions:
         size, error = len(action.result), action.result_error
@@ -23,8 +24,10 @@ def details_of(actions: Sequence[LeaseAction], limits: BrokerLimits, disks_low: 
             error = f"the result had {size} bytes, and result_bytes_max is {limits.result_bytes_max}"
         elif size and disks_low:
             error = "the disks of the cluster were nearly full"
+        if size and error:
+            engine.metrics.left_out_result_count += 1
         if error:
             details.append(NO_RESULT + error.encode())
         else:
-            details.append(action.result or shortened_traceback(action.traceback.encode()).encode())
+            details.append(action.result or action.progress or shortened_traceback(action.traceback.encode()).encode())
     return details

@@ -24,7 +24,7 @@ from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckRanges, LeaseRange, LeaseSettled, Range, SettleItem, SettleKind
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, LATEST_VERSION
+from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, JOB_FACTS_VERSION, LATEST_VERSION
 
 _OFFSET = "(0|[1-9][0-9]{0,18})"
 _LEASE_ID = re.compile(rf"(0|[1-9][0-9]{{0,9}})\.{_OFFSET}(?:-{_OFFSET})?\.([0-9a-f]{{{2 * NONCE_BYTES}}})", re.ASCII)
@@ -98,7 +98,9 @@ def key_of(leases: Sequence[Lease]) -> str:
 class Settlement:
     """Translates a client's request into the items of a `Settle` operation, and its result back."""
 
-    def __init__(self, request: SettleRequest, levels: Sequence[str], version: int = LATEST_VERSION) -> None:
+    def __init__(
+        self, request: SettleRequest, levels: Sequence[str], version: int = LATEST_VERSION, progress_bytes_max: int = 0
+    ) -> None:
         """`version` is the cluster's. Raises: bad_request, if the request names too many leases."""
         self._request = request
         self._failed: list[tuple[int, FailedAction]] = []
@@ -113,13 +115,15 @@ class Settlement:
                 partition, first, count, nonce = astuple(_read_range(action.lease_id))
                 if count > 1 and (action.result or action.result_error):
                     raise FalconQError("bad_request", "a result belongs to one message; send it with its lease.id")
+                if action.progress:
+                    _check_progress(action, count, version, progress_bytes_max)
             except FalconQError as error:
                 self._failed.append((position, FailedAction(action.lease_id, error.code.code, error.message)))
                 continue
             named_count += count
             offsets: Sequence[int] = (first,)
             if count > 1:
-                named = named or {each.lease_id for each in request.actions}
+                named = named or {each.lease_id for each in request.actions if not each.progress}
                 offsets = [at for at in range(first, first + count) if lease_id(partition, at, nonce) not in named]
             kind = _KINDS[action.kind]
             if action.ms and kind is SettleKind.RELEASE and version < FAILURE_DETAILS_VERSION:
@@ -143,7 +147,20 @@ class Settlement:
             action = FailedAction(lease_id(item.partition, item.offset, item.nonce), code, detail)
             self._failed.append((self._action_indexes[number], action))
         failed = [action for _, action in sorted(self._failed, key=itemgetter(0))] if self._failed else []
-        return Settled(ok_count=len(self.items) - len(refused), failed=failed, index=index)
+        marked = (self.items[number] for number in (() if result is None else result.cancelled))
+        cancelled = list(dict.fromkeys(lease_id(item.partition, item.offset, item.nonce) for item in marked))
+        return Settled(ok_count=len(self.items) - len(refused), failed=failed, index=index, cancelled=cancelled)
+
+
+def _check_progress(action: LeaseAction, count: int, version: int, bytes_max: int) -> None:
+    """Raises: bad_request, operation_unknown."""
+    if count > 1:
+        raise FalconQError("bad_request", "progress belongs to one message; send it with its lease.id")
+    if len(action.progress) > bytes_max:
+        text = f"the progress has {len(action.progress)} bytes, and progress_bytes_max is {bytes_max}"
+        raise FalconQError("bad_request", text)
+    if version < JOB_FACTS_VERSION:
+        raise FalconQError("operation_unknown", "progress is not stored until all nodes have release 0.5.0 or later")
 
 
 def as_ranges(request: SettleRequest) -> AckRanges | None:

@@ -5,7 +5,7 @@ Messages, cursors and the log index are read in one loop iteration, so that they
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import groupby
 
 from msgspec.structs import astuple, replace
@@ -72,8 +72,10 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
         for found, parts in zip(result.ranges, views.read_slices(name, ranges), strict=True)
         for stored in parts
     ]
-    if kept := views.kept_offsets(name, ranges):
-        slices = [part for each in slices for part in _marked(each, kept.get(each.stored.partition, ()))]
+    again = [found.messages for found in result.ranges if found.acquired_count > 1]
+    kept, progress = views.kept_offsets(name, ranges), views.progress(name, request.consumer, again) if again else {}
+    if kept or progress:
+        slices = [part for each in slices for part in _marked(each, kept.get(each.stored.partition, ()), progress)]
     return Deliveries(
         topic=name,
         consumer=request.consumer,
@@ -85,15 +87,18 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
     )
 
 
-def _marked(delivered: DeliveredSlice, kept: Collection[int]) -> Iterator[DeliveredSlice]:
-    """Marks the messages at these offsets as kept. A redrive can put both kinds into one record batch."""
+def _marked(
+    delivered: DeliveredSlice, kept: Collection[int], progress: Mapping[tuple[int, int], bytes]
+) -> Iterator[DeliveredSlice]:
+    """Marks the messages at these offsets as kept, and adds their progress. A record batch can have several kinds."""
     stored, first, start = delivered.stored, 0, 0
-    for is_kept, offsets in groupby(range(stored.offset, stored.offset + stored.count), kept.__contains__):
-        count = len(list(offsets))
+    offsets = range(stored.offset, stored.offset + stored.count)
+    for (is_kept, own), same in groupby(offsets, lambda at: (at in kept, progress.get((stored.partition, at), b""))):
+        count = len(list(same))
         end = len(stored.records) if first + count == stored.count else skip_records(stored.records, start, count)
         offset, first_id, records = stored.offset + first, stored.first_id + first, stored.records[start:end]
         part = replace(stored, offset=offset, count=count, first_id=first_id, records=records)
-        yield replace(delivered, stored=part, keeps_outcome=is_kept)
+        yield replace(delivered, stored=part, keeps_outcome=is_kept, progress=own)
         first, start = first + count, end
 
 

@@ -19,7 +19,7 @@ from falconq_cluster.broker.engine import SHARED_DEADLINE_MS, BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle, SettleWithDetails
+from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle, SettleJobs, SettleWithDetails
 from falconq_cluster.machine.commands.sqs import DELETE, Receipt, SettleReceipts
 
 Done = Callable[[Settled | FalconQError], None]
@@ -63,23 +63,31 @@ class Settler:
             return
         try:
             version = views.version
-            if version >= AckRanges.since and (ranges := as_ranges(request)) is not None:
+            has_kept = version >= SettleJobs.since and views.state.topics[request.topic].outcomes.message_count > 0
+            ranges = as_ranges(request) if version >= AckRanges.since else None
+            # Only a `SettleJobs` names the worker, which a kept outcome needs.
+            if ranges is not None and not (has_kept and views.keeps_any(request.topic, ranges.ranges)):
                 acknowledged = partial(self._acknowledged, request, levels, done)
                 self._share(ranges, ranges.ranges, ranges.count, request.deadline_ms, acknowledged)
-            elif (settlement := Settlement(request, levels, version)).items:
-                fields = NO_DEADLINE, request.topic, request.consumer, settlement.items.copy()
-                # Until all members can store details, a settlement succeeds without them.
-                if request.has_details and version >= SettleWithDetails.since:
-                    details = details_of(settlement.actions, engine.limits, engine.raft.disks_low())
-                    operation: Settle = SettleWithDetails(*fields, details)
-                else:
-                    operation = Settle(*fields)
+            elif (settlement := Settlement(request, levels, version, engine.limits.progress_bytes_max)).items:
+                operation = self._operation(request, settlement, version, has_kept=has_kept)
                 settled = partial(_settled, settlement, done)
                 self._share(operation, operation.items, len(operation.items), request.deadline_ms, settled)
             else:
                 done(settlement.settled(None, engine.raft.applied_index))
         except FalconQError as error:
             done(detached(error))
+
+    def _operation(self, request: SettleRequest, settlement: Settlement, version: int, *, has_kept: bool) -> Settle:
+        fields = NO_DEADLINE, request.topic, request.consumer, settlement.items.copy()
+        # Until all members can store details, a settlement succeeds without them.
+        if not (request.has_details or has_kept) or version < SettleWithDetails.since:
+            return Settle(*fields)
+        details = details_of(settlement.actions, self._engine)
+        if version < SettleJobs.since:
+            return SettleWithDetails(*fields, details)
+        nonces = (item.nonce for item in settlement.items)
+        return SettleJobs(*fields, details, self._engine.workers.names(request.topic, request.consumer, nonces))
 
     def settle_receipts(
         self, topic: str, receipts: list[Receipt], deadline_ms: int, done: Callable[[ProposalResult], None]
@@ -110,6 +118,8 @@ class Settler:
             if isinstance(operation, SettleWithDetails):
                 assert isinstance(shared.waiter.operation, SettleWithDetails)
                 shared.waiter.operation.details.extend(operation.details)
+                if isinstance(operation, SettleJobs) and isinstance(shared.waiter.operation, SettleJobs):
+                    shared.waiter.operation.workers.update(operation.workers)
             engine.join(shared.waiter, operation.size_bytes())
         else:
             shared = _SharedSettlement(items)
@@ -141,7 +151,8 @@ class Settler:
         for count, done in shared.members:
             end = start + count
             failed = result.failed and [(at - start, code, why) for at, code, why in result.failed if start <= at < end]
-            done(ProposalResult(LeaseSettled(count - len(failed), failed), outcome.index))
+            cancelled = result.cancelled and tuple(at - start for at in result.cancelled if start <= at < end)
+            done(ProposalResult(LeaseSettled(count - len(failed), failed, cancelled), outcome.index))
             start = end
 
     def _count(self, shared: _SharedSettlement, failed: set[int]) -> None:

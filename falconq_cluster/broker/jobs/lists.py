@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from falconq_cluster.broker.api.job_lists import STEPS_MAX, JobPage, JobsRequest
-from falconq_cluster.broker.api.workers import TAG_BYTES, ConnectedWorker, RunningJob
+from falconq_cluster.broker.api.workers import ConnectedWorker, RunningJob
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.consumers import known_consumer
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.machine.views.job_lists import JobListStep, ListedJob, ListPosition
+from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.commands.deliver import TAG_BYTES
+from falconq_cluster.machine.views.job_lists import JobFilter, JobListStep, ListedJob, ListPosition
+from falconq_cluster.machine.views.keys import EXAMINED_MAX, KEYS_SHOWN_MAX, KeysView, with_retries
 from falconq_cluster.machine.views.leases import LeaseGroup, running_leases
+from falconq_cluster.machine.views.succeeded_jobs import SucceededJobsStep
 
 WORKERS_LISTED_MAX = 1000
 STEP_WORKERS = 1000
@@ -45,7 +51,8 @@ class JobLists:
                 jobs.clear()  # Another topic has taken the name.
             levels = topic.config.levels
             job_views = views.jobs(raft.elapsed_ms(), raft.log_time_ms())
-            step = JobListStep(job_views, topic, consumer, request.status, request.wanted)
+            kind = SucceededJobsStep if request.status == "acked" else JobListStep
+            step = kind(job_views, topic, consumer, request.status, request.wanted)
             following = step.run(following, request.limit - len(jobs), bytes_left)
             jobs += step.jobs
             bytes_left, scanned_count = bytes_left - step.size_bytes, scanned_count + step.scanned_count
@@ -57,6 +64,19 @@ class JobLists:
             log_time_ms=raft.log_time_ms(),
             index=raft.applied_index,
         )
+
+    async def keys(self, topic: str, consumer: str, limit: int) -> KeysView:
+        """Returns the keys with the largest backlog, of which retries are a part."""
+        request = JobsRequest(
+            topic=topic, consumer=consumer, status="retrying", wanted=JobFilter(), start=(), limit=EXAMINED_MAX
+        )
+        retries, views = await self.page(request), self._engine.views()
+        is_by_partition = known_consumer(views, topic, consumer)[1].config.ordering is Ordering.PARTITION
+        view = views.consumers.keys(topic, consumer, KEYS_SHOWN_MAX if retries.jobs else limit)
+        if not view.is_keyed:
+            return view
+        view = with_retries(view, (job.message for job in retries.jobs), limit, is_by_partition=is_by_partition)
+        return replace(view, is_exact=view.is_exact and retries.following is None)
 
     async def workers(self, topic: str, consumer: str) -> tuple[list[ConnectedWorker], int]:
         """Returns the first workers, beginning with that of the oldest job, and the number of all of them."""

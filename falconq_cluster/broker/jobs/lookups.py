@@ -88,14 +88,18 @@ class Lookups:
             if not self._is_pending(request, job) or not self._may_wait(request, wait):
                 return
 
+    def follow(self, request: LookupRequest) -> JobView | None:
+        """Returns a job that needs no search, as this node has it now. Raises: wrong_shard."""
+        return self._follow(request, None, self._passed_ms())
+
     def _passed_ms(self) -> int:
         return self._engine.raft.log_time_ms() - EXPIRY_MARGIN_MS
 
     def _may_wait(self, request: LookupRequest, wait: JobWait | None) -> bool:
         is_over = self._engine.raft.is_cut_off or (wait is not None and wait.is_over)
-        return request.wait_ms > 0 and not self._is_hurried(request) and not is_over
+        return request.wait_ms > 0 and not self.is_hurried(request) and not is_over
 
-    def _is_hurried(self, request: LookupRequest) -> bool:
+    def is_hurried(self, request: LookupRequest) -> bool:
         """Whether this node is stopping, or the one that relays the request."""
         return self._waits.is_ending or (request.wait is not None and request.wait.is_hurried)
 
@@ -118,7 +122,7 @@ class Lookups:
 
     def _unconfirmed(self, request: LookupRequest, job: JobView | None, *, has_run_out: bool) -> JobLookup | None:
         """Returns the response if it needs no confirmation."""
-        if job is None or (has_run_out and not self._is_hurried(request)):
+        if job is None or (has_run_out and not self.is_hurried(request)):
             return None
         if any(each.status in ENDED and each.status != "acked" for each in (job.together, *job.consumers)):
             return None

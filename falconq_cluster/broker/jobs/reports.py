@@ -19,6 +19,7 @@ from falconq_cluster.broker.api.message import (
 from falconq_cluster.broker.delivery.results import known_config
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.operations.dead_letters.dead_letters import job_id_of, own_headers
 from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
 from falconq_cluster.machine.views.messages import MessageView
@@ -32,16 +33,11 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
     Raises: topic_not_found, consumer_not_found, message_not_found.
     """
     views, topic, message = engine.views(), request.topic, request.id
-    known_config(views, topic)
-    if job is None:
-        raise not_found(topic, message)
-    if not has_consumer(views, request, job):
-        text = f"topic {topic!r} has no consumer {request.consumer!r}; create it with PUT or a pull"
-        raise FalconQError("consumer_not_found", text)
+    job = check_known(views, request, job)
     view = _delivery_view(engine, request, job)
     if view is None:
         _check_outlives_message(request, job)
-    reports = _Reports(engine, topic)
+    reports = Reports(engine, topic)
     states = (
         [] if view is not None and view.due_ms else [each for each in job.consumers if each.consumer > request.after]
     )
@@ -53,8 +49,11 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
             break
     together, result_count = reports.overall(job)
     body = None if view is None else view.message
-    if body is None and job.position is not None:  # An expired message is shown for as long as it is stored.
+    if body is None:  # It may have expired and still be stored, or live on as a dead letter or a redriven message.
         body = reports.jobs.body(topic, message.log_index, message.number, job.position)
+    job_id = job.facts.job_id or job_id_of(str(message), None if body is None else body.headers)
+    if body is not None and body.id != str(message):
+        body = replace(body, offset=-1, timestamp_ms=0, headers=own_headers(body.headers))
     shown = _explained(
         engine,
         topic,
@@ -65,12 +64,27 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
     )
     return replace(
         shown,
+        job_id=job_id,
+        partition_key=job.facts.key if body is None else body.key,
+        published_ms=job.facts.published_ms or shown.timestamp_ms,
+        forwarded_by=job.facts.forwarded_by,
         expires_ms=(job.expires_ms if view is None else view.expires_ms) or None,
         keep_outcome_ms=job.keep_ms,
         result_count=result_count,
         consumers=page,
         has_more=len(states) > len(page),
     )
+
+
+def check_known(views: Views, request: LookupRequest, job: JobView | None) -> JobView:
+    """Returns the job. Raises: topic_not_found, consumer_not_found, message_not_found."""
+    known_config(views, request.topic)
+    if job is None:
+        raise not_found(request.topic, request.id)
+    if not has_consumer(views, request, job):
+        text = f"topic {request.topic!r} has no consumer {request.consumer!r}; create it with PUT or a pull"
+        raise FalconQError("consumer_not_found", text)
+    return job
 
 
 def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> JobLookup:
@@ -87,7 +101,7 @@ def has_consumer(views: Views, request: LookupRequest, job: JobView) -> bool:
     """Whether the consumer that the request names exists, or had settled the job before it was deleted."""
     if request.consumer is None or views.consumer_exists(request.topic, request.consumer):
         return True
-    return job.together.status in ("acked", "dead")
+    return job.together.status in ("acked", "dead") or job.together.is_abandoned or bool(job.together.tries)
 
 
 def not_found(topic: str, message: MessageId) -> FalconQError:
@@ -117,7 +131,9 @@ def _delivery_view(engine: BrokerEngine, request: LookupRequest, job: JobView) -
 
 def _check_outlives_message(request: LookupRequest, job: JobView) -> None:
     """Raises: message_not_found if nothing more is known of a job than that its message has expired or is gone."""
-    if job.keep_ms or any(each.status in ("running", "dead") or each.redrive_count for each in job.consumers):
+    if job.keep_ms or any(
+        each.status in ("running", "dead", "cancelled") or each.redrive_count for each in job.consumers
+    ):
         return
     name, status = f"message {request.id} of topic {request.topic!r}", job.together.status
     if status == "expired":
@@ -129,7 +145,7 @@ def _check_outlives_message(request: LookupRequest, job: JobView) -> None:
         raise FalconQError("message_not_found", text, details={JOB_STATUS: "unknown"})
 
 
-class _Reports:
+class Reports:
     """Reads the results of one job's consumers, and counts their bytes."""
 
     def __init__(self, engine: BrokerEngine, topic: str) -> None:
@@ -148,8 +164,10 @@ class _Reports:
         if found is None:
             result, error = self.jobs.result(state)
             self._bytes_left -= len(result or error)
-            running_ms = max(self._now_ms - state.started_ms, 0) if state.started_ms else None
-            worker = self._workers.of_nonce(self._topic, state.consumer, state.nonce) if state.nonce else None
+            running_ms = (
+                max(self._now_ms - state.started_ms, 0) if state.started_ms and state.status == "running" else None
+            )
+            worker = state.worker or self._workers.of_nonce(self._topic, state.consumer, state.nonce)
             found = self._read[state.consumer] = JobReport(state, result, error, running_ms, worker)
         return found
 
@@ -157,14 +175,18 @@ class _Reports:
         """Returns the job with its only result, and the number of results, which is 0 if none is stored.
 
         A result that was forgotten or left out counts too. Otherwise another consumer's would pass as the only one.
+        But `null`, which a handler that returns nothing gives, counts only if no consumer has another result.
         """
         given = [each for each in job.consumers if each.result_key or each.result_error]
         together = self.of(job.together)
         if not any(each.result_key and (self._is_too_much(each) or self.of(each).result is not None) for each in given):
             return together, 0
-        return replace(together, result=self.of(given[0]).result if len(given) == 1 else None, result_error=""), len(
-            given
-        )
+        given = [each for each in given if self._is_too_much(each) or self.of(each).result != b"null"] or given[:1]
+        if len(given) > 1:
+            return replace(together, result=None, result_error=""), len(given)
+        only = self.of(given[0])
+        shown = only if job.together.status == "acked" and not job.together.steps else together
+        return replace(shown, result=only.result, result_error=only.result_error), int(only.result is not None)
 
     def _is_too_much(self, state: JobState) -> bool:
         return self.is_full and state.consumer not in self._read
@@ -175,7 +197,7 @@ def _delivery_state(job: JobReport, part: ConsumersPart | None) -> MessageDelive
     return MessageDeliveryState(
         consumer=job.state.consumer,
         job=job,
-        state=job.state.status if part is None else part.state,
+        state=job.state.status if part is None or job.state.status == "cancelled" else part.state,
         ahead=None if part is None else part.ahead,
         waits_for=None if part is None else part.waits_for,
         deliveries=job.state.tries if part is None else part.deliveries,
@@ -196,6 +218,8 @@ def _explained(
         topic=topic,
         id=name,
         message=b"null" if body is None else body.message,
+        has_message=body is not None,
+        job_id=job_id_of(name, None if body is None else body.headers),
         priority=known_config(engine.views(), topic).levels[position.level],
         level=position.level,
         offset=None if body is None or body.offset < 0 else body.offset,

@@ -1,4 +1,4 @@
-"""Acts on a selection of jobs or dead letters: retries, gives up, redrives or deletes each of them.
+"""Acts on a selection of jobs or dead letters: retries, gives up, cancels, redrives or deletes each of them.
 
 A request first catches up with the leader, and finds all its ids in one search. It then proposes its operations a few
 at a time, and repeats those that an entry had no room for. Each id succeeds or fails alone. The request as a whole
@@ -7,9 +7,10 @@ fails only if nothing was done, and the cause is none of its ids.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
-from itertools import islice
+from itertools import chain, islice, repeat
 
 from msgspec.structs import replace
 
@@ -24,22 +25,25 @@ from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted, e
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.consumers import Redriven
-from falconq_cluster.machine.commands.deliver import JOBS_MAX, GiveUpJobs, LeaseSettled, RetryJobs
+from falconq_cluster.machine.commands.deliver import JOBS_MAX, CancelJobs, GiveUpJobs, LeaseSettled, RetryJobs
 from falconq_cluster.machine.commands.edit import (
     CancelMessage,
     ChangeMessage,
     EditOperation,
     RedriveFromQueue,
+    RedriveInOrder,
     RedriveMessage,
     RedriveMessageToFailed,
+    RedrivenInOrder,
 )
 from falconq_cluster.machine.commands.topics import Purge, Purged
-from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC, read_headers
+from falconq_cluster.machine.format.records import read_headers
+from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC
 from falconq_cluster.machine.operations.leases.job_actions import WRONG_STATE
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.views.delivery_state import MessagePosition
-from falconq_cluster.machine.views.jobs import JobState
+from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
 
 EDITS_AT_ONCE = 50
 RETRY_MS = 5
@@ -52,7 +56,7 @@ _NO_LETTER = (
     "letter instead, as 'falconq dlq redrive TOPIC ID --to failed' does"
 )
 
-_Proposals = Sequence[tuple[EditOperation | RetryJobs, Sequence[MessageId]]]
+_Proposals = Sequence[tuple[EditOperation | RetryJobs | RedriveInOrder, Sequence[MessageId]]]
 """Operations, each with the ids of the request that it is for."""
 _Positions = Mapping[MessageId, MessagePosition]
 
@@ -74,7 +78,7 @@ class Selections:
         letters: dict[str, dict[MessageId, MessageId]] = {}
         for job, state in states.items():
             if state.status == "dead" and state.dead_letter is not None:
-                letters.setdefault(state.dead_letter[0], {})[job] = _id_of(state.dead_letter[1])
+                letters.setdefault(state.dead_letter[0], {})[job] = MessageId.of(state.dead_letter[1])
             elif state.status == "dead":
                 action.fail(job, "message_not_found", _NO_LETTER)
             elif state.status not in ("retrying", "delayed") or state.position is None:
@@ -82,7 +86,7 @@ class Selections:
             elif state.position.offset >= 0:
                 held[job] = state.position
             else:
-                current = _id_of(state.id)
+                current = MessageId.of(state.id)
                 edits[job] = ChangeMessage(NO_DEADLINE, selection.topic, current.log_index, current.number, delay_ms=0)
         for holder, ids in letters.items():
             if (refusal := self._why_unreachable(selection.topic, holder)) is None:
@@ -99,10 +103,10 @@ class Selections:
         action = await self._begin(selection)
         held: dict[MessageId, MessagePosition] = {}
         for job, state in (await action.states(consumer, status)).items():
-            if state.position is None or state.status in ("dead", "expired"):
+            if state.position is None or state.status in ENDED:
                 action.fail(job, WRONG_STATE, f"the job has ended, and its status is {state.status}")
             elif not state.is_held:
-                action.fail(job, WRONG_STATE, "the job has not been delivered yet; cancel its message instead")
+                action.fail(job, WRONG_STATE, "the job has not been delivered yet; cancel it instead")
             else:
                 held[job] = state.position
         spares_running = status not in (None, "running")
@@ -110,29 +114,52 @@ class Selections:
         await action.act_on_held(operation, held)
         return action.result("the job is no longer retained")
 
+    async def cancel(self, selection: Selection, consumer: str, status: str | None) -> ActionResult:
+        """Cancels jobs for this consumer. One that is delayed, or waits for no other consumer, leaves the topic."""
+        action = await self._begin(selection)
+        spares_running = status not in (None, "running")
+        operation = CancelJobs(NO_DEADLINE, selection.topic, action.topic_number, consumer, [], spares_running)
+        for _ in range(2):  # A worker may get a job just before its message is removed.
+            held: dict[MessageId, MessagePosition] = {}
+            edits: dict[MessageId, EditOperation] = {}
+            states = await action.states(consumer, status)
+            is_alone = len(known_consumer(self._engine.views(), selection.topic, consumer)[0].consumers) == 1
+            for job, state in states.items():
+                if (at := state.position) is None or state.status in ENDED:
+                    action.fail(job, WRONG_STATE, f"the job has ended, and its status is {state.status}")
+                elif at.offset < 0 or (is_alone and not state.is_held):
+                    edits[job] = _cancellation(selection.topic, MessageId.of(state.id), at)
+                else:
+                    held[job] = at
+            await action.act_on_held(operation, held)
+            await action.edit(edits)
+            if not action.forget_errors("already_delivered"):
+                break
+        result = action.result("the job has just been delivered; send its id again")
+        self._engine.metrics.cancelled_count += result.count
+        return result
+
     async def redrive(self, selection: Selection, *, is_to_failed: bool) -> ActionResult:
         """Moves dead letters back, from the dead-letter topic or else from the SQS dead-letter queue."""
         action = await self._begin(selection)
         kind = RedriveMessageToFailed if is_to_failed else RedriveMessage
         queue = dead_letter_queue_of(self._engine.views().state, selection.topic)
         edits: dict[MessageId, EditOperation] = {}
-        for holder in (self._holder(selection.topic), None if queue is None else queue.name):
-            if holder is not None:
-                edits |= await action.redrives(holder, {each: each for each in action.ids if each not in edits}, kind)
-        await action.edit(edits)
+        holders = [each for each in (self._holder(selection.topic), None if queue is None else queue.name) if each]
+        for holder in holders:
+            edits |= await action.redrives(holder, {each: each for each in action.ids if each not in edits}, kind)
+        for holder, letters in (await action.letters_of_jobs(edits)).items():
+            edits |= await action.redrives(holder, letters, kind) if holder in holders else {}
+        await action.edit({job: edits[job] for job in action.ids if job in edits})
         return action.result(f"topic {selection.topic!r} has no dead letter with this id")
 
     async def delete(self, selection: Selection) -> ActionResult:
         """Deletes dead letters from the dead-letter topic, except those of other topics that share it."""
         action = await self._begin(selection)
         if (holder := self._holder(selection.topic)) is not None:
-            found = await action.own_letters(holder)
-            await action.edit(
-                {
-                    job: CancelMessage(NO_DEADLINE, holder, job.log_index, job.number, at.partition, at.offset)
-                    for job, at in found.items()
-                }
-            )
+            edits = await action.deletions(holder, {each: each for each in action.ids})
+            edits |= await action.deletions(holder, (await action.letters_of_jobs(edits)).get(holder, {}))
+            await action.edit(edits)
         missing = f"topic {selection.topic!r} has no dead letter with this id"
         if dead_letter_queue_of(self._engine.views().state, selection.topic) is not None:
             missing += " in its dead-letter topic; delete those of an SQS dead-letter queue with DeleteMessage"
@@ -202,6 +229,12 @@ class _Action:
     def fail(self, job: MessageId, code: str, detail: str) -> None:
         self._errors[job] = FalconQError(code, detail)
 
+    def forget_errors(self, code: str) -> bool:
+        """Lets the ids that have failed with this code be tried again, and returns whether there are any."""
+        count = len(self._errors)
+        self._errors = {job: error for job, error in self._errors.items() if error.code.code != code}
+        return len(self._errors) < count
+
     def result(self, missing: str) -> ActionResult:
         """`missing` explains an id that led to no operation. Raises: the error that kept everything from being done."""
         for error in () if self._done else self._errors.values():
@@ -231,10 +264,22 @@ class _Action:
             self.fail(job, OVERLOADED, "the id was not found before the deadline; send it again, with fewer others")
         return found
 
-    async def own_letters(self, holder: str) -> _Positions:
-        """Returns the positions of the dead letters, except for those that another topic can delete."""
-        own: dict[MessageId, MessagePosition] = {}
-        found = await self.locate(holder, {each: each for each in self.ids})
+    async def letters_of_jobs(self, found: Collection[MessageId]) -> dict[str, dict[MessageId, MessageId]]:
+        """Takes the ids that are of no dead letter as those of dead jobs, and returns their letters by topic."""
+        letters: dict[str, dict[MessageId, MessageId]] = {}
+        async for job, view in self._views([each for each in self.ids if each not in found], None):
+            own = [] if view is None else [each.dead_letter for each in view.consumers if each.dead_letter]
+            if len(own) > 1:
+                text = f"the job has died in {len(own)} consumers; give the id of one of its dead letters, such as"
+                self.fail(job, WRONG_STATE, f"{text} {own[0][1]}")
+            elif own:
+                letters.setdefault(own[0][0], {})[job] = MessageId.of(own[0][1])
+        return letters
+
+    async def deletions(self, holder: str, letters: Mapping[MessageId, MessageId]) -> dict[MessageId, EditOperation]:
+        """Returns the operations that delete these dead letters, except for those that another topic can delete."""
+        own: dict[MessageId, EditOperation] = {}
+        found = await self.locate(holder, letters)
         for number, (letter, at) in enumerate(found.items(), start=1):
             views = self._engine.views()
             dead_topic = views.state.topics.get(holder)
@@ -248,29 +293,38 @@ class _Action:
             ):
                 self.fail(letter, WRONG_STATE, f"the dead letter is one of topic {origin.name!r}; delete it there")
             else:
-                own[letter] = at
+                own[letter] = _cancellation(holder, letters[letter], at)
             if not number % STEP_JOBS:
                 await self._waits.rest(0)
         return own
 
     async def states(self, consumer: str, status: str | None) -> dict[MessageId, JobState]:
         """Returns the states of the jobs that are known and have this status, if any. Raises: consumer_not_found."""
-        topic, raft = self._selection.topic, self._engine.raft
-        known_consumer(self._engine.views(), topic, consumer)
-        positions = await self.locate(topic, {each: each for each in self.ids})
+        known_consumer(self._engine.views(), self._selection.topic, consumer)
         states: dict[MessageId, JobState] = {}
-        for number, job in enumerate((each for each in self.ids if each not in self._errors), start=1):
-            views = self._engine.views().jobs(raft.elapsed_ms())
-            view = views.follow(topic, job.log_index, job.number, positions.get(job), consumer)
+        async for job, view in self._views(self.ids, consumer):
             if view is None:
                 self.fail(job, "message_not_found", "the job never existed, or has ended and is no longer known")
             elif status not in (None, view.together.status):
                 self.fail(job, WRONG_STATE, f"the job's status is {view.together.status}, not {status}")
             else:
                 states[job] = view.together
+        return states
+
+    async def _views(
+        self, ids: Sequence[MessageId], consumer: str | None
+    ) -> AsyncIterator[tuple[MessageId, JobView | None]]:
+        """Looks up those of the ids that are neither done nor have failed."""
+        topic, ids = (
+            self._selection.topic,
+            [each for each in ids if each not in self._errors and each not in self._done],
+        )
+        positions = await self.locate(topic, {each: each for each in ids}) if ids else {}
+        for number, job in enumerate((each for each in ids if each not in self._errors), start=1):
+            views = self._engine.views().jobs(self._engine.raft.elapsed_ms())
+            yield job, views.follow(topic, job.log_index, job.number, positions.get(job), consumer)
             if not number % STEP_JOBS:
                 await self._waits.rest(0)
-        return states
 
     async def redrives(
         self, holder: str, letters: Mapping[MessageId, MessageId], kind: type[RedriveMessage]
@@ -301,7 +355,15 @@ class _Action:
         await self._in_rounds(held, JOBS_MAX, proposals)
 
     async def edit(self, operations: Mapping[MessageId, EditOperation]) -> None:
-        await self._in_rounds(operations, EDITS_AT_ONCE, lambda jobs: [(operations[job], (job,)) for job in jobs])
+        """Proposes the edits. Redrives keep their order, because that is the order of their keys afterwards."""
+        groups: dict[str, dict[MessageId, RedriveMessage]] = {}
+        for job, each in operations.items() if self._engine.views().version >= RedriveInOrder.since else ():
+            if isinstance(each, RedriveMessage):
+                groups.setdefault(each.topic, {})[job] = each
+        for topic, group in groups.items():
+            await self._in_rounds(group, EDITS_AT_ONCE, partial(_in_order, topic, group))
+        others = [job for job, each in operations.items() if job not in groups.get(each.topic, ())]
+        await self._in_rounds(others, EDITS_AT_ONCE, lambda jobs: [(operations[job], (job,)) for job in jobs])
 
     async def _in_rounds(
         self, jobs: Collection[MessageId], count: int, proposals: Callable[[Sequence[MessageId]], _Proposals]
@@ -328,6 +390,12 @@ class _Action:
             self._errors |= dict.fromkeys(jobs, error_of(result) if isinstance(result, Refused) else result)
             return
         assert isinstance(outcome, ProposalResult)
+        if isinstance(result, RedrivenInOrder):
+            for job, own in zip(
+                jobs, chain(result.results, repeat(Refused(OVERLOADED, "it is left for later"))), strict=False
+            ):
+                self._note((job,), ProposalResult(own, outcome.index))
+            return
         self._done.update(jobs)
         self._index = max(self._index, outcome.index)
         if isinstance(result, Redriven):
@@ -337,6 +405,9 @@ class _Action:
             self.fail(jobs[index], code, detail)
 
 
-def _id_of(text: str) -> MessageId:
-    log_index, _, number = text.partition(".")
-    return MessageId(int(log_index), int(number))
+def _cancellation(topic: str, message: MessageId, at: MessagePosition) -> CancelMessage:
+    return CancelMessage(NO_DEADLINE, topic, message.log_index, message.number, at.partition, at.offset)
+
+
+def _in_order(topic: str, redrives: Mapping[MessageId, RedriveMessage], jobs: Sequence[MessageId]) -> _Proposals:
+    return [(RedriveInOrder(NO_DEADLINE, topic, [redrives[job] for job in jobs]), jobs)]

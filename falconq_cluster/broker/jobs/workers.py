@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import islice
 
-from falconq_cluster.broker.api.workers import TAG_BYTES, WorkerInfo, WorkerSighting
+from falconq_cluster.broker.api.workers import WorkerInfo, WorkerSighting
 from falconq_cluster.clock import Clock
+from falconq_cluster.machine.commands.deliver import TAG_BYTES, WorkerName
 
 CONNECTED_MS = 30_000
 """A worker without a job counts as connected for this long after its last request could have ended."""
@@ -76,6 +77,13 @@ class WorkerRegistry:
         """Returns the worker that holds a lease with this nonce, or None if it has no name or is not known here."""
         known = self._known.get((topic, consumer, nonce[-TAG_BYTES:]))
         return None if known is None else known.worker
+
+    def names(self, topic: str, consumer: str, nonces: Iterable[bytes]) -> dict[bytes, WorkerName]:
+        """Returns the known workers that hold leases with these nonces, by their tags."""
+        found = (
+            (tag, self.of_nonce(topic, consumer, tag)) for tag in dict.fromkeys(each[-TAG_BYTES:] for each in nonces)
+        )
+        return {tag: worker.stored for tag, worker in found if worker is not None}
 
     def of_consumer(self, topic: str, consumer: str) -> dict[bytes, KnownWorker]:
         """Returns a copy of the consumer's workers by tag, including those that are long gone."""

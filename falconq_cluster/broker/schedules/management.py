@@ -19,7 +19,7 @@ from falconq_cluster.broker.schedules.cron import has_later_syntax
 from falconq_cluster.broker.schedules.runs import next_run_ms, part_of, spans_of, stored_message
 from falconq_cluster.broker.schedules.skipping import CONSUMERS_ASKED_MAX, awaited_job, is_skipping
 from falconq_cluster.broker.schedules.timing import first_run_ms
-from falconq_cluster.errors import FalconQError, detached
+from falconq_cluster.errors import FalconQError, bad_field, detached
 from falconq_cluster.machine.commands.append import Appended, Duplicate
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.schedules import (
@@ -32,6 +32,7 @@ from falconq_cluster.machine.commands.schedules import (
     ScheduleOperation,
     ScheduleOwner,
     ScheduleSet,
+    SetKeptSchedule,
     SetOwnedSchedule,
     SetSchedule,
 )
@@ -174,12 +175,18 @@ class Schedules:
             kept = [span for span in spans if span[1] - span[0] <= limits.schedule_hold_ms_max]
             next_ms = next_run_ms(timing, now_ms, spans=kept)
         head = NO_DEADLINE, topic, name, timing, settings.options
-        is_early = self._engine.views().version < SetOwnedSchedule.since
+        if settings.keep_ms > limits.keep_outcome_ms_max:
+            text = (
+                f"field 'keepOutcomeMs' is {settings.keep_ms}, and keep_outcome_ms_max is {limits.keep_outcome_ms_max}"
+            )
+            raise bad_field("keepOutcomeMs", text)
+        is_early = self._engine.views().version < SetOwnedSchedule.since and not settings.keep_ms
         if is_early and not (timing.cron and has_later_syntax(timing.cron)):
             return SetSchedule(*head, msgspec.msgpack.encode(settings.message), next_ms, limits.schedules_max)
         message = msgspec.msgpack.encode(replace(settings.message, quotas=account and account.quotas))
         owner = None if account is None else account.owner
-        return SetOwnedSchedule(*head, message, next_ms, limits.schedules_max, owner, self._share(account), expected)
+        fields = *head, message, next_ms, limits.schedules_max, owner, self._share(account), expected
+        return SetKeptSchedule(*fields, keep_ms=settings.keep_ms) if settings.keep_ms else SetOwnedSchedule(*fields)
 
     def _share(self, account: ScheduleAccount | None) -> int:
         """Returns how many schedules the token may have. One with quotas leaves a ninth of the free ones to others."""

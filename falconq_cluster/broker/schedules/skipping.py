@@ -38,7 +38,13 @@ def awaited_job(views: JobViews, topic: TopicState, row: ScheduleRow) -> Awaited
         consumer, view = topic.consumers[name], views.follow(topic.name, *row.last_id, position, name)
         held = None if position is None else consumer.in_flight.get(position.partition, position.offset)
         # A worker may still hold a message that retention has removed, which then has no other state.
-        state = views.of_held(name, job_id, held) if held is not None else None if view is None else view.together
+        state = (
+            views.of_held(topic, consumer, job_id, held)
+            if held is not None
+            else None
+            if view is None
+            else view.together
+        )
         if state is None or state.redrive_count or (reason := _REASONS.get(state.status)) is None:
             continue
         if view is None and reason != "running":

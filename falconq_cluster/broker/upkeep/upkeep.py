@@ -31,6 +31,7 @@ from falconq_cluster.machine.events import (
     LeftUndone,
     LevelGrew,
     MessagesExpired,
+    ResultsLeftOut,
     ScheduleChanged,
     SchedulesRan,
     TopicDeleted,
@@ -124,6 +125,8 @@ class Upkeep:
                     self._metrics.dead_letter_count += event.count
                     self._metrics.topics.of(event.topic).dead_lettered += event.count
                     self.noticed(event)
+                case ResultsLeftOut() if self._raft.is_leader:
+                    self._metrics.left_out_result_count += event.count
                 case ConsumerExpired():
                     self._count_expired(event)
                     self.noticed(event)

@@ -20,10 +20,12 @@ from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.raw import read_times
 from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
+from falconq_cluster.machine.format.records import JOB_ID
 from falconq_cluster.machine.format.sqs_messages import SYSTEM_HEADERS
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 
 PARTITION_KEY_CHARS_MAX = 256
+_BROKER_HEADERS = SYSTEM_HEADERS | {JOB_ID}
 HEADER_COUNT_MAX = 64
 HEADER_NAME_CHARS_MAX = 128
 HEADER_VALUE_CHARS_MAX = 4096
@@ -336,7 +338,7 @@ def repeated_name(data: bytes, values: Mapping[str, bytes]) -> str | None:
 
 
 def stored_headers(raw: bytes) -> bytes:
-    """Returns `raw` itself, or a copy without the headers that only the broker may set for SQS clients.
+    """Returns `raw` itself, or a copy without the headers that only the broker may set.
 
     Raises: bad_request, unless this valid JSON is null, or an object of strings within the limits.
     """
@@ -359,9 +361,9 @@ def stored_headers(raw: bytes) -> bytes:
                 f"header {quoted(name)} is too long; a name has 1 to {HEADER_NAME_CHARS_MAX} characters, "
                 f"a value up to {HEADER_VALUE_CHARS_MAX}",
             )
-    if SYSTEM_HEADERS.isdisjoint(headers):
+    if _BROKER_HEADERS.isdisjoint(headers):
         return raw
-    return msgspec.json.encode({name: value for name, value in headers.items() if name not in SYSTEM_HEADERS})
+    return msgspec.json.encode({name: value for name, value in headers.items() if name not in _BROKER_HEADERS})
 
 
 TRACEPARENT = Text(

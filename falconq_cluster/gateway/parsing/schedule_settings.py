@@ -12,6 +12,7 @@ from falconq_cluster.gateway.declarations import PARTITION_MAX, describe
 from falconq_cluster.gateway.parsing.bodies import read_body, utf8_body
 from falconq_cluster.gateway.parsing.publish import HEADER_COUNT_MAX, PARTITION_KEY_CHARS_MAX, stored_headers
 from falconq_cluster.machine.commands.schedules import ScheduleOptions, Timing
+from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 
 EVERY_MS_MIN = 1_000
@@ -62,6 +63,10 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
         Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)] | None,
         describe("Time to live of each message, in ms; the default is no limit."),
     ] = None
+    keep_outcome_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=KEEP_MS_MAX)] | None,
+        describe("How long the outcome of each run is kept after its end, in ms; the default is not at all."),
+    ] = None
 
 
 def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
@@ -83,4 +88,5 @@ def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
         Timing(every_ms=body.every_ms or 0) if body.cron is None else Timing(body.cron, body.time_zone or "UTC"),
         ScheduleOptions(body.missed == "skip", body.skip_if_unsettled),
         MessageTemplate(message, *placement, tuple(sorted(headers.items())), body.ttl_ms or 0),
+        body.keep_outcome_ms or 0,
     )

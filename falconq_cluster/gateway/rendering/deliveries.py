@@ -26,6 +26,7 @@ _MESSAGE = (
 """The template is filled twice: with what a slice has in common, and then for each message."""
 _LEASE = b',"lease":{"id":"%d.%%d.%%b","expiresAt":"%b"}'
 _KEPT = b',"keepsOutcome":true'
+_PROGRESS = b',"progress":'
 _KEY = b',"partitionKey":'
 _BARE = b"null" + _KEY + b"null"
 _GROUP = struct.Struct("<IIIQQIQIQ16sB")
@@ -40,7 +41,8 @@ def json_messages(deliveries: Deliveries, *, shows_leases: bool, shows_consumer:
         names += b"," + _encoder.encode({"topic": deliveries.topic, "consumer": deliveries.consumer})[1:-1]
     texts: list[bytes] = []
     for each in deliveries.slices:
-        texts += _json_objects(each, _KEPT + names if each.keeps_outcome else names, shows_leases=shows_leases)
+        own = _PROGRESS + each.progress + names if each.progress else names
+        texts += _json_objects(each, _KEPT + own if each.keeps_outcome else own, shows_leases=shows_leases)
     return texts
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.message import JobReport
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.rendering.workers import WorkerAnswer, shown_worker
-from falconq_cluster.machine.views.jobs import ENDED, ORDER
+from falconq_cluster.machine.views.jobs import ENDED, ORDER, JobState
 from falconq_cluster.times import rfc3339
 
 
@@ -18,6 +19,13 @@ class JobDeadLetterAnswer(msgspec.Struct, frozen=True):
 
     topic: Annotated[str, describe("The dead-letter topic.")]
     id: Annotated[str, describe("Id of the dead letter in that topic.")]
+
+
+class ForwardedAnswer(msgspec.Struct, frozen=True):
+    """The next steps of a job."""
+
+    topic: Annotated[str, describe("The topic to which it has forwarded them.")]
+    ids: Annotated[list[str], describe("Their ids in that topic.")]
 
 
 class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -37,9 +45,18 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     traceback: Annotated[str | None, describe("The end of that error's traceback.")]
     reason: Annotated[str | None, describe("Why the job is `dead`.")]
     lease_expired: Annotated[bool, describe("Whether it is `retrying` or `dead` because its lease ran out.")]
-    started_at: Annotated[str | None, describe("When the `running` delivery began.", format="date-time")]
+    started_at: Annotated[
+        str | None, describe("When its `running` or last delivery began, if that is known.", format="date-time")
+    ]
     running_ms: Annotated[int | None, describe("For how long it has been `running`, in ms.")]
-    worker: Annotated[WorkerAnswer | None, describe("The worker of a `running` job, if it has named itself.")]
+    worker: Annotated[WorkerAnswer | None, describe("The worker of that delivery, if it has named itself.")]
+    duration_ms: Annotated[int | None, describe("How long the delivery that has `acked` it took, in ms.")]
+    earlier_error: Annotated[str | None, describe("The last error of a job that is `acked` since.")]
+    cancel_requested: Annotated[bool, describe("Whether it is `running`, and was cancelled.")]
+    abandoned: Annotated[
+        bool, describe("Whether it is `skipped` because its consumer was moved past it or deleted. That is no success.")
+    ]
+    forwarded: Annotated[ForwardedAnswer | None, describe("The jobs that an `acked` job has forwarded, if it is kept.")]
     redrives: Annotated[int, describe("How often the job was redriven.")]
     current_id: Annotated[str, describe("Id of the job's latest message. A redrive makes a new one.")]
     dead_letter: Annotated[
@@ -49,6 +66,10 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     result: Annotated[
         msgspec.Raw | msgspec.UnsetType,
         describe("The job's result: any JSON, null included. It is absent without one."),
+    ] = msgspec.UNSET
+    progress: Annotated[
+        msgspec.Raw | msgspec.UnsetType,
+        describe("The last progress that a worker has reported. It is absent without one."),
     ] = msgspec.UNSET
 
 
@@ -68,12 +89,33 @@ def job_fields(job: JobReport) -> dict[str, Any]:
         "started_at": _time(state.started_ms),
         "running_ms": job.running_ms,
         "worker": shown_worker(job.worker),
+        "duration_ms": duration_ms(state),
+        "earlier_error": state.earlier_error or None,
+        "cancel_requested": state.is_cancelling,
+        "abandoned": state.is_abandoned,
+        "forwarded": None if state.steps is None else ForwardedAnswer(state.steps.topic, state.steps.ids),
+        "progress": msgspec.Raw(state.progress) if state.progress else msgspec.UNSET,
         "redrives": state.redrive_count,
         "current_id": state.id,
         "dead_letter": None if state.dead_letter is None else JobDeadLetterAnswer(*state.dead_letter),
         "result_error": job.result_error or None,
         "result": msgspec.UNSET if job.result is None else msgspec.Raw(job.result),
     }
+
+
+def duration_ms(state: JobState) -> int | None:
+    """Only a success is sure to be the end of the last delivery: a job can be given up while it waits for a retry."""
+    return (
+        max(state.ended_ms - state.started_ms, 0)
+        if state.status == "acked" and state.started_ms and state.ended_ms
+        else None
+    )
+
+
+def for_publisher(job: JobReport) -> JobReport:
+    """Keeps only what the role `publish` may learn. Errors and reasons are left out, because they quote messages."""
+    texts = dict.fromkeys(("consumer", "reason", "error", "traceback", "earlier_error"), "")
+    return replace(job, state=replace(job.state, dead_letter=None, **texts), worker=None)
 
 
 def _time(time_ms: int) -> str | None:

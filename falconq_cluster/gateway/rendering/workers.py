@@ -8,6 +8,7 @@ import msgspec
 
 from falconq_cluster.broker.api.workers import RunningJob, WorkerInfo
 from falconq_cluster.gateway.declarations import describe
+from falconq_cluster.machine.commands.deliver import WorkerName
 
 
 class WorkerAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -26,7 +27,7 @@ class RunningJobAnswer(msgspec.Struct, frozen=True, rename="camel"):
     running_ms: Annotated[int, describe("Time since its delivery, in ms.")]
 
 
-def shown_worker(worker: WorkerInfo | None) -> WorkerAnswer | None:
+def shown_worker(worker: WorkerInfo | WorkerName | None) -> WorkerAnswer | None:
     return None if worker is None else WorkerAnswer(worker.id, worker.host, worker.pid, worker.name)
 
 

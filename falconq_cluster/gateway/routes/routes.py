@@ -20,6 +20,7 @@ from falconq_cluster.gateway.routes.docs import DocsRoutes
 from falconq_cluster.gateway.routes.jobs.by_id import SingleMessageRoutes
 from falconq_cluster.gateway.routes.jobs.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.jobs.lists import JobRoutes
+from falconq_cluster.gateway.routes.jobs.steps import StepRoutes
 from falconq_cluster.gateway.routes.operating.activity import ActivityRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes
@@ -47,6 +48,7 @@ def all_routes(
         TopicRoutes(backend),
         QueueRoutes(backend),
         SingleMessageRoutes(backend),
+        StepRoutes(backend),
         DelayedRoutes(backend),
         BatchRoutes(backend),
         ConsumerRoutes(backend),

@@ -108,6 +108,7 @@ class ScheduleAnswer(msgspec.Struct, frozen=True, rename="camel"):
     partition: Annotated[int | None, describe("Partition number, if it was given.")] = msgspec.field(name="partitionID")
     headers: Annotated[dict[str, str] | None, describe("Message headers.")]
     ttl_ms: Annotated[int | None, describe("Time to live of each message, in ms.")]
+    keep_outcome_ms: Annotated[int | None, describe("How long the outcome of each run is kept, in ms.")]
     paused: Annotated[bool, describe("Whether its runs are paused.")]
     created_at: Annotated[str, describe("Time of creation.", format="date-time")]
     next_run_at: Annotated[str | None, describe("Time of the next run; null during a pause.", format="date-time")]
@@ -365,6 +366,7 @@ def shown_schedule(info: ScheduleInfo) -> ScheduleAnswer:
         partition=message.partition,
         headers=dict(message.headers) or None,
         ttl_ms=message.ttl_ms or None,
+        keep_outcome_ms=row.keep_ms or None,
         paused=row.is_paused,
         created_at=rfc3339(row.created_ms),
         next_run_at=rfc3339(row.next_ms) if row.next_ms and not row.is_paused else None,

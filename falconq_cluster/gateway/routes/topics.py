@@ -52,6 +52,7 @@ from falconq_cluster.times import rfc3339
 
 DELETED = "topic deleted"
 PURGED = "topic purged"
+OUTCOMES_DELETED = "deleting outcomes"
 
 
 class StoredAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -60,7 +61,14 @@ class StoredAnswer(msgspec.Struct, frozen=True, rename="camel"):
     messages: Annotated[int, describe("Number of messages.")]
     bytes: Annotated[int, describe("Their size, in bytes.")]
     delayed: Annotated[int, describe("Number of delayed messages, which `messages` and `bytes` leave out.")]
-    outcome_bytes: Annotated[int, describe("Size of the kept outcomes and results, which `bytes` leaves out.")]
+    outcome_bytes: Annotated[int, describe("Size of the results and histories of jobs, which `bytes` leaves out.")]
+
+
+class OutcomesDeletedAnswer(msgspec.Struct, frozen=True):
+    """The outcomes are being deleted, as the topic's `stored.outcomeBytes` shows."""
+
+    status: Annotated[str, describe("Outcome of the request.", const=OUTCOMES_DELETED)]
+    topic: Annotated[str, describe("Topic name.")]
 
 
 class TopicAnswer(NamedSettings, frozen=True):  # type: ignore[misc,call-arg]  # mypy can't see a generated base class.
@@ -187,6 +195,19 @@ PURGE = HttpOperation(
 )
 
 
+DELETE_OUTCOMES = HttpOperation(
+    id="deleteOutcomes",
+    summary="Delete the outcomes of a topic's jobs that have ended",
+    tag="Topics",
+    role=Role.MANAGE,
+    text="Their results go, and for jobs whose messages are gone all else too, so that their ids become unknown. Jobs "
+    "that have not ended keep their outcomes, and a dead job keeps its history while it has a dead letter.",
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="The deletion has begun.", body=OutcomesDeletedAnswer),),
+    problems=("topic_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
+)
+
+
 class TopicRoutes(Routes):
     """Handles the topic routes."""
 
@@ -195,6 +216,7 @@ class TopicRoutes(Routes):
             Route(READ, "/v1/topics", self.listed, LIST),
             Route((*READ, "PUT", "PATCH", "DELETE"), "/v1/topics/{topic}", self.topic, TOPIC),
             Route(("POST",), "/v1/topics/{topic}/purge", self.purge, PURGE),
+            Route(("DELETE",), "/v1/topics/{topic}/outcomes", self.delete_outcomes, DELETE_OUTCOMES),
         ]
 
     async def listed(self, request: Request) -> Response:
@@ -237,6 +259,12 @@ class TopicRoutes(Routes):
                 raise FalconQError("precondition_failed", f"topic {topic!r} has another ETag; nothing was purged")
         purged = await self._service.purge_topic(topic, delayed=delayed, deadline_ms=request.deadline_ms)
         return Response(encode(TopicPurgedAnswer(PURGED, topic, purged.count)), index=purged.index)
+
+    async def delete_outcomes(self, request: Request) -> Response:
+        await refuse_body(request)
+        await self._wait_min_index(request)
+        index = await self._service.delete_outcomes(request.topic, deadline_ms=request.deadline_ms)
+        return Response(encode(OutcomesDeletedAnswer(OUTCOMES_DELETED, request.topic)), index=index)
 
     async def _set(self, request: Request, topic: str, *, is_change: bool) -> Response:
         if_version = read_condition(

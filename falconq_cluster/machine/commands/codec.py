@@ -48,6 +48,8 @@ from falconq_cluster.machine.commands.deliver import (
     AckAndAppend,
     AckAndAppendKept,
     AckRanges,
+    CancelJobs,
+    ForwardJobs,
     GiveUpJobs,
     Leased,
     LeasedEach,
@@ -60,10 +62,11 @@ from falconq_cluster.machine.commands.deliver import (
     PullExisting,
     RetryJobs,
     Settle,
+    SettleJobs,
     SettleWithDetails,
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
-from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
+from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged, RedriveInOrder, RedrivenInOrder
 from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules, ScheduleOperation, ScheduleSet
 from falconq_cluster.machine.commands.sqs import SqsOperation
@@ -107,11 +110,15 @@ ClientOperation = (
     | LeaseEach
     | Settle
     | SettleWithDetails
+    | SettleJobs
     | AckRanges
     | AckAndAppend
     | AckAndAppendKept
+    | ForwardJobs
     | RetryJobs
     | GiveUpJobs
+    | CancelJobs
+    | RedriveInOrder
     | TopicOperation
     | ConsumerOperation
     | QueueOperation
@@ -173,6 +180,7 @@ Result = (
     | AppendedKeyed
     | Duplicate
     | MessageChanged
+    | RedrivenInOrder
     | Pulled
     | Leased
     | LeasedEach

@@ -12,6 +12,7 @@ from falconq_cluster.machine.commands.base import KeysWritten, PullReach, Refuse
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.versions import (
     EXISTING_CONSUMER_VERSION,
+    JOB_FACTS_VERSION,
     JOBS_VERSION,
     LEASE_EACH_VERSION,
     LEASE_RUNS_VERSION,
@@ -31,7 +32,10 @@ SQS_CONSUMER = "sqs"
 ZERO_LEASE = -1
 """A lease of this length ends at once. Only the consumer of an SQS queue can have one."""
 JOBS_MAX = 100
-"""One operation retries or gives up this many messages."""
+"""One operation retries, gives up or cancels this many messages."""
+TAG_BYTES = 5
+"""The end of a pull's nonce stands for its worker (broker/api/workers.py)."""
+_WORKER_BYTES = 400
 DEAD_PER_ENTRY_MAX = 20
 """The pulls of one entry move at most this many messages to dead-letter queues, with up to six keys each."""
 
@@ -163,6 +167,8 @@ class SettleKind(IntEnum):
     """Returned untouched: does not count as a failed delivery."""
     REJECT = 5
     """Never delivered again: goes to the dead letters."""
+    PROGRESS = 6
+    """The lease goes on, and the job has this progress. Only a `SettleJobs` has such items."""
 
 
 class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -217,6 +223,26 @@ class SettleWithDetails(Settle, frozen=True, tag=153):
         return KeysWritten(Settle.keys_written(self, partitions).own + sum(map(bool, self.details)))
 
 
+class WorkerName(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a worker has said about itself."""
+
+    id: str
+    host: str | None
+    pid: int | None
+    name: str | None
+
+
+class SettleJobs(SettleWithDetails, frozen=True, tag=181):
+    """A `SettleWithDetails` that names its workers. The detail of a PROGRESS is the progress, as JSON."""
+
+    since: ClassVar[int] = JOB_FACTS_VERSION
+    workers: dict[bytes, WorkerName]
+    """These are by their tags."""
+
+    def size_bytes(self) -> int:
+        return SettleWithDetails.size_bytes(self) + _WORKER_BYTES * len(self.workers)
+
+
 class RetryJobs(TopicRequest, frozen=True, tag=154):
     """End the waits of messages for their redelivery. Each succeeds or fails alone, as in a `Settle`."""
 
@@ -245,6 +271,18 @@ class GiveUpJobs(RetryJobs, frozen=True, tag=155):
 
     def size_bytes(self) -> int:
         return RetryJobs.size_bytes(self) + len(self.reason) * len(self.positions)
+
+
+class CancelJobs(RetryJobs, frozen=True, tag=182):
+    """Cancel messages for one consumer. A leased one keeps its lease, and ends with it."""
+
+    since: ClassVar[int] = JOB_FACTS_VERSION
+    spares_running: bool = False
+    """This is as in `GiveUpJobs`."""
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        """Dropping the consumer's key queues changes its cursors in each partition."""
+        return KeysWritten(RetryJobs.keys_written(self, partitions).own + partitions)
 
 
 class LeaseRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -318,6 +356,16 @@ class AckAndAppendKept(AckAndAppend, frozen=True, tag=156):
     append: AppendManyKept
 
 
+class ForwardJobs(AckAndAppendKept, frozen=True, tag=183):
+    """An `AckAndAppendKept` that names its workers."""
+
+    since: ClassVar[int] = JOB_FACTS_VERSION
+    workers: dict[bytes, WorkerName]
+
+    def size_bytes(self) -> int:
+        return AckAndAppend.size_bytes(self) + _WORKER_BYTES * len(self.workers)
+
+
 class Range(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """`count` consecutive offsets of one record batch."""
 
@@ -384,6 +432,8 @@ class LeaseSettled(msgspec.Struct, frozen=True, tag=True):
     ok_count: int
     failed: list[tuple[int, str, str]]
     """(position in the items, code, detail) of those that changed nothing."""
+    cancelled: tuple[int, ...] = ()
+    """The positions of the items whose leases go on, although their jobs were cancelled."""
 
 
 class OpenStream(TopicRequest, frozen=True, tag=29):

@@ -6,8 +6,14 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, TopicRequest
-from falconq_cluster.machine.versions import JOBS_VERSION, PARTIAL_MOVES_VERSION, SINGLE_REDRIVE_VERSION
+from falconq_cluster.machine.commands.base import KeysWritten, Refused, TopicRequest
+from falconq_cluster.machine.commands.consumers import Redriven
+from falconq_cluster.machine.versions import (
+    JOB_FACTS_VERSION,
+    JOBS_VERSION,
+    PARTIAL_MOVES_VERSION,
+    SINGLE_REDRIVE_VERSION,
+)
 
 EDIT_KEYS_MAX = 15
 """Keys that one edit writes at most (P12): a message leaves its record batch, which is cut into four at most, with the
@@ -88,6 +94,26 @@ class RedriveFromQueue(RedriveMessage, frozen=True, tag=118):
     def keys_written(self, partitions: int) -> KeysWritten:
         """Dropping the consumer's key queues changes its cursors in each partition."""
         return KeysWritten(partitions + EDIT_KEYS_MAX)
+
+
+class RedriveInOrder(TopicRequest, frozen=True, tag=184):
+    """Apply single redrives of one topic. After one that the entry has no room for, none is applied."""
+
+    since: ClassVar[int] = JOB_FACTS_VERSION
+    adds_messages: ClassVar[bool] = True
+    redrives: list[RedriveMessage | RedriveMessageToFailed | RedriveFromQueue]
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + 64 + sum(each.size_bytes() for each in self.redrives)
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        return KeysWritten(partitions + EDIT_KEYS_MAX * len(self.redrives))
+
+
+class RedrivenInOrder(msgspec.Struct, frozen=True, tag=True):
+    """The results of the first redrives. The others are left for another entry."""
+
+    results: list[Redriven | Refused]
 
 
 class MessageChanged(msgspec.Struct, frozen=True, tag=True):

@@ -14,7 +14,12 @@ import msgspec
 from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
 from falconq_cluster.machine.times import DurationMs, LogTimeMs
-from falconq_cluster.machine.versions import OWNED_SCHEDULES_VERSION, SCHEDULE_HISTORY_VERSION, SCHEDULES_VERSION
+from falconq_cluster.machine.versions import (
+    JOB_FACTS_VERSION,
+    OWNED_SCHEDULES_VERSION,
+    SCHEDULE_HISTORY_VERSION,
+    SCHEDULES_VERSION,
+)
 
 RUNS_MAX = 200
 """The most runs in one `RunDueSchedules`, with up to three keys each (P12)."""
@@ -90,6 +95,13 @@ class SetOwnedSchedule(SetSchedule, frozen=True, tag=127):
 
     def size_bytes(self) -> int:
         return SetSchedule.size_bytes(self) + (0 if self.owner is None else len(self.owner.name))
+
+
+class SetKeptSchedule(SetOwnedSchedule, frozen=True, kw_only=True, tag=186):
+    """The same, and the outcomes of the schedule's messages are kept."""
+
+    since: ClassVar[int] = JOB_FACTS_VERSION
+    keep_ms: int
 
 
 class DeleteSchedule(ScheduleRequest, frozen=True, tag=123):
@@ -190,5 +202,11 @@ class ScheduleSet(msgspec.Struct, frozen=True, tag=True):
 
 
 ScheduleOperation = (
-    SetSchedule | SetOwnedSchedule | DeleteSchedule | DeleteScheduleVersion | PauseSchedule | RunSchedule
+    SetSchedule
+    | SetOwnedSchedule
+    | SetKeptSchedule
+    | DeleteSchedule
+    | DeleteScheduleVersion
+    | PauseSchedule
+    | RunSchedule
 )

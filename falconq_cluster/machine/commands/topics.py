@@ -11,6 +11,7 @@ from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fair
 from falconq_cluster.machine.versions import (
     ERASURE_GAPS_VERSION,
     KEY_QUEUES_VERSION,
+    OUTCOME_ROOM_VERSION,
     OVERFLOW_VERSION,
     PURGE_DELAYED_VERSION,
     SETTLED_GAPS_VERSION,
@@ -214,6 +215,19 @@ class Purge(TopicRequest, frozen=True, tag=41):
         return KeysWritten(2)
 
 
+class DeleteOutcomes(TopicRequest, frozen=True, tag=185):
+    """Begin to delete the outcomes of the topic's jobs that have ended. The leader's upkeep does the work (P12)."""
+
+    since: ClassVar[int] = OUTCOME_ROOM_VERSION
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + 160
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        del partitions
+        return KeysWritten(1)
+
+
 class PurgeWithDelayed(Purge, frozen=True, tag=44):
     """Purge a topic, including its delayed messages."""
 
@@ -227,7 +241,7 @@ class Purged(msgspec.Struct, frozen=True, tag=True):
     """Messages removed."""
 
 
-TopicOperation = SetTopic | SetLimitedTopic | SetFairTopic | DeleteTopic | Purge | PurgeWithDelayed
+TopicOperation = SetTopic | SetLimitedTopic | SetFairTopic | DeleteTopic | Purge | PurgeWithDelayed | DeleteOutcomes
 TopicResult = TopicSet | Purged
 
 

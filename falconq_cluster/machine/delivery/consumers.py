@@ -12,8 +12,10 @@ from collections.abc import Iterable, Sequence
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Start, StartKind
 from falconq_cluster.machine.commands.deliver import LeaseRange, Range
+from falconq_cluster.machine.delivery.facts import note_success
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.outcomes import note_acked
+from falconq_cluster.machine.delivery.progress import drop_progress, progress_of
 from falconq_cluster.machine.delivery.retry_rows import make_next_due
 from falconq_cluster.machine.delivery.starts import note_start
 from falconq_cluster.machine.events import InFlightChanged, MessagesExpired
@@ -84,6 +86,8 @@ def create_consumer(tx: Transaction, topic: TopicState, name: str) -> ConsumerSt
 def new_consumer(tx: Transaction, topic: TopicState, name: str, *, created_ms: int) -> ConsumerState:
     """A consumer with a new number that has received nothing. The caller adds it to the topic."""
     row = ConsumerRow(tx.next_number(), created_ms, last_partition=-1, used_ms=tx.elapsed_ms)
+    if topic.history_count:
+        row.replays_below = max(partition.next_offset for partition in topic.partitions)
     return consumer_of_row(tx.state, topic, name, row)
 
 
@@ -119,6 +123,8 @@ def drop_in_flight(tx: Transaction, topic: TopicState, consumer: ConsumerState, 
         tx.delete(keys.lease_key(topic.number, consumer.number, held.partition, held.offset))
         if held.row.order_key:
             wake_key(tx, topic, consumer, held.row.order_key)
+        if held.row.has_progress:
+            drop_progress(tx.key_store.rows, topic, consumer, (held.partition, held.offset))
     topic.note_settled(held.partition, held.row.level, held.row.batch_offset, held.offset + 1, tx.elapsed_ms)
     changed = InFlightChanged(topic.name, consumer.name)
     if not tx.events or tx.events[-1] != changed:  # one event for many messages in a row
@@ -133,6 +139,8 @@ def acknowledge(
     # A stream may acknowledge a message that was purged meanwhile, and callers were already told of that outcome.
     if topic.outcomes.message_count and not topic.partitions[partition].levels[row.level].is_trimmed(offset):
         note_acked(tx, topic, consumer.name, (partition, offset, 1), max(row.try_count, 1), (result,))
+        progress = progress_of(tx.key_store.rows, topic, consumer, (partition, offset), row)
+        note_success(tx, topic, consumer.name, (partition, offset, 1), progress)
     drop_in_flight(tx, topic, consumer, held)
 
 
@@ -153,6 +161,7 @@ def acknowledge_members(
     topic.note_settled(partition, lease.level, lease.batch_offset, offset + count, tx.elapsed_ms)
     if topic.outcomes.message_count:
         note_acked(tx, topic, consumer.name, (partition, offset, count), lease.try_count, results)
+        note_success(tx, topic, consumer.name, (partition, offset, count), b"")
     return count
 
 

@@ -7,6 +7,8 @@ Such a message is in two pages, of its id and of its offset. Two things are reco
 - A *removal* says why the message has left its topic. It is the outcome for every consumer without an end, so no
   removal has to visit the consumers.
 
+The facts beside these, such as a job's key and its tries, are in `facts.py`.
+
 Rules (P12, P25):
 - Nothing is in memory but three numbers for each topic. A topic without such messages reads no page.
 - A purge marks no page. A message that is gone without a removal was purged, and its erasure records that.
@@ -22,7 +24,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.append import BatchPosition
-from falconq_cluster.machine.events import JobsChanged
+from falconq_cluster.machine.events import JobsChanged, ResultsLeftOut
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
     OUTCOME_BYTES,
@@ -37,9 +39,9 @@ from falconq_cluster.machine.format.job_rows import (
     Removal,
 )
 from falconq_cluster.machine.format.keys import Kept, KeptKind, RecordBatch
-from falconq_cluster.machine.format.rows import OutcomeTotals
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
 
 KEEP_MS_MAX = 366 * 86_400_000
 
@@ -49,7 +51,7 @@ def keep_outcomes(tx: Transaction, topic: TopicState, run: JobRun) -> None:
     for page, part in _by_page(run, run.number):
         _jobs_page(tx, topic, run.log_index, page).runs.append(part)
     _add_positions(tx, topic, run)
-    add_totals(tx, topic, run.count, run.count * OUTCOME_BYTES)
+    tx.count_outcomes(topic, run.count, run.count * OUTCOME_BYTES)
 
 
 def note_moved(tx: Transaction, topic: TopicState, first_id: tuple[int, int], to: BatchPosition) -> None:
@@ -85,7 +87,7 @@ def note_acked(
 def note_end(tx: Transaction, topic: TopicState, consumer: str, ids: tuple[int, int, int], end: End) -> None:
     """Replaces the consumer's ends of these messages, which are given as log index, first number and count."""
     log_index, number, count = ids
-    for page, first, own_count in _pages(number, count):
+    for page, first, own_count in pages_of(number, count):
         members = (1 << own_count) - 1 << first % PAGE_SIZE
         ends = tx.job_pages.change(keys.job_key(keys.JOB_ENDS, topic.number, log_index, page, consumer), EndsRow).ends
         if any(each.members & members for each in ends):  # A seek or a redrive has made the earlier end obsolete.
@@ -104,7 +106,9 @@ def note_batch_removed(
     if not topic.outcomes.message_count or batch.is_cancelled:
         return 0
     pages_before, at_ms = len(tx.job_pages), tx.log_time_ms
-    if removal is not Removal.PURGED and batch.is_expired(at_ms):
+    if removal is Removal.PURGED:
+        at_ms = topic.purged_ms or at_ms
+    elif batch.is_expired(at_ms):
         removal, at_ms = Removal.EXPIRED, batch.expires_ms
     offsets = range(batch.base, batch.end) if part is None else part
     for run, skipped, count in list(runs_at(tx, topic, partition, offsets.start, len(offsets))):
@@ -117,7 +121,7 @@ def note_removed(tx: Transaction, topic: TopicState, ids: tuple[int, int, int], 
     for run in _runs_of_ids(tx, topic, *ids):
         _take_positions(tx, topic, run)
         run.removal, run.removed_ms = removal, at_ms
-        add_totals(tx, topic, -run.count, 0)
+        tx.count_outcomes(topic, -run.count, 0)
         page = run.number >> PAGE_BITS
         row = _jobs_page(tx, topic, run.log_index, page)
         row.until_ms = max(row.until_ms, tx.elapsed_ms + run.keep_ms)
@@ -150,10 +154,10 @@ def set_timer(tx: Transaction, topic: TopicState, kept: Kept, value: bytes = b""
     _note_timers(tx, topic, kept.until_ms, 1)
 
 
-def add_totals(tx: Transaction, topic: TopicState, message_count: int, size_bytes: int) -> None:
-    old = topic.outcomes
-    topic.outcomes = OutcomeTotals(old.message_count + message_count, old.size_bytes + size_bytes, old.next_ms)
-    tx.topic_changed(topic)
+def has_room_for_outcomes(tx: Transaction, topic: TopicState, added_bytes: int = 0) -> bool:
+    """Whether the outcomes alone are below `retention.bytes`. No message is ever dropped to make room for them."""
+    most = topic.config.retention.bytes
+    return not 0 < most <= topic.outcomes.size_bytes + added_bytes or tx.state.cluster.version < OUTCOME_ROOM_VERSION
 
 
 def announce(tx: Transaction, topic: TopicState, log_index: int, page: int) -> None:
@@ -162,7 +166,7 @@ def announce(tx: Transaction, topic: TopicState, log_index: int, page: int) -> N
 
 
 def _store_results(tx: Transaction, topic: TopicState, first: Kept, results: Sequence[bytes]) -> list[Ending]:
-    """Stores the results of successive ids as far as the topic's quota has room, and returns the ending of each."""
+    """Stores the results of successive ids as far as the topic's limits have room, and returns the ending of each."""
     rows, quota, used_bytes = tx.key_store.rows, topic.quotas.stored_bytes, topic.stored_bytes
     endings, added_bytes = [], 0
     for number, result in enumerate(results, first.number):
@@ -172,7 +176,7 @@ def _store_results(tx: Transaction, topic: TopicState, first: Kept, results: Seq
         key = keys.kept_key(topic.number, Kept(first.until_ms, first.kind, first.log_index, number, first.consumer))
         replaced = rows.get(key)  # Only a seek in the same millisecond leads to one.
         size = len(result) + OUTCOME_BYTES if replaced is None else len(result) - len(replaced)
-        if 0 < quota < used_bytes + added_bytes + size:
+        if 0 < quota < used_bytes + added_bytes + size or not has_room_for_outcomes(tx, topic, added_bytes):
             endings.append(Ending.OVER_QUOTA)
             continue
         rows.put(key, result)
@@ -180,7 +184,9 @@ def _store_results(tx: Transaction, topic: TopicState, first: Kept, results: Seq
         endings.append(Ending.WITH_RESULT)
     if stored_count := endings.count(Ending.WITH_RESULT):
         _note_timers(tx, topic, first.until_ms, stored_count)
-        add_totals(tx, topic, 0, added_bytes)
+        tx.count_outcomes(topic, 0, added_bytes)
+    if left_out_count := endings.count(Ending.OVER_QUOTA):
+        tx.events.append(ResultsLeftOut(topic.name, left_out_count))
     return endings
 
 
@@ -204,7 +210,7 @@ def _jobs_page(tx: Transaction, topic: TopicState, log_index: int, page: int) ->
     return tx.job_pages.change(keys.job_key(keys.JOBS, topic.number, log_index, page), JobsRow)
 
 
-def _pages(first: int, count: int) -> Iterator[tuple[int, int, int]]:
+def pages_of(first: int, count: int) -> Iterator[tuple[int, int, int]]:
     """Cuts successive ids or offsets at the borders of pages, and yields each page with its first one and count."""
     end = first + count
     while first < end:
@@ -216,7 +222,7 @@ def _pages(first: int, count: int) -> Iterator[tuple[int, int, int]]:
 
 def _by_page(run: JobRun, start: int) -> Iterator[tuple[int, JobRun]]:
     """Yields the parts of the run with their pages. `start` is its first number or its first offset."""
-    for page, first, count in _pages(start, run.count):
+    for page, first, count in pages_of(start, run.count):
         yield page, run.part(first - start, count)
 
 
@@ -232,7 +238,7 @@ def _cut(run: JobRun, start: int, first: int, end: int) -> tuple[JobRun | None, 
 def _runs_of_ids(tx: Transaction, topic: TopicState, log_index: int, number: int, count: int) -> list[JobRun]:
     """Gives those of the messages that the topic still has runs of their own, which the caller changes in place."""
     found: list[JobRun] = []
-    for page, _, _ in _pages(number, count) if topic.outcomes.message_count else ():
+    for page, _, _ in pages_of(number, count) if topic.outcomes.message_count else ():
         runs, found_count = [], len(found)
         for run in tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, log_index, page), JobsRow).runs:
             part, rest = (None, [run]) if run.removal else _cut(run, run.number, number, number + count)
@@ -252,7 +258,7 @@ def _add_positions(tx: Transaction, topic: TopicState, run: JobRun) -> None:
 
 def _take_positions(tx: Transaction, topic: TopicState, run: JobRun) -> None:
     first, end = run.offset, run.offset + run.count
-    for page, _, _ in _pages(first, run.count) if first >= 0 else ():
+    for page, _, _ in pages_of(first, run.count) if first >= 0 else ():
         runs = tx.job_pages.change(keys.job_positions_key(topic.number, run.partition, page), PositionsRow).runs
         for index in reversed([n for n, each in enumerate(runs) if first - each.count < each.offset < end]):
             runs[index : index + 1] = _cut(runs[index], runs[index].offset, first, end)[1]

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, Range
 from falconq_cluster.machine.delivery.consumers import add_in_flight, leave_run, note_ranges
+from falconq_cluster.machine.delivery.facts import note_success, note_try
 from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
 from falconq_cluster.machine.delivery.key_turns import KeyTurns
@@ -31,6 +32,7 @@ from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.outcomes import note_acked
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
 from falconq_cluster.machine.delivery.rates import RECHECK_MS
+from falconq_cluster.machine.delivery.replays import note_replayed
 from falconq_cluster.machine.delivery.retries import StoredKey, first_due, recall
 from falconq_cluster.machine.delivery.retry_index import KeyFinder
 from falconq_cluster.machine.delivery.undeliverable import PULL_STEPS_MIN, ROW_STEPS, drop_gone, drop_one, is_gone
@@ -88,7 +90,12 @@ def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, deman
         for found in choice.taken.ranges if topic.outcomes.message_count else ():
             row = choice.taken.returned.get((found.partition, found.offset))
             tries = 1 if row is None else row.try_count + 1
-            note_acked(tx, topic, consumer.name, (found.partition, found.offset, found.count), tries)
+            messages = found.partition, found.offset, found.count
+            note_try(tx, topic, consumer.name, messages, tries, b"")
+            note_acked(tx, topic, consumer.name, messages, tries)
+            note_success(tx, topic, consumer.name, messages)
+    if consumer.replays_below and topic.history_count:
+        note_replayed(tx, topic, consumer, choice.taken)
     if before != (consumer.last_partition, consumer.served, consumer.turns, consumer.returned_levels):
         tx.consumer_changed(topic, consumer)
     return choice.taken

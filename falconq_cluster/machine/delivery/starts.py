@@ -40,7 +40,27 @@ def note_start(
                 start = LevelStart(partition.number, number, (*final, (first, end))[-RANGES_MAX:], received_to)
             if end or start.received_to:
                 starts.append(start)
-    tx.key_store.rows.put(keys.start_key(topic.number, consumer.number), encode_row(StartRow(tuple(starts))))
+    row = StartRow(tuple(starts), _first_starts(tx, topic, before) if before is not None and tx.keeps_facts else None)
+    tx.key_store.rows.put(keys.start_key(topic.number, consumer.number), encode_row(row))
+
+
+def _first_starts(tx: Transaction, topic: TopicState, before: ConsumerState) -> tuple[tuple[int, int, int], ...]:
+    row = _row(tx.key_store.rows, topic, before)
+    if row.first_starts is not None:
+        return row.first_starts
+    skipped = ((each.partition, each.level, *each.skipped[0]) for each in row.levels if each.skipped)
+    return tuple((partition, level, end) for partition, level, first, end in skipped if not first and end)
+
+
+def was_owed(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, position: tuple[int, int, int]) -> bool:
+    """Whether the consumer began before this partition, level and offset, and a seek has moved it since."""
+    starts = _row(rows, topic, consumer).first_starts
+    return starts is not None and not any(each[:2] == position[:2] and position[2] < each[2] for each in starts)
+
+
+def _row(rows: BufferedRows, topic: TopicState, consumer: ConsumerState) -> StartRow:
+    value = rows.get(keys.start_key(topic.number, consumer.number))
+    return StartRow(()) if value is None else decode_row(value, StartRow)
 
 
 def has_unknown_start(rows: BufferedRows, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -50,5 +70,4 @@ def has_unknown_start(rows: BufferedRows, topic: TopicState, consumer: ConsumerS
 
 def starts_of(rows: BufferedRows, topic: TopicState, consumer: ConsumerState) -> dict[tuple[int, int], LevelStart]:
     """Returns the consumer's starts by partition and level."""
-    value = rows.get(keys.start_key(topic.number, consumer.number))
-    return {} if value is None else {(each.partition, each.level): each for each in decode_row(value, StartRow).levels}
+    return {(each.partition, each.level): each for each in _row(rows, topic, consumer).levels}

@@ -6,17 +6,21 @@ The rules of `rows.py` apply. The Structs within a row are changed in place whil
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.format.rows import Row
+from falconq_cluster.machine.commands.deliver import WorkerName
+from falconq_cluster.machine.format.rows import Row, decode_row
 from falconq_cluster.machine.times import DurationMs, ElapsedMs, ElapsedMsOrZero, LogTimeMs
 
 PAGE_BITS = 6
 """A page covers 64 successive ids or offsets, so that a set of its messages is one integer."""
 PAGE_SIZE = 1 << PAGE_BITS
 OUTCOME_BYTES = 64
-"""This much counts toward quotas for each message whose outcome is kept, and again for each result."""
+"""This much counts toward limits for each message whose outcome is kept, and again for each result."""
+HISTORY_BYTES = 160
+"""This much counts for a `DeadRow` and its timer, beside its texts."""
 NO_RESULT = b"\0"
 """This begins a stored result that is a sentence about why there is none. No JSON begins with it."""
 
@@ -91,6 +95,7 @@ class Ending(IntEnum):
     """It was acknowledged with a result for which the topic had no room."""
     DEAD = 4
     REDRIVEN = 5
+    CANCELLED = 6
 
 
 class End(msgspec.Struct, array_like=True, gc=False):
@@ -111,6 +116,68 @@ class EndsRow(Row, frozen=True):
     ends: list[End] = msgspec.field(default_factory=list)
 
 
+class FactsRow(Row, frozen=False):  # type: ignore[misc]
+    """What the messages of one page of ids said about their jobs. It is written by the entry that gave those ids.
+
+    Each pair has a message's position in the page.
+    """
+
+    published_ms: LogTimeMs = 0
+    keys: list[tuple[int, bytes]] = msgspec.field(default_factory=list)
+    job_ids: list[tuple[int, str]] = msgspec.field(default_factory=list)
+    """The id of the publish, for a message that a redrive has made."""
+    sources: list[tuple[int, str, str]] = msgspec.field(default_factory=list)
+    """Each has members as in `End`, and the topic and the id of the job that forwarded them."""
+
+
+class Try(msgspec.Struct, array_like=True, gc=False):
+    """Messages of one page whose last delivery to a consumer was the same."""
+
+    members: int
+    count: int
+    """This is `InFlightRow.try_count` of that delivery, less one if its worker gave the message back."""
+    started_ms: LogTimeMs
+    """This is 0 if the message was given back."""
+    worker_tag: bytes
+
+
+class TriesRow(Row, frozen=False):  # type: ignore[misc]
+    """What one consumer has received in a page of ids. A message is in one `Try` at most."""
+
+    tries: list[Try] = msgspec.field(default_factory=list)
+    workers: list[tuple[bytes, WorkerName]] = msgspec.field(default_factory=list)
+    """Each has its tag. A worker that has settled nothing in this page is missing."""
+    noted: int = 0
+    """The members that may have a `NotesRow`."""
+
+    def of(self, number: int) -> Try | None:
+        return next((each for each in self.tries if each.members >> number % PAGE_SIZE & 1), None)
+
+
+class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The messages that a job has forwarded, which have successive ids."""
+
+    topic: str
+    topic_number: int
+    """This is the `receipt_number` of that topic."""
+    log_index: int
+    number: int
+    count: int
+
+    @property
+    def ids(self) -> list[str]:
+        return [f"{self.log_index}.{number}" for number in range(self.number, self.number + self.count)]
+
+
+class NotesRow(Row, frozen=True):
+    """What the workers of one consumer have reported of a kept job. Most jobs have no such row."""
+
+    error: str = ""
+    traceback: str = ""
+    progress: bytes = b""
+    steps: Steps | None = None
+
+
 class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The id of a message, and the position at which it was appended."""
 
@@ -126,8 +193,12 @@ class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class DeadRow(Row, frozen=True):
-    """A message that died for one consumer, and where it went on (machine/operations/dead_letters/history.py)."""
+    """A message that died for one consumer, and where it went on (machine/operations/dead_letters/history.py).
 
+    A message that was cancelled for one consumer has such a row too, which names no dead letter.
+    """
+
+    written_count: ClassVar[int] = 14
     message: Stored
     consumer_number: int
     keep_ms: DurationMs
@@ -147,6 +218,12 @@ class DeadRow(Row, frozen=True):
     """The message that a redrive has made of the dead letter."""
     is_lease_expired: bool = False
     """Whether its last worker did not settle it in time."""
+    is_counted: bool = False
+    """Whether it counts toward limits, as the rows from cluster version 11 on do. Only those have the fields below."""
+    is_cancelled: bool = False
+    is_replayed: bool = False
+    """Whether the consumer has received the message again since, after a seek or a new start."""
+    progress: bytes = b""
 
 
 class LevelStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -163,5 +240,28 @@ class LevelStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class StartRow(Row, frozen=True):
     """Where a consumer started or was moved to (machine/delivery/starts.py)."""
 
+    written_count: ClassVar[int] = 1
     levels: tuple[LevelStart, ...]
     """A level in which it has always started at offset 0 is left out."""
+    first_starts: tuple[tuple[int, int, int], ...] | None = None
+    """The partition, level and offset of its first start, where that was not 0. Seeks from version 11 on set it."""
+
+
+def page_size(_key: bytes, value: bytes) -> int:
+    return OUTCOME_BYTES * sum(run.count for run in decode_row(value, JobsRow).runs)
+
+
+def within_page(_key: bytes, _value: bytes) -> int:
+    """The size of a page of jobs stands for this pair too."""
+    return 0
+
+
+def result_size(_key: bytes, value: bytes) -> int:
+    """A timer has no value, and counts with its page or history."""
+    return OUTCOME_BYTES + len(value) if value else 0
+
+
+def history_size(_key: bytes, value: bytes) -> int:
+    row = decode_row(value, DeadRow)
+    texts = row.reason + row.error + row.traceback + row.letter_topic
+    return HISTORY_BYTES + len(texts.encode()) + len(row.progress) if row.is_counted else 0

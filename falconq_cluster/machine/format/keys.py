@@ -16,17 +16,27 @@ from typing import NamedTuple
 
 from falconq_cluster.machine.format import job_rows, rows
 from falconq_cluster.machine.format.rows import DueRetry, ExpiringRetry, Timer
-from falconq_cluster.machine.format.tables import Owner, Table, new_table
+from falconq_cluster.machine.format.tables import Owner, Room, Size, Table, new_table, whole_pair
 
 TABLES: dict[bytes, Table] = {}
 """All tables by their prefixes, in key order."""
 
 
-def _table(byte: int, name: str, owner: Owner, key: str, row: type[rows.Row] | None = None, *, since: int) -> bytes:
+def _table(
+    byte: int,
+    name: str,
+    owner: Owner,
+    key: str,
+    row: type[rows.Row] | None = None,
+    *,
+    since: int,
+    room: Room | None = None,
+    size: Size = whole_pair,
+) -> bytes:
     """Declares a table (see `new_table`), and returns its prefix."""
     prefix = bytes((byte,))
     assert prefix > max(TABLES, default=b""), "tables are declared in key order, and a prefix is used once"
-    TABLES[prefix] = new_table(name, owner, key, row, since)
+    TABLES[prefix] = new_table(name, owner, key, row, since, room, size)
     return prefix
 
 
@@ -43,61 +53,164 @@ PAUSE = _table(0x0D, "pause of a family", Owner.SHARD, "family", rows.PauseRow, 
 IMPORTS = _table(0x0E, "state of imports", Owner.SHARD, "", rows.ImportsRow, since=9)
 STAGED = _table(0x0F, "topic that is being copied", Owner.SHARD, "number_in_source:Q", rows.StagedRow, since=10)
 TOPIC = _table(0x10, "topic", Owner.SHARD, "name", rows.TopicRow, since=1)
-PARTITION = _table(0x11, "partition", Owner.TOPIC, "partition:I", rows.PartitionRow, since=1)
-CONSUMER = _table(0x12, "consumer", Owner.TOPIC, "name", rows.ConsumerRow, since=1)
-CURSOR = _table(0x13, "cursors", Owner.CONSUMER, "partition:I", rows.CursorRow, since=1)
-ATTEMPT = _table(0x14, "pull attempt", Owner.CONSUMER, "number:Q", rows.AttemptRow, since=1)
-BATCH = _table(0x20, "record batch", Owner.TOPIC, "partition:I level:B batch", since=1)
+PARTITION = _table(0x11, "partition", Owner.TOPIC, "partition:I", rows.PartitionRow, since=1, room=Room.OVERHEAD)
+CONSUMER = _table(0x12, "consumer", Owner.TOPIC, "name", rows.ConsumerRow, since=1, room=Room.OVERHEAD)
+CURSOR = _table(0x13, "cursors", Owner.CONSUMER, "partition:I", rows.CursorRow, since=1, room=Room.OVERHEAD)
+ATTEMPT = _table(0x14, "pull attempt", Owner.CONSUMER, "number:Q", rows.AttemptRow, since=1, room=Room.OVERHEAD)
+PROGRESS = _table(0x15, "progress of a job", Owner.CONSUMER, "partition:I offset:Q", since=11, room=Room.OVERHEAD)
+"""The value is JSON. It exists while the message is unsettled and has `InFlightRow.has_progress`."""
+BATCH = _table(0x20, "record batch", Owner.TOPIC, "partition:I level:B batch", since=1, room=Room.MESSAGES)
 """The rest of the key is a `RecordBatch`, and the value is in machine/format/records.py."""
-LEASE = _table(0x30, "message in flight", Owner.CONSUMER, "partition:I offset:Q", rows.InFlightRow, since=1)
-ADDITION = _table(0x31, "added partitions", Owner.TOPIC, "first_partition:I", rows.AdditionRow, since=1)
-LEASE_RUN = _table(0x32, "lease run", Owner.CONSUMER, "partition:I offset:Q", rows.LeaseRunRow, since=4)
-TAKEN = _table(0x33, "taken messages", Owner.CONSUMER, "partition:I level:B page:Q", since=8)
+LEASE = _table(
+    0x30, "message in flight", Owner.CONSUMER, "partition:I offset:Q", rows.InFlightRow, since=1, room=Room.OVERHEAD
+)
+ADDITION = _table(
+    0x31, "added partitions", Owner.TOPIC, "first_partition:I", rows.AdditionRow, since=1, room=Room.OVERHEAD
+)
+LEASE_RUN = _table(
+    0x32, "lease run", Owner.CONSUMER, "partition:I offset:Q", rows.LeaseRunRow, since=4, room=Room.OVERHEAD
+)
+TAKEN = _table(0x33, "taken messages", Owner.CONSUMER, "partition:I level:B page:Q", since=8, room=Room.OVERHEAD)
 """The value is a bitmap of messages beyond the cursor."""
-KEY_QUEUE = _table(0x34, "key queues", Owner.CONSUMER, "key_hash", rows.KeyRow, since=8)
+KEY_QUEUE = _table(0x34, "key queues", Owner.CONSUMER, "key_hash", rows.KeyRow, since=8, room=Room.OVERHEAD)
 """Key queues have a number of their own in place of the consumer's, so that they can be erased without it."""
-KEY_PAGE = _table(0x35, "page of a key queue", Owner.CONSUMER, "key_hash:8s level:B page:Q", since=8)
+KEY_PAGE = _table(
+    0x35, "page of a key queue", Owner.CONSUMER, "key_hash:8s level:B page:Q", since=8, room=Room.OVERHEAD
+)
 """The value is a sequence of `rows.RUN`."""
-KEY_SIZE = _table(0x36, "size of a key's queues", Owner.CONSUMER, "size_class:B key_hash", since=8)
-RETRY = _table(0x37, "stored retry", Owner.CONSUMER, "partition:I level:B offset:Q", rows.InFlightRow, since=9)
+KEY_SIZE = _table(0x36, "size of a key's queues", Owner.CONSUMER, "size_class:B key_hash", since=8, room=Room.OVERHEAD)
+RETRY = _table(
+    0x37, "stored retry", Owner.CONSUMER, "partition:I level:B offset:Q", rows.InFlightRow, since=9, room=Room.OVERHEAD
+)
 RETRY_DUE = _table(
-    0x38, "due key of a retry", Owner.CONSUMER, "priority:H ready_ms:ElapsedMs partition:I offset:Q", since=9
+    0x38,
+    "due key of a retry",
+    Owner.CONSUMER,
+    "priority:H ready_ms:ElapsedMs partition:I offset:Q",
+    since=9,
+    room=Room.OVERHEAD,
 )
-RETRY_TALLY = _table(0x39, "tally of a key's retries", Owner.CONSUMER, "key_hash", rows.RetryTallyRow, since=9)
-ERRORS = _table(0x3A, "last errors", Owner.CONSUMER, "", rows.ErrorsRow, since=9)
-KEY_USAGE = _table(0x3B, "usage of a key's rate", Owner.CONSUMER, "key_hash", rows.UsageRow, since=9)
-USAGE_TIMER = _table(0x3C, "timer of a key's usage", Owner.CONSUMER, "drained_ms:ElapsedMs key_hash", since=9)
-THROTTLE_TIMER = _table(0x3D, "timer of a throttled key", Owner.CONSUMER, "until_ms:ElapsedMs key_hash", since=9)
+RETRY_TALLY = _table(
+    0x39, "tally of a key's retries", Owner.CONSUMER, "key_hash", rows.RetryTallyRow, since=9, room=Room.OVERHEAD
+)
+ERRORS = _table(0x3A, "last errors", Owner.CONSUMER, "", rows.ErrorsRow, since=9, room=Room.OVERHEAD)
+KEY_USAGE = _table(
+    0x3B, "usage of a key's rate", Owner.CONSUMER, "key_hash", rows.UsageRow, since=9, room=Room.OVERHEAD
+)
+USAGE_TIMER = _table(
+    0x3C, "timer of a key's usage", Owner.CONSUMER, "drained_ms:ElapsedMs key_hash", since=9, room=Room.OVERHEAD
+)
+THROTTLE_TIMER = _table(
+    0x3D, "timer of a throttled key", Owner.CONSUMER, "until_ms:ElapsedMs key_hash", since=9, room=Room.OVERHEAD
+)
 RETRY_EXPIRY = _table(
-    0x3E, "expiry key of a retry", Owner.CONSUMER, "expires_ms:LogTimeMs partition:I offset:Q", since=10
+    0x3E,
+    "expiry key of a retry",
+    Owner.CONSUMER,
+    "expires_ms:LogTimeMs partition:I offset:Q",
+    since=10,
+    room=Room.OVERHEAD,
 )
-START = _table(0x3F, "start of a consumer", Owner.CONSUMER, "", job_rows.StartRow, since=10)
+START = _table(0x3F, "start of a consumer", Owner.CONSUMER, "", job_rows.StartRow, since=10, room=Room.OVERHEAD)
 DUE = _table(0x40, "due time", Owner.SHARD, "due_ms:LogTimeMs topic:Q index:Q first_id:I count:I", since=1)
 """Its value is a `due_value`. A due key is deleted when it is due, even if the topic is gone."""
 DELAYED = _table(
-    0x41, "delayed messages", Owner.TOPIC, "index:Q first_id:I count:I due_ms:LogTimeMs", rows.DelayedRow, since=1
+    0x41,
+    "delayed messages",
+    Owner.TOPIC,
+    "index:Q first_id:I count:I due_ms:LogTimeMs",
+    rows.DelayedRow,
+    since=1,
+    room=Room.MESSAGES,
 )
-PLACED = _table(0x42, "position of messages", Owner.TOPIC, "index:Q first_id:I count:I", rows.PlacedRow, since=1)
-DEAD_LETTERED = _table(0x43, "dead-lettered message", Owner.TOPIC, "partition:I level:B offset:Q consumer:Q", since=1)
-PARKED = _table(0x44, "due time of a topic that is being copied", Owner.TOPIC, "due_key", since=9)
-JOBS = _table(0x45, "page of jobs", Owner.TOPIC, "index:Q page:I", job_rows.JobsRow, since=10)
-JOB_POSITIONS = _table(0x46, "positions of jobs", Owner.TOPIC, "partition:I page:Q", job_rows.PositionsRow, since=10)
-JOB_ENDS = _table(0x47, "settled jobs", Owner.TOPIC, "index:Q page:I consumer", job_rows.EndsRow, since=10)
+PLACED = _table(
+    0x42, "position of messages", Owner.TOPIC, "index:Q first_id:I count:I", rows.PlacedRow, since=1, room=Room.OVERHEAD
+)
+DEAD_LETTERED = _table(
+    0x43, "dead-lettered message", Owner.TOPIC, "partition:I level:B offset:Q consumer:Q", since=1, room=Room.OVERHEAD
+)
+PARKED = _table(0x44, "due time of a topic that is being copied", Owner.TOPIC, "due_key", since=9, room=Room.OVERHEAD)
+JOBS = _table(
+    0x45,
+    "page of jobs",
+    Owner.TOPIC,
+    "index:Q page:I",
+    job_rows.JobsRow,
+    since=10,
+    room=Room.OUTCOMES,
+    size=job_rows.page_size,
+)
+JOB_POSITIONS = _table(
+    0x46,
+    "positions of jobs",
+    Owner.TOPIC,
+    "partition:I page:Q",
+    job_rows.PositionsRow,
+    since=10,
+    room=Room.OUTCOMES,
+    size=job_rows.within_page,
+)
+JOB_ENDS = _table(
+    0x47,
+    "settled jobs",
+    Owner.TOPIC,
+    "index:Q page:I consumer",
+    job_rows.EndsRow,
+    since=10,
+    room=Room.OUTCOMES,
+    size=job_rows.within_page,
+)
 """The consumer is given by its name, so that an outcome survives a seek and the consumer's deletion."""
-DEAD_JOB = _table(0x48, "dead job", Owner.TOPIC, "index:Q number:I consumer", job_rows.DeadRow, since=10)
+DEAD_JOB = _table(
+    0x48,
+    "dead job",
+    Owner.TOPIC,
+    "index:Q number:I consumer",
+    job_rows.DeadRow,
+    since=10,
+    room=Room.OUTCOMES,
+    size=job_rows.history_size,
+)
 KEPT = _table(
-    0x49, "result or timer of a job", Owner.TOPIC, "until_ms:ElapsedMs kind:B index:Q number:I consumer", since=10
+    0x49,
+    "result or timer of a job",
+    Owner.TOPIC,
+    "until_ms:ElapsedMs kind:B index:Q number:I consumer",
+    since=10,
+    room=Room.OUTCOMES,
+    size=job_rows.result_size,
 )
 """The rest of the key is a `Kept`. Only a result has a value."""
-SCHEDULE = _table(0x50, "schedule", Owner.TOPIC, "name", rows.ScheduleRow, since=9)
-SCHEDULE_MESSAGE = _table(0x51, "message of a schedule", Owner.TOPIC, "name", since=9)
-DEDUPE = _table(0x60, "deduplicated append", Owner.TOPIC, "generation:Q is_producer:? name", rows.DedupeRow, since=1)
-GENERATIONS = _table(0x61, "generations of deduplicated appends", Owner.TOPIC, "", rows.GenerationsRow, since=1)
+JOB_FACTS = _table(
+    0x4A, "facts of jobs", Owner.TOPIC, "index:Q page:I", job_rows.FactsRow, since=11, room=Room.OUTCOMES
+)
+JOB_TRIES = _table(
+    0x4B, "tries of jobs", Owner.TOPIC, "index:Q page:I consumer", job_rows.TriesRow, since=11, room=Room.OUTCOMES
+)
+JOB_NOTES = _table(
+    0x4C, "notes of a job", Owner.TOPIC, "index:Q number:I consumer", job_rows.NotesRow, since=11, room=Room.OUTCOMES
+)
+SCHEDULE = _table(0x50, "schedule", Owner.TOPIC, "name", rows.ScheduleRow, since=9, room=Room.OVERHEAD)
+SCHEDULE_MESSAGE = _table(0x51, "message of a schedule", Owner.TOPIC, "name", since=9, room=Room.OVERHEAD)
+DEDUPE = _table(
+    0x60,
+    "deduplicated append",
+    Owner.TOPIC,
+    "generation:Q is_producer:? name",
+    rows.DedupeRow,
+    since=1,
+    room=Room.OVERHEAD,
+)
+GENERATIONS = _table(
+    0x61, "generations of deduplicated appends", Owner.TOPIC, "", rows.GenerationsRow, since=1, room=Room.OVERHEAD
+)
 DELETION = _table(0x68, "deletion", Owner.SHARD, "number:Q", rows.DeletionRow, since=1)
 
 OF_TOPICS = tuple(prefix for prefix, table in TABLES.items() if table.owner is not Owner.SHARD)
 """The tables whose keys begin with a topic's number. Their rows are erased with the topic, and move with it."""
 OF_CONSUMERS = tuple(prefix for prefix, table in TABLES.items() if table.owner is Owner.CONSUMER)
+OF_OUTCOMES = tuple(prefix for prefix, table in TABLES.items() if table.room is Room.OUTCOMES)
+"""The tables whose pairs make up `OutcomeTotals.size_bytes`."""
 
 KEY_HASH_BYTES = 8
 TAKEN_PAGE_BITS = 2048
@@ -161,7 +274,7 @@ class RecordBatch(NamedTuple):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether it has no records, because it is the tombstone of one cancelled message or a gap."""
+        """Whether it delivers nothing, because it is the tombstone of one cancelled message or a gap."""
         return self.expires_ms == CANCELLED_MS
 
     @property
@@ -227,6 +340,11 @@ class Kept(NamedTuple):
 def consumer_hash(name: str) -> int:
     """Returns a positive number that stands for the consumer's name, which a seek does not change."""
     return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") | 1
+
+
+def counted_bytes(key: bytes, value: bytes | None) -> int:
+    """Returns what a pair of a table in `OF_OUTCOMES` adds to the size of its topic's outcomes."""
+    return 0 if value is None else TABLES[key[:1]].size(key, value)
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -325,12 +443,16 @@ def lease_key(topic: int, consumer: int, partition: int, offset: int) -> bytes:
     return LEASE + _LEASE.pack(topic, consumer, partition, offset)
 
 
+def progress_key(topic: int, consumer: int, partition: int, offset: int) -> bytes:
+    return PROGRESS + _LEASE.pack(topic, consumer, partition, offset)
+
+
 def lease_run_key(topic: int, consumer: int, partition: int, base: int) -> bytes:
     return LEASE_RUN + _LEASE.pack(topic, consumer, partition, base)
 
 
 def read_lease_key(key: bytes) -> tuple[int, int, int, int]:
-    """(topic number, consumer number, partition, offset), also of a lease run."""
+    """(topic number, consumer number, partition, offset), also of a lease run and of progress."""
     topic, consumer, partition, offset = _LEASE.unpack_from(key, 1)
     return topic, consumer, partition, offset
 
@@ -414,7 +536,7 @@ def start_key(topic: int, consumer: int) -> bytes:
 
 
 def job_key(prefix: bytes, topic: int, log_index: int, number: int, consumer: str = "") -> bytes:
-    """`number` is that of a page for JOBS and JOB_ENDS, and that of a message for DEAD_JOB."""
+    """`number` is that of a page or of a message, as the table declares."""
     return prefix + _ID.pack(topic, log_index, number) + consumer.encode()
 
 

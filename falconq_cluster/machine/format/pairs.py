@@ -46,7 +46,9 @@ def read_pair(key: bytes, value: bytes) -> rows.Row | BatchHeader | None:
 def _read_batch(batch: keys.RecordBatch, value: bytes) -> BatchHeader:
     header = read_batch_header(value)
     _count(header.count, batch.record_count)
-    _count(sum(1 for _ in batch_records(value)), 0 if batch.is_cancelled else batch.record_count)
+    count = sum(1 for _ in batch_records(value))
+    # The tombstone of a dead letter keeps its record for the consumers that have received it.
+    _count(count, 0 if batch.is_gap or (batch.is_cancelled and not count) else batch.record_count)
     return header
 
 

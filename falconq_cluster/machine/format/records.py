@@ -29,9 +29,13 @@ NO_KEY = 0xFFFF
 NO_HEADERS = 0xFFFFFFFF
 BINARY = b"\0"
 """Precedes the bytes of a binary message; no JSON begins with it."""
+JOB_ID = "falconq-job-id"
+"""In this header, a dead letter or a redriven message has the id of its publish. No publisher can set it."""
 
 _BATCH = struct.Struct("<BIQIQQ")
 BATCH_HEADER_BYTES = _BATCH.size
+_headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
+_headers_encoder = msgspec.json.Encoder()
 
 
 class RecordError(ValueError):
@@ -149,10 +153,10 @@ def read_batch(value: bytes) -> tuple[BatchHeader, bytes]:
     return read_batch_header(value), value[_BATCH.size :]
 
 
-def record_keys(value: bytes) -> list[bytes | None]:
-    """The keys of a stored batch's records, in their order. Raises: RecordError."""
+def record_keys(value: bytes, position: int = _BATCH.size) -> list[bytes | None]:
+    """The keys of a stored batch's records, or of those that begin at `position`. Raises: RecordError."""
     found: list[bytes | None] = []
-    position, unpack, end = _BATCH.size, LENGTHS.unpack_from, len(value)
+    unpack, end = LENGTHS.unpack_from, len(value)
     while position < end:
         if position + RECORD_BYTES_MIN > end:
             raise RecordError(f"record {len(found)} at byte {position} is cut off in its lengths")
@@ -203,3 +207,19 @@ def _key(data: bytes, number: int) -> str:
     except UnicodeDecodeError as cause:
         error = f"the key of record {number} is not UTF-8"
         raise RecordError(error) from cause
+
+
+def read_headers(headers: bytes | None) -> dict[str, str]:
+    """A record's headers, as validated by the gateway; empty for none."""
+    if headers is None:
+        return {}
+    try:
+        return _headers_decoder.decode(headers)
+    except msgspec.DecodeError:
+        # They were not written by a gateway of this version; a move must not stop the process.
+        return {}
+
+
+def write_headers(headers: dict[str, str]) -> bytes | None:
+    """Headers as stored in a record; None if there are none."""
+    return _headers_encoder.encode(headers) if headers else None

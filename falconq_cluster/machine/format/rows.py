@@ -279,9 +279,20 @@ class OutcomeTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message_count: int = 0
     """The topic has this many messages whose outcomes are to be kept. Without any, settlements look nothing up."""
     size_bytes: int = 0
-    """This much counts toward quotas."""
+    """This much counts toward limits of bytes (`keys.OF_OUTCOMES`)."""
     next_ms: ElapsedMsOrZero = 0
     """No timer of the topic is earlier. It is 0 without timers."""
+
+
+class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A pass through a topic's outcomes that deletes some before their time (machine/operations/forgetting.py)."""
+
+    ended_ms: ElapsedMsOrZero = 0
+    removed_ms: LogTimeMs = 0
+    """It deletes the outcomes from before this moment. If both are 0, it deletes only needless histories."""
+    at: tuple[ElapsedMsOrZero, int, int, int, str] = (0, 0, 0, 0, "")
+    """This is the next `keys.Kept`. Without a time, it is the next history."""
+    has_deleted: bool = False
 
 
 class TopicRow(Row, frozen=False):  # type: ignore[misc]
@@ -304,7 +315,8 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     purged_to: bytes = b""
     """Delayed messages whose keys are below this one were purged, although the store may still hold them."""
     tombstone_count: int = 0
-    """Dead letters that were redriven singly or cancelled, and whose offsets are still retained."""
+    """Messages that were taken out singly, and whose offsets are still retained. Before cluster version 11, it counts
+    only dead letters."""
     fairness: Fairness = NO_FAIRNESS
     edited_ms: LogTimeMs = 0
     """Log time at which an undelivered message was last taken out of its level while a consumer had key queues."""
@@ -321,6 +333,13 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """Whether the redrive gives each dead letter only to the consumer that failed."""
     has_expiring: bool = False
     """Whether it may have a message with a time to live, or a cancelled one. It is set from cluster version 11 on."""
+    purged_ms: LogTimeMs = 0
+    """The time of its last purge, if it had kept outcomes then."""
+    history_count: int = 0
+    """The number of its `DeadRow`s that count toward limits."""
+    letters_gone: int = 0
+    """This many dead letters had left its dead-letter topics when the last sweep began."""
+    sweep: Sweep | None = None
 
 
 class DeletionRow(Row, frozen=True):
@@ -544,6 +563,8 @@ class ScheduleRow(Row, frozen=True):
     """Earlier streaks, in order. They matter only after log time has gone back."""
     skipped_in_row: int = 0
     """The runs that were skipped since the last one that was not. It is counted from cluster version 10 on."""
+    keep_ms: DurationMs = 0
+    """The outcomes of its messages are kept for this long."""
 
 
 class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
@@ -582,6 +603,8 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     rates: DeliveryLimits | None = None
     first_expiry: ExpiringRetry | None = None
     """No expiry key of its stored retries is below this one. It is None if there is none."""
+    replays_below: int = 0
+    """A message below this offset may have died before the consumer's start or last seek (dead_letters/history.py)."""
 
 
 class CursorPosition(Row, frozen=True):
@@ -683,6 +706,10 @@ class InFlightRow(Row, frozen=True):
     """A worker has given it back untouched, so it goes first, whatever happened to earlier deliveries."""
     traceback: str = ""
     """The end of the traceback of the last failure."""
+    has_progress: bool = False
+    """Whether it has a row in `keys.PROGRESS`, which takes no memory."""
+    is_cancelled: bool = False
+    """Anything but an acknowledgement ends the job, without a dead letter. `is_last` is then set too."""
 
     @property
     def first_ms(self) -> int:

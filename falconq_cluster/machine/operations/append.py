@@ -3,7 +3,7 @@
 Rules:
 - Offsets are dense over all levels of a partition, in the order of operations.
 - An operation is accepted as a whole or changes nothing.
-- Records are stored as received, unread.
+- Records are stored as received. Only the keys of kept jobs are read.
 - A message with a key is stored in the partition that the key has now, or refused (P16).
 - A repeated append returns the result of the first.
 """
@@ -33,13 +33,14 @@ from falconq_cluster.machine.commands.append import (
     key_in_batch,
 )
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.delivery.facts import note_published
 from falconq_cluster.machine.delivery.key_index import INDEX_AFTER_COUNT
 from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX, keep_outcomes, note_moved
 from falconq_cluster.machine.events import LevelGrew, TopicOverfull
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import JobRun
 from falconq_cluster.machine.format.keys import RecordBatch
-from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, BatchHeader, pack_batch
+from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, BatchHeader, RecordError, pack_batch, record_keys
 from falconq_cluster.machine.format.rows import PlacedRow
 from falconq_cluster.machine.operations.dedupe import (
     DIGEST_BYTES,
@@ -226,7 +227,15 @@ def _add(tx: Transaction, topic: TopicState, part: Part, keep_ms: int) -> BatchP
     if keep_ms:
         run = JobRun(tx.id_index, first_id, part.count, keep_ms, part.partition, part.level, position.base_offset)
         keep_outcomes(tx, topic, run)
+        note_published(tx, topic, run, _keys_of(part) if tx.keeps_facts else ())
     return position
+
+
+def _keys_of(part: Part) -> list[bytes | None]:
+    try:
+        return record_keys(part.records, 0)
+    except RecordError:
+        return []  # No gateway has packed them, and an append must not stop the process.
 
 
 def _keep_ms(operation: AppendKeyed | AppendEach) -> int:

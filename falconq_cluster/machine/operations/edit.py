@@ -1,7 +1,8 @@
 """Edits of published messages: change of level or due time, and cancellation.
 
 Rules:
-- Only a message that no consumer has received can be edited; blocked and delayed ones can.
+- Only a message that no consumer has received can be edited; blocked and delayed ones can. A dead letter can always be
+  taken out.
 - The machine never searches: a message that had its id before it entered its level has a key with its position, and
   for all others the proposer names the position, which is checked against the batch.
 """
@@ -16,6 +17,7 @@ from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
 from falconq_cluster.machine.delivery.consumers import drop_in_flight
 from falconq_cluster.machine.delivery.outcomes import note_moved, note_removed
+from falconq_cluster.machine.delivery.replays import note_edited
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.events import ConsumerUnlinked
 from falconq_cluster.machine.format import keys
@@ -39,7 +41,7 @@ from falconq_cluster.machine.operations.splitting import Piece, find_placed, not
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import SINGLE_REDRIVE_VERSION
+from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION, READ_LETTERS_VERSION, SINGLE_REDRIVE_VERSION
 
 
 class StoredMessage(msgspec.Struct, frozen=True, gc=False):
@@ -61,7 +63,7 @@ def find_stored(tx: Transaction, topic: TopicState, operation: EditOperation) ->
         offset = row.base + operation.number - keys.read_placed_key(key).first_id
     if not 0 <= partition < len(topic.partitions) or offset < 0:
         return not_found(operation)
-    found = _at(tx, topic.partitions[partition], offset)
+    found = stored_at(tx, topic.partitions[partition], offset)
     if found is None:
         return not_found(operation)
     batch = found.batch
@@ -81,7 +83,7 @@ def not_found(operation: EditOperation, why: str = "it never existed, or is no l
     return Refused("message_not_found", f"topic {operation.topic!r} has no message {message_id}: {why}")
 
 
-def _at(tx: Transaction, partition: PartitionState, offset: int) -> StoredMessage | None:
+def stored_at(tx: Transaction, partition: PartitionState, offset: int) -> StoredMessage | None:
     """The retained message at the offset; None if there is none."""
     for number, level in enumerate(partition.levels):
         batch = None if level.is_trimmed(offset) else level.batch_holding(tx.reader, offset)
@@ -90,12 +92,26 @@ def _at(tx: Transaction, partition: PartitionState, offset: int) -> StoredMessag
     return None
 
 
+def ordinal_of(tx: Transaction, found: StoredMessage) -> int:
+    """Returns the number of messages that entered the level before this one."""
+    value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
+    return read_batch_header(value).before_count + found.offset - found.batch.base
+
+
 def take_from_level(
-    tx: Transaction, topic: TopicState, partition: PartitionState, number: int, batch: RecordBatch, offset: int
+    tx: Transaction,
+    topic: TopicState,
+    partition: PartitionState,
+    number: int,
+    batch: RecordBatch,
+    offset: int,
+    *,
+    is_read: bool = False,
 ) -> bytes:
     """Replaces the message by a tombstone and returns its record. Raises: RecordError.
 
-    `batch` is the batch that contains the offset. It is split around the message.
+    `batch` is the batch that contains the offset. It is split around the message. If it `is_read` by a consumer, the
+    tombstone keeps the record for that consumer's leases and attempts, as an expired message does.
     """
     level, level_id, record = partition.levels[number], (partition.number, number), b""
     value, position = tx.stored(keys.batch_key(level.prefix, batch)), offset - batch.base
@@ -104,7 +120,7 @@ def take_from_level(
         if piece.batch.base == offset:
             record, pieces[index] = (
                 piece.records,
-                Piece(piece.batch._replace(expires_ms=CANCELLED_MS), piece.header, b""),
+                Piece(piece.batch._replace(expires_ms=CANCELLED_MS), piece.header, piece.records if is_read else b""),
             )
         store_piece(tx, topic, level_id, pieces[index])
     level.replace([batch], [piece.batch for piece in pieces])
@@ -112,8 +128,9 @@ def take_from_level(
     note_expiring(tx, topic)
     if level.expiries is not None:
         level.expiries.note(offset, offset + 1, 0)
-    if topic.is_dead_letters and tx.state.cluster.version >= SINGLE_REDRIVE_VERSION:
+    if tx.state.cluster.version >= (SINGLE_REDRIVE_VERSION if topic.is_dead_letters else OUTCOME_ROOM_VERSION):
         topic.tombstone_count += 1
+        tx.state.watch(topic)
         tx.put(keys.topic_key(topic.name), topic.row())
     tx.partition_changed(topic, partition)
     return record
@@ -246,6 +263,7 @@ def _change_stored(
     record = refusal or take_stored(tx, topic, found, is_stored_again=True)
     if isinstance(record, Refused):
         return record
+    note_edited(tx, topic, operation.log_index, operation.number)
     expires_ms = found.batch.expires_ms
     ttl_ms = expires_ms - tx.log_time_ms if expires_ms else 0
     if wanted_ms is not None and is_delayed:
@@ -263,6 +281,11 @@ def take_stored(
     tx: Transaction, topic: TopicState, found: StoredMessage, *, is_stored_again: bool = False
 ) -> bytes | Refused:
     """Takes the record out of its level, or says why a consumer prevents it."""
+    if topic.is_dead_letters and not is_stored_again and tx.state.cluster.version >= READ_LETTERS_VERSION:
+        # Any consumer, also one that was just deleted, may have received it.
+        is_read = bool(topic.consumers) or any(isinstance(event, ConsumerUnlinked) for event in tx.events)
+        where = found.partition, found.level, found.batch, found.offset
+        return _no_room(tx, found.batch.size) or take_from_level(tx, topic, *where, is_read=is_read)
     position = found.partition.number, found.level, found.offset
     # The others skip a message for one consumer at once, which must not keep it from being cancelled.
     receivers = [each for each in topic.consumers.values() if not found.batch.is_skipped_by(each.name, tx.log_time_ms)]

@@ -86,7 +86,9 @@ def _trim_deletion(tx: Transaction, number: int, deletion: DeletionRow, taken: _
             has_any = True
             if purged is not None and purged.number == deletion.topic:
                 pages_before = len(tx.job_pages)
-                note_removed(tx, purged, keys.read_delayed_key(key)[2:], Removal.PURGED, tx.log_time_ms)
+                note_removed(
+                    tx, purged, keys.read_delayed_key(key)[2:], Removal.PURGED, purged.purged_ms or tx.log_time_ms
+                )
                 taken.keys_left -= len(tx.job_pages) - pages_before
             if waiting is not None:
                 tx.delete(keys.due_key(waiting))

@@ -2,18 +2,35 @@
 
 The leader's ApplyRetention does this for the topics that it names, in the order of the timers (P12, P25). It has a
 fixed rate, which clients can exceed. So while it is behind, an entry that sets timers also runs the topic's due ones.
+
+A *sweep* deletes some before their time. An operator's sweep takes all that had ended by the request. The leader also
+begins one when an eighth of a topic's dead letters have gone, if a limit counts their histories.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.delivery.outcomes import add_totals
+from falconq_cluster.machine.commands.base import Done, Refused
+from falconq_cluster.machine.commands.topics import DeleteOutcomes
+from falconq_cluster.machine.delivery.outcomes import set_timer
+from falconq_cluster.machine.events import TopicOverfull
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES, EndsRow, JobsRow
+from falconq_cluster.machine.format.job_rows import (
+    OUTCOME_BYTES,
+    PAGE_BITS,
+    EndsRow,
+    FactsRow,
+    JobsRow,
+    Removal,
+    TriesRow,
+)
 from falconq_cluster.machine.format.keys import Kept, KeptKind
-from falconq_cluster.machine.operations.dead_letters.history import check_history
-from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.format.rows import Sweep
+from falconq_cluster.machine.operations.dead_letters.history import check_history, drop_needless
+from falconq_cluster.machine.operations.preamble import refused_early
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction
 
 BEHIND_MS = 5000
@@ -25,6 +42,13 @@ _SEEK_KEYS = 3
 _HISTORY_KEYS = 6
 """Checking a history reads and writes a few rows, and may look for its dead letter by two seeks."""
 _BYTES_PER_KEY = 4096
+_FACTS_KEYS = 10
+"""The facts and tries of a page add this much to a timer."""
+_SWEEP_SHARE = 8
+_NO_LETTERS = -1 << 31
+"""This stands for the letters that have left a dead-letter topic which does not exist."""
+_ERASURE_WAIT_MS = 10_000
+"""An operator's sweep waits this long for the erasure of a purge to begin, which ends the purged jobs."""
 
 
 def has_outcomes_to_forget(topic: TopicState, elapsed_ms: int) -> bool:
@@ -37,7 +61,8 @@ def help_forgetting(tx: Transaction) -> None:
     for name, count in list(tx.timer_counts.items()):
         topic = tx.state.topics.get(name)
         if topic is not None and has_outcomes_to_forget(topic, tx.elapsed_ms - BEHIND_MS):
-            share = min(count * (_KEYS_PER_TIMER + len(topic.consumers)), keys_left)
+            each = _KEYS_PER_TIMER + len(topic.consumers)
+            share = min(count * (2 * each + _FACTS_KEYS if tx.keeps_facts else each), keys_left)
             keys_left -= share - forget_outcomes(tx, topic, share)
             tx.state.watch(topic)
 
@@ -50,15 +75,13 @@ def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
     key = rows.first_key(keys.kept_key(topic.number, Kept(topic.outcomes.next_ms, 0, 0, 0)), stop)
     while key is not None and keys_left > 0 and (timer := keys.read_kept_key(key)).until_ms <= tx.elapsed_ms:
         if timer.kind == KeptKind.RESULT:
-            size = len(rows.get(key) or b"")
-            add_totals(tx, topic, 0, -size - OUTCOME_BYTES)
-            keys_left -= size // _BYTES_PER_KEY
+            keys_left -= len(rows.get(key) or b"") // _BYTES_PER_KEY
         elif timer.kind == KeptKind.DEAD_JOB:
             check_history(tx, topic, timer)
             keys_left -= _HISTORY_KEYS
         elif (keys_left := _forget_page(tx, topic, timer, keys_left)) < 1:
             break  # The timer stays, because ends may be left.
-        rows.delete(key)
+        tx.put_outcome(topic, key, None)
         keys_left -= 1
         key = rows.first_key(key, stop)
     topic.outcomes = replace(topic.outcomes, next_ms=0 if key is None else keys.read_kept_key(key).until_ms)
@@ -72,10 +95,115 @@ def _forget_page(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int
     row = tx.job_pages.read(key := keys.job_key(keys.JOBS, *page), JobsRow)
     if not row.is_finished or row.until_ms > tx.elapsed_ms:
         return keys_left  # The page has a later timer, or will get one.
-    add_totals(tx, topic, 0, -OUTCOME_BYTES * sum(run.count for run in row.runs))
+    tx.count_outcomes(topic, 0, -OUTCOME_BYTES * sum(run.count for run in row.runs))
     tx.job_pages.change(key, JobsRow).runs = []
     for key in tx.reader.scan_keys(*keys.job_range(keys.JOB_ENDS, *page)):
         tx.job_pages.change(key, EndsRow).ends.clear()
         if (keys_left := keys_left - 1) < 1:
             return 0
+    if tx.keeps_facts and (keys_left := _forget_facts(tx, topic, timer, keys_left)) < 1:
+        return 0
     return max(keys_left - _SEEK_KEYS, 1)
+
+
+def _forget_facts(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int) -> int:
+    """Deletes the notes of a page before its tries, which say whether there are any."""
+    page = topic.number, timer.log_index, timer.number
+    tx.job_pages.change(keys.job_key(keys.JOB_FACTS, *page), FactsRow, topic).published_ms = 0
+    first, end = (keys.job_key(keys.JOB_NOTES, *page[:2], each << PAGE_BITS) for each in (page[2], page[2] + 1))
+    has_seen_notes = False
+    for key in tx.reader.scan_keys(*keys.job_range(keys.JOB_TRIES, *page)):
+        if tx.job_pages.read(key, TriesRow).noted and not has_seen_notes:
+            for notes in tx.reader.scan_keys(first, end):
+                tx.put_outcome(topic, notes, None)
+                if (keys_left := keys_left - 1) < 1:
+                    return 0
+            has_seen_notes = True
+        tx.job_pages.change(key, TriesRow, topic).tries.clear()
+        if (keys_left := keys_left - 1) < 1:
+            return 0
+    return max(keys_left - 1 - _SEEK_KEYS, 1)
+
+
+def delete_outcomes(tx: Transaction, operation: DeleteOutcomes) -> Done | Refused:
+    topic = tx.state.topics.get(operation.topic)
+    if topic is None or tx.is_expired(operation.not_after_ms):
+        return refused_early(tx, operation.not_after_ms, operation.topic)
+    topic.sweep = Sweep(max(tx.elapsed_ms, 1), tx.log_time_ms)
+    tx.topic_changed(topic)
+    tx.state.watch(topic)
+    tx.events.append(TopicOverfull(topic.name))
+    return Done()
+
+
+def needs_sweep(state: State, topic: TopicState) -> bool:
+    if topic.sweep is not None:
+        return True
+    if not topic.history_count or not state.limits_bytes_of(topic):
+        return False
+    return abs(_letters_gone(state, topic) - topic.letters_gone) > topic.history_count // _SWEEP_SHARE
+
+
+def _letters_gone(state: State, topic: TopicState) -> int:
+    names = dead_letter_topic(topic.name, topic.config), "" if topic.sqs is None else topic.sqs.config.dead_letter_topic
+    holders = [state.topics[name] for name in names if name in state.topics]
+    gone = (each.appended[0] - each.retained_count + each.tombstone_count for each in holders)
+    return sum(gone) if holders else _NO_LETTERS
+
+
+def sweep_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
+    """Continues the topic's sweep for about this many keys, and returns how many of those are left."""
+    if keys_left < 1 or not needs_sweep(tx.state, topic):
+        return keys_left
+    if topic.sweep is None:
+        topic.letters_gone = _letters_gone(tx.state, topic)
+    sweep = topic.sweep or Sweep()
+    at: Kept | None = Kept(*sweep.at)
+    has_deleted = sweep.has_deleted
+    while at is not None and keys_left > 0:
+        at, cost, is_deleted = (_sweep_timer if at.until_ms else _sweep_history)(tx, topic, sweep, at)
+        keys_left, has_deleted = keys_left - cost, has_deleted or is_deleted
+    if at is not None:
+        topic.sweep = replace(
+            sweep, at=(at.until_ms, at.kind, at.log_index, at.number, at.consumer), has_deleted=has_deleted
+        )
+    elif has_deleted or (topic.has_unerased and 0 < sweep.ended_ms > tx.elapsed_ms - _ERASURE_WAIT_MS):
+        topic.sweep = Sweep(sweep.ended_ms, sweep.removed_ms)  # A history and a page may each have kept the other.
+    else:
+        topic.sweep = None
+    tx.topic_changed(topic)
+    return keys_left - _SEEK_KEYS
+
+
+def _sweep_history(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
+    """Examines the next history. Returns where to go on, the cost in keys, and whether something was deleted."""
+    start = keys.job_key(keys.DEAD_JOB, topic.number, at.log_index, at.number, at.consumer)
+    key = tx.key_store.rows.first_key(start, keys.topic_range(keys.DEAD_JOB, topic.number)[1])
+    if key is None:
+        return Kept(tx.elapsed_ms + 1, 0, 0, 0) if sweep.ended_ms else None, 1, False
+    (log_index, number), consumer = keys.read_job_key(key), keys.read_job_consumer(key)
+    is_deleted = drop_needless(tx, topic, (log_index, number, consumer), sweep.removed_ms)
+    return Kept(0, 0, log_index, number, consumer + "\0"), _HISTORY_KEYS, is_deleted
+
+
+def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
+    """Deletes the next result, or lets the next page's time be over, if its jobs had ended before the sweep."""
+    rows = tx.key_store.rows
+    key = rows.first_key(keys.kept_key(topic.number, at), keys.topic_range(keys.KEPT, topic.number)[1])
+    if key is None:
+        return None, 1, False
+    timer, cost, is_deleted = keys.read_kept_key(key), _SEEK_KEYS, False
+    page = timer.number if timer.kind == KeptKind.PAGE else timer.number >> PAGE_BITS
+    row = tx.job_pages.read(page_key := keys.job_key(keys.JOBS, topic.number, timer.log_index, page), JobsRow)
+    if timer.kind == KeptKind.RESULT:
+        job = row.job(timer.number)
+        is_deleted = job is None or timer.until_ms - job.keep_ms <= sweep.ended_ms
+        cost += len(rows.get(key) or b"") // _BYTES_PER_KEY
+    elif timer.kind == KeptKind.PAGE and row.runs and row.is_finished and timer.until_ms > tx.elapsed_ms:
+        is_deleted = all(run.removal is Removal.PURGED or run.removed_ms <= sweep.removed_ms for run in row.runs)
+        if is_deleted:
+            tx.job_pages.change(page_key, JobsRow).until_ms = 0
+            set_timer(tx, topic, timer._replace(until_ms=tx.elapsed_ms))
+    if is_deleted:
+        tx.put_outcome(topic, key, None)
+    return timer._replace(consumer=timer.consumer + "\0"), cost, is_deleted

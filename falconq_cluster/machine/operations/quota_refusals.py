@@ -12,6 +12,7 @@ from falconq_cluster.machine.versions import BOUNDED_MOVES_VERSION
 QUOTA_EXCEEDED = "quota_exceeded"
 STORED_BYTES, REMEMBERED_KEYS, IN_FLIGHT = "storedBytes", "rememberedKeys", "inFlight"
 """Names of quotas, as in HTTP."""
+FREEING_OUTCOMES = "wait until 'keepOutcomeMs' frees them, or delete the topic's dead letters and then its outcomes"
 
 
 def exceeded(whose: str, quota: str, most: int, advice: str) -> str:
@@ -31,7 +32,7 @@ def refusal_of_stored(topic: TopicState, size: int) -> Refused | None:
         return None
     advice = no_room(stored_bytes, size)
     if kept_bytes := topic.outcomes.size_bytes:
-        advice = f"{advice}, wait until 'keepOutcomeMs' frees the {kept_bytes} bytes of kept outcomes"
+        advice = f"{advice}; results and histories of jobs take {kept_bytes} bytes, so {FREEING_OUTCOMES}"
     return _refused(topic.name, STORED_BYTES, most, advice)
 
 

@@ -34,7 +34,7 @@ from falconq_cluster.machine.commands.topics import (
     RetentionScan,
 )
 from falconq_cluster.machine.delivery.consumers import drop_if_trimmed
-from falconq_cluster.machine.delivery.outcomes import note_batch_removed
+from falconq_cluster.machine.delivery.outcomes import has_room_for_outcomes, note_batch_removed
 from falconq_cluster.machine.delivery.retries import lowest_retry, recall
 from falconq_cluster.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.machine.events import Erased, TopicPurged
@@ -45,8 +45,13 @@ from falconq_cluster.machine.format.records import record_ends
 from falconq_cluster.machine.operations.consumers import refusal_of_deletion
 from falconq_cluster.machine.operations.delayed.waiting import purge_delayed
 from falconq_cluster.machine.operations.erasure import seeks_allowed
-from falconq_cluster.machine.operations.forgetting import forget_outcomes, has_outcomes_to_forget
-from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
+from falconq_cluster.machine.operations.forgetting import (
+    forget_outcomes,
+    has_outcomes_to_forget,
+    needs_sweep,
+    sweep_outcomes,
+)
+from falconq_cluster.machine.operations.quota_refusals import FREEING_OUTCOMES, refusal_of_stored
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -101,7 +106,13 @@ def refusal_of_full(
     counted = topic.retained_count - _settled_count(tx.state, topic, count)
     count_over = counted + count - retention.messages if retention.messages else 0
     bytes_over = topic.retained_bytes + size - retention.bytes if retention.bytes else 0
-    if (count_over <= 0 and bytes_over <= 0) or overflow == DROP_OLDEST:
+    is_within = count_over <= 0 and bytes_over <= 0
+    # Only a topic that drops nothing lets outcomes take the room of messages.
+    if topic.outcomes.size_bytes and ((overflow == REJECT and is_within) or kept_count):
+        beside_bytes = topic.retained_bytes + size if overflow == REJECT and is_within else 0
+        if not has_room_for_outcomes(tx, topic, beside_bytes):
+            return _refusal_of_outcomes(topic)
+    if is_within or overflow == DROP_OLDEST:
         return None
     if overflow == DROP_LOWEST and _may_give_way(topic, parts, counted):
         return None
@@ -109,6 +120,14 @@ def refusal_of_full(
     why = "is its retention limit" if overflow == REJECT else "can't be dropped for less urgent ones"
     advice = "settle some" if retention.acked else "settling frees no room unless its retention has 'acked'; add it"
     return Refused("topic_full", f"{text}, which {why}; {advice}, or raise the limit", _until_room(tx, topic))
+
+
+def _refusal_of_outcomes(topic: TopicState) -> Refused:
+    text = (
+        f"topic {topic.name!r} holds {topic.outcomes.size_bytes} bytes of results and histories of jobs and "
+        f"{topic.retained_bytes} bytes of messages, and its retention allows {topic.config.retention.bytes}"
+    )
+    return Refused("topic_full", f"{text}; {FREEING_OUTCOMES}, or raise the limit")
 
 
 def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:
@@ -176,11 +195,15 @@ def drops_by_scan(state: State, topic: TopicState) -> bool:
 
 
 def needs_room(state: State, topic: TopicState) -> bool:
-    """Whether settled and expired messages should be removed at once, because the topic has reached half of a limit."""
+    """Whether settled and expired messages should be removed at once.
+
+    The topic has then reached half of a limit, or has tombstones, which count toward every limit with their old size.
+    """
     retention = topic.config.retention
     return makes_gaps(state, topic) and (
-        0 < retention.messages <= 2 * topic.retained_count
-        or 0 < retention.bytes <= 2 * topic.retained_bytes
+        (topic.tombstone_count > 0 and topic.has_expiring)
+        or 0 < retention.messages <= 2 * topic.retained_count
+        or 0 < retention.bytes <= 2 * (topic.retained_bytes + topic.outcomes.size_bytes)
         or 0 < topic.quotas.stored_bytes <= 2 * topic.stored_bytes
     )
 
@@ -223,6 +246,9 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
                 level.purge(partition.next_offset)
             tx.partition_changed(topic, partition)
     topic.retained_count = topic.retained_bytes = 0
+    if topic.outcomes.message_count and tx.keeps_facts:
+        topic.purged_ms = tx.log_time_ms
+        tx.topic_changed(topic)
     forget_tombstones(tx, topic, topic.tombstone_count)
     tx.state.watch(topic)
     if count:
@@ -231,9 +257,9 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
 
 
 def forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:
-    """Stops counting tombstones that were trimmed."""
+    """Stops counting tombstones that were trimmed. Some may be from before they were counted."""
     if topic.tombstone_count:
-        topic.tombstone_count -= count
+        topic.tombstone_count -= min(count, topic.tombstone_count) if tx.keeps_facts else count
         tx.put(keys.topic_key(topic.name), topic.row())
 
 
@@ -243,6 +269,7 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
     gaps = operation.levels if isinstance(operation, ApplyRetentionWithGaps) else []
     changed: dict[str, TopicState] = {}
     consumers_left, levels_left, timers_left = CONSUMERS_MAX, LEVELS_MAX, tx.limits.trim_keys_max
+    sweep_left = timers_left // 2
     for scan in operation.scans:
         topic = tx.state.topics.get(scan.topic)
         if topic is None or topic.number != scan.number:
@@ -262,6 +289,7 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
         changed[topic.name] = topic
         Trimming(tx, topic, work).run()
         timers_left = forget_outcomes(tx, topic, timers_left)
+        sweep_left = sweep_outcomes(tx, topic, sweep_left)
     for topic in changed.values():
         tx.state.watch(topic)
     is_over = is_swept and all(
@@ -273,7 +301,9 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
 
 def is_over(state: State, topic: TopicState, now_ms: int, elapsed_ms: int) -> bool:
     """Whether the topic exceeds a limit of age or size that an ApplyRetention enforces, also with its outcomes."""
-    if has_outcomes_to_forget(topic, elapsed_ms) or (not drops_by_scan(state, topic) and is_over_size(state, topic)):
+    if has_outcomes_to_forget(topic, elapsed_ms) or needs_sweep(state, topic):
+        return True
+    if not drops_by_scan(state, topic) and is_over_size(state, topic):
         return True
     if is_far_over_size(topic) and not removes_settled(state, topic):
         return True

@@ -10,7 +10,7 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import Appended, AppendMany, DedupeId, Duplicate, Part
+from falconq_cluster.machine.commands.append import Appended, AppendMany, AppendManyKept, DedupeId, Duplicate, Part
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
 from falconq_cluster.machine.commands.schedules import (
     ANY_SCHEDULE,
@@ -27,9 +27,11 @@ from falconq_cluster.machine.commands.schedules import (
     RunSchedule,
     ScheduleOperation,
     ScheduleSet,
+    SetKeptSchedule,
     SetOwnedSchedule,
     SetSchedule,
 )
+from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
 from falconq_cluster.machine.events import ScheduleChanged, SchedulesRan
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import LastRun, ScheduleRow
@@ -74,7 +76,7 @@ def manage_schedule(
                 _store(tx, topic, name, replace(row, is_paused=operation.is_paused, next_ms=next_ms))
                 tx.events.append(ScheduleChanged())
         case RunSchedule():
-            result = _append(tx, topic, operation.part, operation.routed_by, _dedupe_id(operation))
+            result = _append(tx, topic, row, operation.part, operation.routed_by, _dedupe_id(operation))
             if isinstance(result, Appended):
                 _store(tx, topic, name, _published(tx, topic, row, result))
             return result
@@ -87,7 +89,9 @@ def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation:
     name, key = operation.name, keys.schedule_key(keys.SCHEDULE_MESSAGE, topic.number, operation.name)
     if not is_name(name) or operation.next_ms < 1:
         return Refused("bad_request", f"{name[:200]!r} can't be the name of a schedule, or it would never run")
-    owner = None
+    owner, keep_ms = None, operation.keep_ms if isinstance(operation, SetKeptSchedule) else 0
+    if not 0 <= keep_ms <= KEEP_MS_MAX:
+        return Refused("bad_request", f"an outcome can be kept for at most {KEEP_MS_MAX} ms")
     if isinstance(operation, SetOwnedSchedule):
         if (refusal := _refusal_of_owned(tx, row, operation)) is not None:
             return refusal
@@ -97,9 +101,12 @@ def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation:
             text = f"there are {count} schedules, and schedules_max is {operation.count_max}"
             return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes")
         changed = ScheduleRow(operation.timing, operation.options, tx.next_number(), tx.log_time_ms, operation.next_ms)
-    elif (row.timing, row.options, row.owner) == (operation.timing, operation.options, owner) and (
-        tx.latest(key) == operation.message
-    ):
+    elif (row.timing, row.options, row.owner, row.keep_ms) == (
+        operation.timing,
+        operation.options,
+        owner,
+        keep_ms,
+    ) and (tx.latest(key) == operation.message):
         return ScheduleSet(is_new=False)
     elif (
         row.timing != operation.timing
@@ -112,7 +119,7 @@ def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation:
         settings = {"timing": operation.timing, "options": operation.options}
         changed = replace(row, **settings, version=tx.next_number(), next_ms=next_ms)
     tx.changes.append((key, operation.message))
-    _store(tx, topic, name, replace(changed, owner=owner))
+    _store(tx, topic, name, replace(changed, owner=owner, keep_ms=keep_ms))
     tx.events.append(ScheduleChanged())
     return ScheduleSet(is_new=row is None)
 
@@ -188,7 +195,7 @@ def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> S
             return None
         if not verdict:
             return _ended(tx, row, RunOutcome.SKIPPED)
-    result = _append(tx, topic, run.part, run.routed_by)
+    result = _append(tx, topic, row, run.part, run.routed_by)
     if isinstance(result, Refused):
         return None if result.code == PARTITIONS_CHANGED else _ended(tx, row, RunOutcome.REFUSED, result.code)
     assert isinstance(result, Appended)
@@ -201,11 +208,12 @@ def _dedupe_id(operation: RunSchedule) -> DedupeId | None:
 
 
 def _append(
-    tx: Transaction, topic: TopicState, part: Part, routed_by: int, dedupe_id: DedupeId | None = None
+    tx: Transaction, topic: TopicState, row: ScheduleRow, part: Part, routed_by: int, dedupe_id: DedupeId | None = None
 ) -> Appended | Duplicate | Refused:
     if part.count != 1 or part.delay_ms or part.due_ms or part.expires_ms:
         return Refused("bad_request", "a run of a schedule publishes one message, without a delay or an expiry time")
-    result = append_many(tx, AppendMany(NO_DEADLINE, topic.name, [part], False, (), dedupe_id, routed_by))
+    fields = NO_DEADLINE, topic.name, [part], False, (), dedupe_id, routed_by
+    result = append_many(tx, AppendManyKept(*fields, keeps_ms=[row.keep_ms]) if row.keep_ms else AppendMany(*fields))
     assert isinstance(result, Appended | Duplicate | Refused)
     return result
 

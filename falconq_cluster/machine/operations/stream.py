@@ -22,8 +22,10 @@ from falconq_cluster.machine.delivery.consumers import (
     refusal_of_pulled,
     used,
 )
+from falconq_cluster.machine.delivery.facts import note_try
 from falconq_cluster.machine.events import InFlightChanged, StreamReplaced
 from falconq_cluster.machine.format.rows import InFlightRow
+from falconq_cluster.machine.operations.dead_letters.dead_letters import CANCELLED
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
@@ -136,6 +138,10 @@ def _release(
     if held.phase is Phase.LEASED:
         # Not a failed delivery: redeliver immediately without counting it.
         row = replace(row, nonce=b"", until_ms=tx.elapsed_ms, is_released=tx.puts_released_first)
+        if row.is_cancelled:
+            row = replace(row, failed_count=held.row.try_count, reason=CANCELLED, stream_before=None)
+        else:
+            note_try(tx, topic, consumer.name, (held.partition, held.offset, 1), row.failed_count, None)
     add_in_flight(tx, topic, consumer, (held.partition, held.offset), row)
 
 

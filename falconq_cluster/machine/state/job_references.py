@@ -8,31 +8,33 @@ from itertools import pairwise
 
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
-    OUTCOME_BYTES,
     PAGE_BITS,
     PAGE_SIZE,
     DeadRow,
     EndsRow,
+    FactsRow,
     JobRun,
     JobsRow,
+    NotesRow,
     PositionsRow,
+    TriesRow,
 )
 from falconq_cluster.machine.format.keys import Kept, KeptKind
-from falconq_cluster.machine.format.rows import OutcomeTotals, decode_row
+from falconq_cluster.machine.format.rows import TopicRow, decode_row
 from falconq_cluster.storage.store import Reader
-
-TABLES = keys.JOBS, keys.JOB_POSITIONS, keys.JOB_ENDS, keys.DEAD_JOB, keys.KEPT
 
 
 class JobReferences:
-    """Sees the topic's pairs of `TABLES`. It keeps only counts, however many outcomes there are."""
+    """Sees the topic's pairs of `keys.OF_OUTCOMES`. It keeps only counts, however many outcomes there are."""
 
-    def __init__(self, reader: Reader, topic: int, totals: OutcomeTotals) -> None:
-        self._reader, self._topic, self._totals = reader, topic, totals
+    def __init__(self, reader: Reader, topic: TopicRow) -> None:
+        self._reader, self._topic, self._totals = reader, topic.number, topic.outcomes
+        self._history_count = topic.history_count
         self._counts = Counter[str]()
 
     def see(self, key: bytes, row: object) -> Iterator[str]:
         """Yields what is wrong with the pair."""
+        self._counts["bytes"] += keys.counted_bytes(key, self._reader.get(key))
         match row:
             case JobsRow():
                 yield from self._see_page(key, row)
@@ -42,7 +44,13 @@ class JobReferences:
                     yield from self._see_positions(run)
             case EndsRow():
                 yield from self._see_ends(key, row)
+            case FactsRow() | TriesRow() | NotesRow():
+                log_index, number = keys.read_job_key(key)
+                page = number >> PAGE_BITS if isinstance(row, NotesRow) else number
+                if self._page(log_index, page) is None:
+                    yield from self._see_forgotten(log_index, page)
             case DeadRow():
+                self._counts["histories"] += row.is_counted
                 self._counts["deaths"] += row.keep_ms > 0
                 timer = Kept(row.check_ms, KeptKind.DEAD_JOB, *keys.read_job_key(key), keys.read_job_consumer(key))
                 if not self._has(timer):
@@ -56,6 +64,7 @@ class JobReferences:
         for what, found, counted in (
             ("jobs whose outcomes are to be kept", counts["messages"], totals.message_count),
             ("bytes of outcomes", counts["bytes"], totals.size_bytes),
+            ("histories", counts["histories"], self._history_count),
             ("positions of jobs", counts["positions"], counts["stored messages"]),
             ("dead jobs whose outcomes are kept", counts["deaths"], counts["counted deaths"]),
         ):
@@ -73,7 +82,6 @@ class JobReferences:
         self._counts["counted deaths"] += row.dead_count
         self._counts["finished pages"] += row.is_finished
         for run in row.runs:
-            self._counts["bytes"] += run.count * OUTCOME_BYTES
             if not run.removal:
                 self._counts["messages"] += run.count
                 self._counts["stored messages"] += run.count if run.offset >= 0 else 0
@@ -100,8 +108,7 @@ class JobReferences:
     def _see_ends(self, key: bytes, row: EndsRow) -> Iterator[str]:
         log_index, number = keys.read_job_key(key)
         if (page := self._page(log_index, number)) is None:
-            if not self._has(Kept(self._totals.next_ms, KeptKind.PAGE, log_index, number)):
-                yield "its page of jobs is neither there nor being forgotten"
+            yield from self._see_forgotten(log_index, number)
             return
         unsettled = sum((1 << run.count) - 1 << run.number % PAGE_SIZE for run in page.runs)
         for end in row.ends:
@@ -109,13 +116,15 @@ class JobReferences:
                 yield "it settles a job twice, or one that its page does not have"
             unsettled &= ~end.members
 
+    def _see_forgotten(self, log_index: int, page: int) -> Iterator[str]:
+        if not self._has(Kept(self._totals.next_ms, KeptKind.PAGE, log_index, page)):
+            yield "its page of jobs is neither there nor being forgotten"
+
     def _see_timer(self, key: bytes) -> Iterator[str]:
         timer = keys.read_kept_key(key)
         if not 0 < self._totals.next_ms <= timer.until_ms:
             yield f"its topic expects the first timer at {self._totals.next_ms}"
         self._counts["page timers"] += timer.kind == KeptKind.PAGE
-        if timer.kind == KeptKind.RESULT:
-            self._counts["bytes"] += OUTCOME_BYTES + len(self._reader.get(key) or b"")
 
     def _page(self, log_index: int, page: int) -> JobsRow | None:
         value = self._reader.get(keys.job_key(keys.JOBS, self._topic, log_index, page))

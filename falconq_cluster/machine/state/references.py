@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader
 from falconq_cluster.machine.state.dedupe_table import weight_of
-from falconq_cluster.machine.state.job_references import TABLES as JOB_TABLES
 from falconq_cluster.machine.state.job_references import JobReferences
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.storage.store import Reader
@@ -62,7 +61,7 @@ class References:
         elif isinstance(row, rows.TopicRow):
             self._topics[row.number] = row.config.partitions
             self._purged_to[row.number] = row.purged_to
-            self._jobs[row.number] = JobReferences(self._reader, row.number, row.outcomes)
+            self._jobs[row.number] = JobReferences(self._reader, row)
         elif prefix == keys.DUE:
             waiting = keys.read_due_key(key)
             if self._is_delayed(waiting) and self._reader.get(keys.delayed_key(waiting)) is None:
@@ -101,7 +100,9 @@ class References:
                 yield "its consumer is neither there nor deleted"
         if key[:1] in (keys.SCHEDULE, keys.SCHEDULE_MESSAGE):
             yield from self._see_schedule(key)
-        if key[:1] in JOB_TABLES:
+        if key.startswith(keys.PROGRESS) and not self._has_progress(*keys.read_lease_key(key)):
+            yield "its message is not in flight, or has no progress"
+        if key[:1] in keys.OF_OUTCOMES:
             yield from self._jobs[topic].see(key, row)
         match row:
             case rows.PartitionRow():
@@ -138,6 +139,12 @@ class References:
                 self._generations |= {(topic, number): weight for number, _, weight in row.generations}
             case _:
                 return
+
+    def _has_progress(self, topic: int, consumer: int, partition: int, offset: int) -> bool:
+        levels = range(len(self._partitions[topic, partition].levels) if (topic, partition) in self._partitions else 0)
+        retries = (keys.retry_key(topic, consumer, partition, level, offset) for level in levels)
+        values = map(self._reader.get, (keys.lease_key(topic, consumer, partition, offset), *retries))
+        return any(rows.decode_row(value, rows.InFlightRow).has_progress for value in values if value is not None)
 
     def _see_schedule(self, key: bytes) -> Iterator[str]:
         """A schedule and its message are written and deleted together."""

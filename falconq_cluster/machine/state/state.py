@@ -319,8 +319,8 @@ class State:
 
     def watch(self, topic: TopicState) -> None:
         """Update `trimmable` after the topic or its settings have changed."""
-        has_deadlines = topic.config.retention != Retention() or topic.outcomes.next_ms
-        if has_deadlines or topic.has_unerased or topic.may_have_trimmed_in_flight:
+        has_deadlines = topic.config.retention != Retention() or topic.outcomes.next_ms or topic.sweep
+        if has_deadlines or topic.tombstone_count or topic.has_unerased or topic.may_have_trimmed_in_flight:
             self.trimmable[topic.name] = None
         else:
             self.trimmable.pop(topic.name, None)

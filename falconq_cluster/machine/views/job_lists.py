@@ -32,7 +32,7 @@ from falconq_cluster.machine.format.rows import InFlightRow, decode_row
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.machine.views.jobs import JobState, JobViews
+from falconq_cluster.machine.views.jobs import JobFacts, JobState, JobViews
 from falconq_cluster.machine.views.reading import GAP_MAX, DeliveredMessage, RecordSlice
 
 STEP_COST = 3000
@@ -40,7 +40,8 @@ STEP_COST = 3000
 SEEK_COST, BATCH_COST, JOB_COST, LISTED_COST = 30, 4, 6, 10
 BYTES_PER_COST = 1000
 
-LiveStatus = Literal["running", "retrying", "waiting", "delayed"]
+LiveStatus = Literal["running", "retrying", "waiting", "delayed", "acked"]
+"""The last is listed by machine/views/succeeded_jobs.py."""
 ListPosition = tuple[int, ...]
 """Where a list goes on: (level, partition, offset), or the two parts of a delayed message's id. () is the start."""
 DELAYED_PARTS = 2
@@ -59,6 +60,9 @@ class JobFilter(msgspec.Struct, frozen=True, gc=False):
 class ListedJob(msgspec.Struct, frozen=True, gc=False):
     message: DeliveredMessage
     state: JobState
+    facts: JobFacts = JobFacts()
+    """Only the list of jobs that have succeeded reads these."""
+    has_message: bool = True
 
 
 class _Batch:
@@ -129,7 +133,9 @@ class JobListStep:
             self.scanned_count += 1
             self._cost += JOB_COST + BATCH_COST + _size_of(message) // BYTES_PER_COST
             if self._wanted.key in (None, message.key):
-                self._add(message, replace(self._undelivered_state(message), status="delayed", due_ms=view.due_ms))
+                self._add(
+                    ListedJob(message, replace(self._undelivered_state(message), status="delayed", due_ms=view.due_ms))
+                )
             first, _, second = message.id.partition(".")
             yield int(first), int(second) + 1
 
@@ -163,7 +169,7 @@ class JobListStep:
         self._cost += JOB_COST
         if not self._wanted.admits_error(held.row.error):
             return None
-        state = self._views.of_held(self._consumer.name, "", held)
+        state = self._views.of_held(self._topic, self._consumer, "", held)
         return state if state.status == self._status else None
 
     def _examine(self, batch: _Batch, position: tuple[int, int, int], state: JobState | None) -> None:
@@ -174,11 +180,13 @@ class JobListStep:
         self._cost += 2
         if self._key is None or (self._key in record and next(iter_records(record)).key == self._wanted.key):
             message = batch.message(*position, record)
-            self._add(message, self._undelivered_state(message) if state is None else replace(state, id=message.id))
+            self._add(
+                ListedJob(message, self._undelivered_state(message) if state is None else replace(state, id=message.id))
+            )
 
-    def _add(self, message: DeliveredMessage, state: JobState) -> None:
-        self.jobs.append(ListedJob(message, state))
-        self.size_bytes += _size_of(message)
+    def _add(self, job: ListedJob) -> None:
+        self.jobs.append(job)
+        self.size_bytes += _size_of(job.message)
         self._cost += LISTED_COST
 
     def _undelivered_state(self, message: DeliveredMessage) -> JobState:

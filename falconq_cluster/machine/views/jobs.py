@@ -10,15 +10,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cached_property
+from itertools import islice
 from operator import attrgetter
 from typing import Literal, TypeVar, get_args
 
 import msgspec
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.commands.deliver import Range, WorkerName
+from falconq_cluster.machine.delivery.progress import progress_of
 from falconq_cluster.machine.delivery.retries import unsettled
-from falconq_cluster.machine.delivery.starts import has_unknown_start, starts_of
+from falconq_cluster.machine.delivery.starts import has_unknown_start, starts_of, was_owed
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
     NO_RESULT,
@@ -28,9 +30,13 @@ from falconq_cluster.machine.format.job_rows import (
     End,
     Ending,
     EndsRow,
+    FactsRow,
     LevelStart,
+    NotesRow,
     Removal,
+    Steps,
     Stored,
+    TriesRow,
 )
 from falconq_cluster.machine.format.keys import Kept, KeptKind, RecordBatch
 from falconq_cluster.machine.format.records import read_batch_header
@@ -72,7 +78,11 @@ _REMOVED: dict[Removal, Status] = {
     Removal.PURGED: "purged",
     Removal.DROPPED: "dropped",
 }
-_OVER_QUOTA = "the topic had used up its quota storedBytes"
+_DEATHS_READ_MAX = 5
+"""A message that is gone is looked for in the dead letters of this many consumers."""
+_ENDINGS: dict[Ending, Status] = {Ending.DEAD: "dead", Ending.CANCELLED: "cancelled"}
+_OVER_QUOTA = "the topic had used up its quota storedBytes, or the bytes of its retention"
+_DELETED = "the topic's outcomes were deleted"
 _FORGOTTEN = "it was kept only for the message's keepOutcomeMs, which is over"
 RowT = TypeVar("RowT", bound=Row)
 
@@ -93,9 +103,11 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether the consumer has received the message and not settled it."""
     redrive_count: int = 0
     nonce: bytes = b""
-    """The nonce of the pull that leased it, while it is running."""
+    """The end of the nonce of the last pull that leased it, which is its worker's tag."""
+    worker: WorkerName | None = None
+    """That worker, if its name is stored."""
     started_ms: int = 0
-    """The start of the running delivery."""
+    """The start of the running delivery, or of the last one of a job that has ended."""
     due_ms: int = 0
     """The time of the next try."""
     ended_ms: int = 0
@@ -104,6 +116,15 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     error: str = ""
     traceback: str = ""
     """These are of the last failure that gave them. An acknowledgement clears them."""
+    earlier_error: str = ""
+    """The last error of a job that has succeeded since."""
+    progress: bytes = b""
+    """This is JSON, or empty."""
+    steps: Steps | None = None
+    is_cancelling: bool = False
+    """Whether it is running, and was cancelled."""
+    is_abandoned: bool = False
+    """Whether it is skipped although it was meant for the consumer, which was moved past it or deleted."""
     is_lease_expired: bool = False
     """Whether it is retrying or dead because its worker did not settle it in time."""
     dead_letter: tuple[str, str] | None = None
@@ -114,9 +135,20 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Why there is no result, although the worker has sent one."""
 
 
+class JobFacts(msgspec.Struct, frozen=True, gc=False):
+    """What is stored of a kept job's message, whether or not that is still there."""
+
+    published_ms: int = 0
+    key: str | None = None
+    job_id: str = ""
+    """The id of its publish, if a redrive has made this message."""
+    forwarded_by: tuple[str, str] | None = None
+    """The topic and the id of the job of which it is a step."""
+
+
 class JobView(msgspec.Struct, frozen=True, gc=False):
     together: JobState
-    """The state of the consumer that was asked for, or else of the first one with the overall status."""
+    """The state of the consumer that was asked for, or else of one with the overall status."""
     consumers: list[JobState]
     """These are sorted by name. They include deleted consumers that had settled the job."""
     keep_ms: int
@@ -126,6 +158,9 @@ class JobView(msgspec.Struct, frozen=True, gc=False):
     is_stored: bool
     expires_ms: int
     """The log time at which that message expires, or 0 if it does not or is delayed."""
+    facts: JobFacts
+    read_bytes: int
+    """The size of the message's record batch, which the lookup may have had to read."""
 
     @property
     def position(self) -> MessagePosition | None:
@@ -154,10 +189,11 @@ class JobViews:
             return None
         names = message.consumer_names() if consumer is None else [consumer]
         states = [message.state_for(name) for name in names]
-        together = min(states, key=lambda state: ORDER.index(state.status), default=None)
-        if together is None or (consumer is None and together.status == "skipped"):
+        together = min(states, key=lambda each: (rank_of(each), not each.steps, not each.progress), default=None)
+        if together is None or (consumer is None and together.status == "skipped" and not together.is_abandoned):
             together = message.state_without_consumers(is_skipped=bool(states))
-        return JobView(together, states, message.keep_ms, message.last_position, message.is_stored, message.expires_ms)
+        where = message.last_position, message.is_stored, message.expires_ms
+        return JobView(together, states, message.keep_ms, *where, message.facts, message.batch_bytes)
 
     def body(
         self, topic: str, log_index: int, number: int, position: MessagePosition | None
@@ -171,13 +207,13 @@ class JobViews:
         value = self.machine.reader.get(state.result_key) if state.result_key else None
         if value is not None and value.startswith(NO_RESULT):
             return None, value[1:].decode(errors="replace")
-        return value, state.result_error
+        return value, _DELETED if state.result_key and value is None else state.result_error
 
-    def of_held(self, consumer: str, message_id: str, held: InFlightMessage) -> JobState:
+    def of_held(self, topic: TopicState, consumer: ConsumerState, message_id: str, held: InFlightMessage) -> JobState:
         """Returns the state of a retained message that the consumer has received and not settled."""
         row, machine = held.row, self.machine
         state = JobState(
-            consumer=consumer,
+            consumer=consumer.name,
             status="waiting",
             id=message_id,
             position=MessagePosition(held.partition, row.level, held.offset),
@@ -185,14 +221,19 @@ class JobViews:
             is_held=row.acquired_count > 0,
             error=row.error,
             traceback=row.traceback,
+            progress=progress_of(self.store.rows, topic, consumer, (held.partition, held.offset), row),
         )
+        if row.reason and row.is_cancelled:
+            return replace(state, status="cancelled", ended_ms=row.until_ms + machine.ahead_ms)
         if row.reason:
             ended_ms = row.until_ms + machine.ahead_ms
             return replace(state, status="dead", reason=row.reason, ended_ms=ended_ms, is_lease_expired=bool(row.nonce))
         # A last delivery ends only with the entry that dead-letters it, because its ack may be on the way.
         if row.nonce and (row.until_ms > self.elapsed_ms or row.is_last):
             started_ms = 0 if row.received is None else row.received[1] + machine.ahead_ms
-            return replace(state, status="running", nonce=row.nonce, started_ms=started_ms)
+            return replace(
+                state, status="running", nonce=row.nonce, started_ms=started_ms, is_cancelling=row.is_cancelled
+            )
         if not row.nonce and 0 < row.expires_ms <= self.passed_ms:
             return replace(state, status="expired", ended_ms=row.expires_ms)
         due_ms = held.ready_ms + machine.ahead_ms
@@ -238,7 +279,18 @@ class _Message:
 
     def consumer_names(self) -> list[str]:
         ended = () if self._run is None else (name for name, row in self._ends.items() if self._end_in(row))
-        return sorted({*self._topic.consumers, *ended, *self._deaths})
+        tried = (name for name, row in self._tries.items() if (last := row.of(self._number)) and last.count)
+        return sorted({*self._topic.consumers, *ended, *tried, *self._deaths})
+
+    @cached_property
+    def facts(self) -> JobFacts:
+        key = keys.job_key(keys.JOB_FACTS, self._topic.number, self._log_index, self._number >> PAGE_BITS)
+        if self._run is None or (value := self._machine.reader.get(key)) is None:
+            return JobFacts()
+        row, member = decode_row(value, FactsRow), self._number % PAGE_SIZE
+        source = next(((topic, job) for members, topic, job in row.sources if members >> member & 1), None)
+        key_text = next((key.decode(errors="replace") for at, key in row.keys if at == member), None)
+        return JobFacts(row.published_ms, key_text, dict(row.job_ids).get(member, ""), source)
 
     def state_without_consumers(self, *, is_skipped: bool) -> JobState:
         """Returns the state if the topic has no consumers, or if all of them have skipped the message."""
@@ -257,11 +309,46 @@ class _Message:
                 is_taking_over = found.status == "skipped" and last_death is None and name in self._topic.consumers
                 copy = message._copy_for_all if is_taking_over else None
                 if copy is None:
+                    found = message._with_facts(found)
                     found = found if last_death is None else message._after_death(found, last_death)
                     return replace(found, redrive_count=count) if count else found
             assert copy is not None
             message = _Message.at(self._views, self._topic, copy)
         return JobState(consumer=name, status="unknown", id=message.id, redrive_count=REDRIVES_MAX + 1)
+
+    def _with_facts(self, state: JobState) -> JobState:
+        """Adds what is stored of the tries of a job that has ended."""
+        if state.status not in ENDED:
+            return state
+        name, row = state.consumer, self._tries.get(state.consumer)
+        last = None if row is None else row.of(self._number)
+        if state.status == "skipped" and ((last is not None and last.count) or self._was_owed(name)):
+            state = replace(state, is_abandoned=True)
+        if row is None or last is None:
+            # Every delivery of a job with facts leaves a try.
+            return replace(state, tries=0) if state.tries is None and self.facts.published_ms else state
+        if not 0 < state.ended_ms < last.started_ms or state.status not in ("acked", "dead", "cancelled"):
+            worker = dict(row.workers).get(last.worker_tag)
+            state = replace(state, started_ms=last.started_ms, nonce=last.worker_tag, worker=worker)
+        state = replace(state, tries=last.count if state.tries is None else state.tries)
+        key = keys.job_key(keys.JOB_NOTES, self._topic.number, self._log_index, self._number, name)
+        if not row.noted >> self._number % PAGE_SIZE & 1 or (value := self._machine.reader.get(key)) is None:
+            return state
+        notes = decode_row(value, NotesRow)
+        state = replace(state, progress=state.progress or notes.progress)
+        if state.status == "acked":
+            return replace(state, earlier_error=notes.error, steps=notes.steps)
+        return state if state.error or state.reason else replace(state, error=notes.error, traceback=notes.traceback)
+
+    def _was_owed(self, name: str) -> bool:
+        """Whether a consumer that never tried the message would have received it, but for a seek."""
+        consumer, at, (removal, removed_ms) = self._topic.consumers.get(name), self._position, self._removal
+        if consumer is None or at is None or self.only_for not in (0, keys.consumer_hash(name)):
+            return False
+        ends = (self._end_in(row) for row in self._ends.values()) if self._run is not None else ()
+        if any(0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))):
+            return False  # It came too late to change what has become of the job.
+        return was_owed(self._views.store.rows, self._topic, consumer, (at.partition, at.level, at.offset))
 
     def _after_death(self, state: JobState, death: DeadRow) -> JobState:
         """Completes the state of this redriven message. The death stands if the consumer will never try it."""
@@ -272,7 +359,9 @@ class _Message:
             if is_deleted and not self.only_for:  # The redrive has handed the job to the other consumers.
                 return JobState(consumer=name, status="skipped", id=self.id)
             return replace(_of_death(name, death), id=self.id)
-        if state.error or state.status == "acked":
+        if state.status == "acked":
+            return replace(state, earlier_error=state.earlier_error or death.error or death.reason)
+        if state.error:
             return state
         return replace(state, error=death.error, traceback=death.traceback)
 
@@ -296,11 +385,13 @@ class _Message:
         if self._batch is not None and (at := self._position) is not None:
             only = Range(at.partition, at.level, self._batch.base, at.offset, 1)
             return next(read_messages(self._value(at, self._batch), only))
-        dead = next(iter(self._deaths.values()), None)
-        if dead is None or not redrives_left:
-            return None
-        later = self._letter(dead) if dead.copy is None else _Message.at(self._views, self._topic, dead.copy)
-        return None if later is None else later.body(redrives_left - 1)
+        for dead in islice(
+            self._deaths.values(), _DEATHS_READ_MAX if redrives_left == REDRIVES_MAX else min(redrives_left, 1)
+        ):
+            later = self._letter(dead) if dead.copy is None else _Message.at(self._views, self._topic, dead.copy)
+            if later is not None and (found := later.body(redrives_left - 1)) is not None:
+                return found
+        return None
 
     def _own_state(self, name: str) -> JobState | DeadRow:
         """Returns the state of this message, or the row of its death if a redrive has continued the job."""
@@ -311,7 +402,7 @@ class _Message:
         if consumer is not None and batch is not None and position is not None:
             held = unsettled(self._views.store.rows, self._topic, consumer, position.partition, position.offset)
             if held is not None:
-                return self._views.of_held(name, self.id, held)
+                return self._views.of_held(self._topic, consumer, self.id, held)
             has_taken = any(cursor.taken_count for cursor in consumer.cursors.get(position.partition, ()))
             first_count = read_batch_header(self._value(position, batch)).before_count if has_taken else 0
             before_count = first_count + position.offset - batch.base
@@ -341,13 +432,15 @@ class _Message:
         dead = self._deaths.get(name)
         if self._run is not None:
             end = self._end_in(self._ends.get(name))
-            if end is None or dead is None or end.ending not in (Ending.DEAD, Ending.REDRIVEN):
+            if end is None or dead is None or end.ending not in (Ending.DEAD, Ending.REDRIVEN, Ending.CANCELLED):
                 return None if end is None else self._of_end(name, end)
         elif dead is None:
             # Only a message that died before cluster version 10 has this mark alone.
             is_marked = consumer is not None and consumer.number in self._marked_dead
             return JobState(consumer=name, status="dead", id=self.id) if is_marked else None
-        elif consumer is not None and consumer.number != dead.consumer_number:
+        elif dead.is_replayed:
+            return None
+        elif not dead.is_counted and consumer is not None and consumer.number != dead.consumer_number:
             start_offset = max((end for _, end in self._start(consumer, dead.message).skipped), default=0)
             if start_offset <= dead.message.offset:
                 return None  # A seek has delivered it again.
@@ -360,7 +453,7 @@ class _Message:
     def _of_end(self, name: str, end: End) -> JobState:
         if end.ending is Ending.REDRIVEN:
             return JobState(consumer=name, status="unknown", id=self.id)
-        status: Status = "dead" if end.ending is Ending.DEAD else "acked"
+        status = _ENDINGS.get(end.ending, "acked")
         state = JobState(consumer=name, status=status, id=self.id, tries=end.tries, ended_ms=end.at_ms)
         if end.ending is Ending.OVER_QUOTA:
             return replace(state, result_error=_OVER_QUOTA)
@@ -392,7 +485,7 @@ class _Message:
         if run is None:
             return "unknown", 0
         if run.removal in (Removal.NONE, Removal.PURGED):
-            return "purged", 0
+            return "purged", self._topic.purged_ms and (run.removed_ms or self._topic.purged_ms)
         return _REMOVED[run.removal], run.removed_ms
 
     def _skipped(self, name: str, consumer: ConsumerState | None) -> Status | None:
@@ -448,6 +541,10 @@ class _Message:
         return MessagePosition(died.partition, died.level, died.offset)
 
     @property
+    def batch_bytes(self) -> int:
+        return 0 if self._batch is None else self._batch.size
+
+    @property
     def expires_ms(self) -> int:
         return 0 if self._batch is None else self._batch.expires_ms
 
@@ -476,6 +573,10 @@ class _Message:
         return self._rows(keys.JOB_ENDS, self._number >> PAGE_BITS, EndsRow)
 
     @cached_property
+    def _tries(self) -> dict[str, TriesRow]:
+        return {} if self._run is None else self._rows(keys.JOB_TRIES, self._number >> PAGE_BITS, TriesRow)
+
+    @cached_property
     def _deaths(self) -> dict[str, DeadRow]:
         return self._rows(keys.DEAD_JOB, self._number, DeadRow) if self._topic.outcomes.next_ms else {}
 
@@ -487,15 +588,21 @@ class _Message:
 def _of_death(consumer: str, dead: DeadRow) -> JobState:
     return JobState(
         consumer=consumer,
-        status="dead",
+        status="cancelled" if dead.is_cancelled else "dead",
         id=dead.message.id,
         tries=dead.tries,
         ended_ms=dead.died_ms,
         reason=dead.reason,
         error=dead.error,
         traceback=dead.traceback,
+        progress=dead.progress,
         is_lease_expired=dead.is_lease_expired,
     )
+
+
+def rank_of(state: JobState) -> float:
+    """The state with the lowest rank stands for several. A job that was abandoned is no success."""
+    return ORDER.index("acked") - 0.5 if state.is_abandoned else ORDER.index(state.status)
 
 
 def _as_skipped(state: JobState) -> JobState:

@@ -5,11 +5,13 @@ A view reads a bounded number of rows, however many keys wait.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from heapq import nlargest
 from itertools import chain, islice
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
@@ -19,6 +21,7 @@ from falconq_cluster.machine.format.records import batch_records
 from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
 from falconq_cluster.machine.state.key_store import KeyEntry, KeyStore
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.storage.store import Reader
 
 KEYS_SHOWN_MAX = 50
@@ -28,6 +31,7 @@ COUNTED_MAX = 50
 """Keys, and also pages of one key, over which the messages ahead of one are counted."""
 
 WaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate"]
+KeyWaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate", "retry"]
 
 
 class KeyView(msgspec.Struct, frozen=True, gc=False):
@@ -40,9 +44,10 @@ class KeyView(msgspec.Struct, frozen=True, gc=False):
     waiting_count: int
     in_flight_count: int | None
     """None unless the key is ordered or has a limit, because only then are they counted."""
-    waits_for: WaitsFor
+    waits_for: KeyWaitsFor
     oldest_ms: int
     """Log time of its oldest message."""
+    retrying_count: int = 0
 
 
 class KeysView(msgspec.Struct, frozen=True, gc=False):
@@ -99,6 +104,17 @@ def largest_keys(reader: Reader, state: State, topic: TopicState, consumer: Cons
     largest = nlargest(limit, entries, key=lambda entry: entry.count)
     views = [view for entry in largest if (view := _key_view(reader, topic, queues, entry)) is not None]
     return KeysView(views, True, unindexed_count, is_exact=len(names) < EXAMINED_MAX)
+
+
+def with_retries(view: KeysView, retries: Iterable[DeliveredMessage], limit: int, *, is_by_partition: bool) -> KeysView:
+    """Adds the messages that wait for their next try, which have left their keys' queues."""
+    by_name: dict[object, KeyView] = {each.partition if is_by_partition else each.key: each for each in view.keys}
+    for message in retries:
+        key, name = (None, message.partition) if is_by_partition else (message.key, message.key)
+        known = by_name.get(name) or KeyView(key, message.partition, 0, None, "retry", message.timestamp_ms)
+        oldest_ms = min(known.oldest_ms, message.timestamp_ms)
+        by_name[name] = replace(known, retrying_count=known.retrying_count + 1, oldest_ms=oldest_ms)
+    return replace(view, keys=nlargest(limit, by_name.values(), key=lambda key: key.waiting_count + key.retrying_count))
 
 
 def _key_view(reader: Reader, topic: TopicState, queues: KeyQueues, entry: KeyEntry) -> KeyView | None:

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.commands.deliver import LeaseRange, Range
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, PositionsRow
 from falconq_cluster.machine.format.keys import RecordBatch
@@ -136,7 +136,7 @@ class Reading:
             # The range's batch may have been split since.
             self._seek(wanted.batch_offset, offset)
             batch, value = self._batch, self._value
-            if offset < batch.base or batch.is_cancelled:
+            if offset < batch.base or len(value) == BATCH_HEADER_BYTES:
                 raise CorruptionError(f"offset {offset} of {wanted} is not in the store, in level {self._prefix.hex()}")
             known, position = self._positions.pop((self._prefix, batch.base), (_NO_OFFSET, 0))
             if known > offset:
@@ -217,7 +217,7 @@ class StoredMessages:
             found[position] = reading.read(wanted)
         return found
 
-    def kept_offsets(self, name: str, ranges: Sequence[Range]) -> dict[int, set[int]]:
+    def kept_offsets(self, name: str, ranges: Sequence[Range | LeaseRange]) -> dict[int, set[int]]:
         """Returns, by partition, the offsets in the pages of these ranges whose messages have their outcomes kept."""
         topic = self._machine.state.topics[name]
         found: dict[int, set[int]] = {}
@@ -229,10 +229,27 @@ class StoredMessages:
             for page in range(each.offset >> PAGE_BITS, (each.offset + each.count - 1 >> PAGE_BITS) + 1)
         }
         for partition, page in pages:
-            value = self._reader.get(keys.job_positions_key(topic.number, partition, page))
+            is_known = partition < len(topic.partitions)  # A lease id may name any.
+            value = self._reader.get(keys.job_positions_key(topic.number, partition, page)) if is_known else None
             for run in () if value is None else decode_row(value, PositionsRow).runs:
                 found.setdefault(partition, set()).update(range(run.offset, run.offset + run.count))
         return found
+
+    def keeps_any(self, name: str, ranges: Sequence[LeaseRange]) -> bool:
+        """Whether the outcome of any of these messages is kept."""
+        kept = self.kept_offsets(name, ranges)
+        return any(not kept[each.partition].isdisjoint(each.offsets) for each in ranges if each.partition in kept)
+
+    def progress(self, name: str, consumer: str, ranges: Sequence[Range]) -> dict[tuple[int, int], bytes]:
+        """Returns, by partition and offset, the progress of those of the consumer's messages that have one."""
+        topic = self._machine.state.topics[name]
+        if (state := topic.consumers.get(consumer)) is None:
+            return {}
+        positions = (
+            (each.partition, offset) for each in ranges for offset in range(each.offset, each.offset + each.count)
+        )
+        found = (at for at in positions if (held := state.in_flight.get(*at)) is not None and held.row.has_progress)
+        return {at: self._reader.get(keys.progress_key(topic.number, state.number, *at)) or b"" for at in found}
 
     def message_at(self, name: str, partition: int, offset: int) -> DeliveredMessage | None:
         """Returns the retained message at this position of an existing partition, or None. Raises: RecordError."""

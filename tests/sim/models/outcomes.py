@@ -16,9 +16,9 @@ from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, Leased, Settle, SettleKind
 from falconq_cluster.machine.commands.edit import CancelMessage
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import batch_records, read_batch_header
+from falconq_cluster.machine.format.records import batch_records, read_batch_header, read_headers
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID, read_headers
+from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID
 from falconq_cluster.machine.views.jobs import ENDED
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.world.time import Violation

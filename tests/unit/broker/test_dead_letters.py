@@ -49,6 +49,7 @@ def test_a_dead_letter_says_why_it_died_and_has_its_own_headers_alone() -> None:
                 partition=0,
                 offset=0,
                 original_id="2.0",
+                job_id="2.0",
             )
         ]
     ]

@@ -13,6 +13,7 @@ from tests.unit.gateway.rig import Rig, ask
 PATH = "/v1/topics/orders/dead-letters"
 PUBLISHED = {
     "id": ANY,
+    "jobId": ANY,
     "message": 1,
     "priority": "low",
     "partitionKey": None,
@@ -27,6 +28,7 @@ PUBLISHED = {
 }
 DIED = {
     "id": ANY,
+    "jobId": ANY,
     "message": {"a": 1},
     "priority": "high",
     "partitionKey": "k",

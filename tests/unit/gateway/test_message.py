@@ -14,12 +14,17 @@ from tests.unit.gateway.rig import Rig, ask
 
 ONE = "/v1/topics/orders/messages/9.0"
 NOTHING = ("endedAt", "nextTryAt", "error", "traceback", "reason", "startedAt", "runningMs", "worker", "deadLetter")
-WAITING = dict.fromkeys((*NOTHING, "resultError"))
+WAITING = dict.fromkeys((*NOTHING, "resultError", "durationMs", "earlierError", "forwarded"))
+WAITING |= {"abandoned": False, "cancelRequested": False}
 WAITING |= {"status": "waiting", "ended": False, "tries": 0, "leaseExpired": False, "redrives": 0, "currentId": ANY}
 RUNNING = WAITING | {"status": "running", "tries": 2, "startedAt": TIME, "runningMs": 0}
 SHOWN = RUNNING | {
     "keepOutcomeMs": None,
     "resultCount": 0,
+    "jobId": ANY,
+    "hasMessage": True,
+    "publishedAt": TIME,
+    "forwardedBy": None,
     "topic": "orders",
     "message": {"a": [1, 2.5, "ä"]},
     "priority": "high",
@@ -61,7 +66,7 @@ SHOWN = RUNNING | {
 }
 
 
-DELAYED = SHOWN | WAITING | dict.fromkeys(("offset", "timestamp", "expiresAt"))
+DELAYED = SHOWN | WAITING | dict.fromkeys(("offset", "timestamp", "publishedAt", "expiresAt"))
 DELAYED |= {"state": "delayed", "status": "delayed", "deliveries": 0, "consumers": []}
 CONSUMERS = "/v1/topics/orders/consumers"
 SENT = {"message": SHOWN["message"], "priority": "high", "partitionKey": "k", "headers": {"h": "v"}}

@@ -156,7 +156,16 @@ async def test_an_id_follows_its_job_through_a_retry_a_death_and_a_redrive(rig: 
     )
     task = await waiting(rig, name)
     await ask(rig, "POST", f"{TOPIC}/consumers/c/ack", {"complete": [{"id": delivery["lease"]["id"], "result": None}]})
-    has(await task, status="acked", state="acked", result=None, resultCount=1, error=None, message=None, priority="low")
+    has(
+        await task,
+        status="acked",
+        state="acked",
+        result=None,
+        resultCount=1,
+        error=None,
+        message={"secret": 7},
+        priority="low",
+    )
 
 
 async def test_no_delay_retries_a_job_for_every_consumer(rig: Rig) -> None:
@@ -219,11 +228,11 @@ async def test_a_job_that_has_run_never_says_that_it_had_no_tries(rig: Rig) -> N
     name = await publish(rig)
     await settle(rig, "nack", error="boom", delayMs=HOUR)
     await ask(rig, "POST", f"{TOPIC}/consumers/c/seek", {"to": "latest"}, **ADMIN)
-    has(await job(rig, name), status="skipped", tries=None)
+    has(await job(rig, name), status="skipped", tries=1, abandoned=True)
     name = await publish(rig)
     await settle(rig, "nack", error="boom", delayMs=HOUR)
     await ask(rig, "POST", f"{TOPIC}/purge", **ADMIN)
-    has(await job(rig, name), status="purged", tries=None)
+    has(await job(rig, name), status="purged", tries=1)
 
 
 async def test_results_end_a_page_of_consumers(rig: Rig) -> None:

@@ -48,6 +48,8 @@ REPEATS = [
     (Sent("DELETE", f"{TOPIC}/dead-letters/LETTER"), "message_not_found"),
     (Sent("POST", f"{TOPIC}/consumers/c/jobs/retry", {"ids": ["DIED"]}), "failed"),
     (Sent("POST", f"{TOPIC}/consumers/c/jobs/give-up", {"ids": ["RUNNING"]}), "failed"),
+    (Sent("POST", f"{TOPIC}/consumers/c/jobs/cancel", {"ids": ["RUNNING"]}), SAME),
+    (Sent("DELETE", f"{TOPIC}/outcomes"), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/ack", {"ack": ["LEASE"]}), "lease_lost"),
     (Sent("POST", "/v1/cluster/leader", {"to": "n3"}), SAME),
     (Sent("POST", "/v1/cluster/clock:reset"), SAME),

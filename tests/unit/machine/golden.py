@@ -18,6 +18,7 @@ from falconq_cluster.machine.commands.consumers import (
 from falconq_cluster.machine.commands.deliver import (
     Pull,
     Range,
+    WorkerName,
 )
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
@@ -162,6 +163,35 @@ ROWS = [
             "01dc0014cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd"
             "07d094000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c6965737400c200a0940000000096000000000000"
             "c4000092a46e6f6e650000c090000093000000c2c3"
+        ),
+    ),
+    (
+        job_rows.FactsRow(7, [(1, b"k")], [(2, "3.0")], [(4, "t", "5.0")]),
+        "019407919201c4016b919202a3332e30919304a174a3352e30",
+    ),
+    (
+        job_rows.TriesRow([job_rows.Try(3, 1, 7, b"w")], [(b"w", WorkerName("i", "h", 5, None))], 2),
+        "01939194030107c401779192c4017794a169a16805c002",
+    ),
+    (job_rows.NotesRow("e", "t", b"5", job_rows.Steps("t", 1, 2, 3, 4)), "0194a165a174c4013595a17401020304"),
+    (
+        job_rows.DeadRow(_STORED, 1, 2, 3, 4, "", "", "", "", 0, _STORED, 6, None, False, True, True, True, b"5"),
+        "01dc001295070201000901020304a0a0a0a00095070201000906c0c2c3c3c3c40135",
+    ),
+    (
+        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, has_progress=True, is_cancelled=True),
+        "01dc0018000102000001c4016e0900c2a000c400c200c0c0c400c2a0c2a0c3c3",
+    ),
+    (
+        rows.ConsumerRow(1, 2, -1, replays_below=9),
+        "01dc00130102ff9090959200000000ce240c840000c20000c4000001c0900090c0c009",
+    ),
+    (
+        rows.TopicRow(258, 1000, TopicConfig(), purged_ms=1, history_count=2, letters_gone=3, sweep=rows.Sweep(4, 5)),
+        (
+            "01dc0018cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd"
+            "07d094000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c6965737400c200a0940000000096000000000000"
+            "c4000092a46e6f6e650000c090000093000000c2c20102039404059500000000a0c2"
         ),
     ),
 ]

@@ -135,12 +135,8 @@ def test_a_seek_ends_the_leases_and_forgets_what_was_in_hand_and_given() -> None
     assert lost.failed[0][1] == "lease_lost"
     node.reload()
     assert node.consume(attempt="a") == ["1", "2"]
-    assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in keys.OF_CONSUMERS[:4]] == [
-        2,
-        2,
-        2,
-        0,
-    ]
+    tables = [prefix for prefix in keys.OF_CONSUMERS if prefix != keys.PROGRESS][:4]
+    assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in tables] == [2, 2, 2, 0]
     trimmed(node)
     assert [key[:1] for key, _ in node.everything() if key[:1] in keys.OF_CONSUMERS] == [keys.CURSOR, keys.ATTEMPT]
     node.reload()

@@ -38,21 +38,26 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import (
     AckAndAppendKept,
+    CancelJobs,
+    ForwardJobs,
     GiveUpJobs,
     LeasePull,
     OpenStream,
     RetryJobs,
     Settle,
     SettleItem,
+    SettleJobs,
     SettleKind,
     SettleWithDetails,
     StreamKind,
+    WorkerName,
 )
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessageToFailed
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveInOrder, RedriveMessageToFailed
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     MISSING_VERSION,
     ApplyRetention,
+    DeleteOutcomes,
     DeleteTopic,
     EraseDeleted,
     Purge,
@@ -220,6 +225,7 @@ def test_changes_of_consumers_have_their_golden_bytes_and_are_read_back():
 
 
 KEPT = AppendManyKept(1000, "t", [Part(1, 2, 1, b"\x01")], may_create=True, keeps_ms=[7])
+WORKERS = {b"w": WorkerName("i", "h", 5, None)}
 JOB_OPERATIONS = [
     (KEPT, "99cc98cd03e8a1749198010201c4010100000000c390c0009107"),
     (
@@ -240,6 +246,20 @@ JOB_OPERATIONS = [
     (GiveUpJobs(1000, "t", 9, "c", [(1, 2)], "r", True), "98cc9bcd03e8a17409a16391920102a172c3"),
     (RedriveToFailed(1000, "t", 7), "95cc9ecd03e8a1740700"),
     (RedriveMessageToFailed(1000, "t", 7, 2, 1, 9), "97cc9dcd03e8a17407020109"),
+    (
+        SettleJobs(1000, "t", "c", [SettleItem(SettleKind.PROGRESS, 1, 2, b"n")], [b"7"], WORKERS),
+        "97ccb5cd03e8a174a1639197060102c4016e00ffa091c4013781c4017794a169a16805c0",
+    ),
+    (CancelJobs(1000, "t", 9, "c", [(1, 2)], True), "97ccb6cd03e8a17409a16391920102c3"),
+    (
+        ForwardJobs(1000, "t", "c", [(1, 2, b"n")], KEPT, {}),
+        "97ccb7cd03e8a174a16391930102c4016e99cc98cd03e8a1749198010201c4010100000000c390c000910780",
+    ),
+    (
+        RedriveInOrder(1000, "t", [RedriveMessageToFailed(1000, "t", 7, 2, 1, 9)]),
+        "94ccb8cd03e8a1749197cc9dcd03e8a17407020109",
+    ),
+    (DeleteOutcomes(1000, "t"), "93ccb9cd03e8a174"),
 ]
 
 

@@ -276,7 +276,12 @@ class LeasesAndModel(RuleBasedStateMachine):
             else:
                 self.held[place] = (level, nonce, now + lease_ms)
 
-    @rule(data=st.data(), kind=st.sampled_from(Kind), ms=st.sampled_from([100, 200]), priority=st.integers(-1, 1))
+    @rule(
+        data=st.data(),
+        kind=st.sampled_from([kind for kind in Kind if kind is not Kind.PROGRESS]),
+        ms=st.sampled_from([100, 200]),
+        priority=st.integers(-1, 1),
+    )
     def settle(self, data: st.DataObject, kind: Kind, ms: int, priority: int) -> None:
         if not self.held:
             return

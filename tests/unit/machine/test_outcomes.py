@@ -32,10 +32,10 @@ from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, 
 from falconq_cluster.machine.commands.topics import EraseDeleted, Purge, PurgeWithDelayed
 from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import OutcomeTotals
 from falconq_cluster.machine.operations.forgetting import BEHIND_MS
-from falconq_cluster.machine.state.job_references import TABLES as JOB_TABLES
 from falconq_cluster.machine.stored_settings import Quotas, Retention, Retry, TopicConfig
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, remove_settled_now, retention_command
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
@@ -108,7 +108,7 @@ class Jobs:
             self.node.result(PurgeWithDelayed(0, name))
         for _ in range(6):
             self.upkeep(24 * HOUR_MS)
-        assert [key for key, _ in self.node.everything() if key[:1] in JOB_TABLES] == []
+        assert [key for key, _ in self.node.everything() if key[:1] in keys.OF_OUTCOMES] == []
         assert self.topic.outcomes == OutcomeTotals()
 
 
@@ -323,7 +323,8 @@ def test_a_publish_needs_room_in_the_quota_for_its_outcomes(delay_ms):
     part = Part(0, 0, 20, pack_record(b"1") * 20, delay_ms=delay_ms)
     refusal = jobs.node.result(AppendManyKept(0, "t", [part], False, keeps_ms=[HOUR_MS]))
     assert refusal.code == "quota_exceeded"
-    assert "the 1920 bytes of kept outcomes" in refusal.detail
+    assert f"the {jobs.topic.outcomes.size_bytes} bytes of kept outcomes" in refusal.detail
+    assert jobs.topic.outcomes.size_bytes >= 30 * OUTCOME_BYTES
 
 
 def test_retrying_a_later_job_of_an_ordered_key_keeps_the_order():

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from falconq_cluster.machine.format import keys, rows
-from falconq_cluster.machine.format.tables import Owner, new_table
+from falconq_cluster.machine.format.job_rows import DeadRow
+from falconq_cluster.machine.format.tables import Owner, Room, new_table
 from falconq_cluster.machine.times import ElapsedMs, ElapsedMsOrZero, LogTimeMs, TimeKind, shift_of
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
@@ -55,7 +56,14 @@ def test_every_prefix_is_a_declared_table():
 )
 def test_a_key_that_hides_its_owner_or_the_kind_of_a_time_is_refused(owner, key):
     with pytest.raises(ValueError, match="keys of 'job'"):
-        new_table("job", owner, key, None, LATEST_VERSION)
+        new_table("job", owner, key, None, LATEST_VERSION, Room.OVERHEAD)
+
+
+def test_a_table_of_a_topic_must_say_what_bounds_its_room():
+    with pytest.raises(ValueError, match="say what bounds their room"):
+        new_table("job", Owner.TOPIC, "number:I", None, LATEST_VERSION, None)
+    with pytest.raises(ValueError, match="give them a size"):
+        new_table("job", Owner.TOPIC, "number:I", DeadRow, LATEST_VERSION, Room.OUTCOMES)
 
 
 @pytest.mark.parametrize("version", range(7, LATEST_VERSION + 1))

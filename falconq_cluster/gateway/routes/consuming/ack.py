@@ -5,6 +5,7 @@ Each lease succeeds or fails alone. Those that fail are listed and stay unchange
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
@@ -111,9 +112,20 @@ class ExtendBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename
     lease_ms: Annotated[LeaseMs, describe("New lease duration from now, in ms.")]
 
 
+class ProgressBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """How far a running job is."""
+
+    id: Annotated[str, describe("The lease id of one message."), msgspec.Meta(max_length=LEASE_ID_CHARS_MAX)]
+    progress: Annotated[msgspec.Raw, describe("Any JSON of up to `progress_bytes_max` bytes.")]
+
+
 class AckBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Leases to settle or extend, at most 400 in all; processed in the order of these fields."""
 
+    progress: Annotated[
+        Annotated[list[ProgressBody], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("The progress of jobs, which their lookups and their next deliveries show. It extends no lease."),
+    ] = []
     complete: Annotated[
         Annotated[list[CompleteBody], msgspec.Meta(max_length=LEASES_MAX)],
         describe("Processed messages with their results. They are acknowledged like those in `ack`."),
@@ -150,7 +162,7 @@ class FailedAnswer(msgspec.Struct, frozen=True):
     code: Annotated[
         str,
         describe(
-            "The error code: `lease_lost`, `bad_request` or `unknown_priority`. In a pull, it may also be the code "
+            "The error code, such as `lease_lost`, `bad_request` or `unknown_priority`. In a pull, it may be the code "
             "with which the whole acknowledgement failed."
         ),
     ]
@@ -162,6 +174,13 @@ class SettledAnswer(msgspec.Struct, frozen=True):
 
     ok: Annotated[int, describe("Number of leases settled or extended.")]
     failed: Annotated[list[FailedAnswer], describe("Failed leases, in the order of the request.")]
+    cancelled: Annotated[
+        list[str] | msgspec.UnsetType,
+        describe(
+            "The leases in `progress` and `extend` whose jobs were cancelled; absent without any. Stop their work, and "
+            "release them. An acknowledgement still counts as a success."
+        ),
+    ] = msgspec.UNSET
 
 
 ACK_EXAMPLE = {
@@ -195,7 +214,10 @@ class AckRoutes(Routes):
     async def ack(self, request: Request) -> Response:
         topic, consumer = request.topic, request.variable("consumer")
         body = await self._read_body(request, AckBody)
-        actions = [*(_completion(each, request.caller, topic) for each in body.complete), *_actions(body)]
+        completions = [
+            _completion(each, request.caller, topic, self._service.count_left_out_result) for each in body.complete
+        ]
+        actions = [*map(_progress, body.progress), *completions, *_actions(body)]
         if not actions and not await request.body():
             raise bad_field("body", f"the body is empty; send {_HINT}")
         if len(actions) > LEASES_MAX:
@@ -203,18 +225,27 @@ class AckRoutes(Routes):
         if (worker := read_worker(request.header(WORKER_INFO.name))) is not None:
             self._service.workers.seen(topic, consumer, worker)
         await self._wait_min_index(request)
-        has_details = bool(body.complete or body.nack or body.reject) and any(each.has_details for each in actions)
+        has_details = bool(body.complete or body.nack or body.reject or body.progress) and any(
+            each.has_details for each in actions
+        )
         settle = SettleRequest(
             topic=topic, consumer=consumer, actions=actions, deadline_ms=request.deadline_ms, has_details=has_details
         )
         settled = await self._service.settle(settle)
         if settled.failed and not settled.ok_count:
             raise _nothing_settled(settled)
-        shown = SettledAnswer(settled.ok_count, failed_leases(settled))
+        shown = SettledAnswer(settled.ok_count, failed_leases(settled), list(settled.cancelled) or msgspec.UNSET)
         return Response(encode(shown), index=settled.index, settlement=(settle, settled))
 
 
-def _completion(body: CompleteBody, caller: Caller, topic: str) -> LeaseAction:
+def _progress(body: ProgressBody) -> LeaseAction:
+    """The value is stored without white space, because it stands in the lines of event streams."""
+    return LeaseAction(
+        kind=ActionKind.PROGRESS, lease_id=body.id, progress=msgspec.json.format(body.progress, indent=-1)
+    )
+
+
+def _completion(body: CompleteBody, caller: Caller, topic: str, left_out: Callable[[], None]) -> LeaseAction:
     """Charges the result to the caller's quotas, which can't refuse the acknowledgement. Raises: bad_request."""
     result, error = bytes(body.result), shortened(body.result_error or "")
     if result and error:
@@ -226,6 +257,7 @@ def _completion(body: CompleteBody, caller: Caller, topic: str) -> LeaseAction:
             caller.usage.take(0, len(result))
         except FalconQError:
             result, error = b"", "the worker's token had used up its quota storedBytes"
+            left_out()
     return LeaseAction(kind=ActionKind.ACK, lease_id=body.id, result=result, result_error=error)
 
 

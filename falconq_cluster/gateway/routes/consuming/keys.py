@@ -20,7 +20,7 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes
-from falconq_cluster.machine.views.keys import KEYS_SHOWN_MAX, WaitsFor
+from falconq_cluster.machine.views.keys import KEYS_SHOWN_MAX, KeyWaitsFor
 from falconq_cluster.times import rfc3339
 
 
@@ -32,13 +32,15 @@ class KeyAnswer(msgspec.Struct, frozen=True, rename="camel"):
     ]
     partition: Annotated[int, describe("Partition of its newest message.")] = msgspec.field(name="partitionID")
     waiting: Annotated[int, describe("Number of undelivered messages, including cancelled ones not yet skipped.")]
+    retrying: Annotated[int, describe("Number of messages that have failed, and wait for their next try.")]
     in_flight: Annotated[
-        int | None, describe("Number of unsettled messages; null unless the key is ordered or has a limit.")
+        int | None, describe("Number of unsettled messages; null unless they are counted for a limit or an order.")
     ]
     waits_for: Annotated[
-        WaitsFor, describe("What its next message waits for: its turn, a limit of its key, or an earlier message.")
+        KeyWaitsFor,
+        describe("What its next message waits for: its turn, a limit of its key, an earlier message, or its retry."),
     ]
-    oldest_at: Annotated[str, describe("When its oldest undelivered message was published.", format="date-time")]
+    oldest_at: Annotated[str, describe("When its oldest waiting message was published.", format="date-time")]
 
 
 class KeysAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -49,7 +51,7 @@ class KeysAnswer(msgspec.Struct, frozen=True, rename="camel"):
         bool, describe("Whether the consumer is ordered or its topic has `fairness` or `maxInFlightPerKey`.")
     ]
     unsorted: Annotated[int, describe("Number of messages that are not sorted by key yet, and so are not counted.")]
-    exact: Annotated[bool, describe("False if so many keys have a similar backlog that these are only a sample.")]
+    exact: Annotated[bool, describe("False if there are so many keys or retries that these are only a sample.")]
 
 
 MAX = page_size("keys", most=KEYS_SHOWN_MAX, default=20)
@@ -75,12 +77,13 @@ class KeyRoutes(Routes):
         topic, consumer = request.topic, request.variable("consumer")
         limit = request.parameters.number_or_default(MAX)
         await self._wait_to_read(request)
-        view = await self._service.keys(topic, consumer, limit)
+        view = await self._service.jobs.keys(topic, consumer, limit)
         keys = [
             KeyAnswer(
                 partition_key=each.key,
                 partition=each.partition,
                 waiting=each.waiting_count,
+                retrying=each.retrying_count,
                 in_flight=each.in_flight_count,
                 waits_for=each.waits_for,
                 oldest_at=rfc3339(each.oldest_ms),

@@ -126,6 +126,10 @@ class DeliveryAnswer(MessageAnswer, frozen=True):
         bool | msgspec.UnsetType,
         describe("`true` if the publisher gave `keepOutcomeMs`, so that `complete` can store a result; else absent."),
     ] = msgspec.UNSET
+    progress: Annotated[
+        msgspec.Raw | msgspec.UnsetType,
+        describe("The last progress that an earlier delivery has reported, from which to resume; else absent."),
+    ] = msgspec.UNSET
     ordering: Annotated[
         Literal["key", "partition"] | msgspec.UnsetType,
         describe(
@@ -429,8 +433,8 @@ class PullRoutes(Routes):
 
 
 def _fits_compact(taken: Deliveries) -> bool:
-    """The compact form has no place for `ordering` and `keepsOutcome`."""
-    return taken.ordering is None and not any(each.keeps_outcome for each in taken.slices)
+    """The compact form has no place for `ordering`, `keepsOutcome` and `progress`."""
+    return taken.ordering is None and not any(each.keeps_outcome or each.progress for each in taken.slices)
 
 
 def check_wait(wait_ms: int, most: int) -> None:

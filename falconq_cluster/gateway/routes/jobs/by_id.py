@@ -8,12 +8,12 @@ from typing import Annotated, get_args
 
 import msgspec
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.message import (
     CONSUMERS_SHOWN,
     ChangeRequest,
     JobLookup,
-    JobReport,
     LookupRequest,
     MessageDeliveryState,
     MessageId,
@@ -40,12 +40,12 @@ from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.query import Query, read_time_ms
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.jobs import JobFields, job_fields
+from falconq_cluster.gateway.rendering.jobs import JobFields, for_publisher, job_fields
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.routes.base import Backend, Routes, check_token, next_page, refuse_body
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.machine.views.delivery_state import MessageState
-from falconq_cluster.machine.views.jobs import ORDER, JobState
+from falconq_cluster.machine.views.jobs import ORDER
 from falconq_cluster.times import rfc3339
 
 CANCELLED = "message cancelled"
@@ -100,11 +100,22 @@ class ConsumerStateAnswer(JobFields, frozen=True, rename="camel"):
     waits_for: WaitsFor
 
 
+class JobAddressAnswer(msgspec.Struct, frozen=True):
+    """Names a job."""
+
+    topic: Annotated[str, describe("Topic name.")]
+    id: Annotated[str, describe("The job's id.")]
+
+
 class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
-    """A message and what has become of its job. Once the message is gone, its content and offset are null."""
+    """A message and what has become of its job. Once the message is gone, its offset and timestamp are null."""
 
     topic: Annotated[str, describe("Topic name.")]
     id: Annotated[str, describe("Permanent message id.")]
+    job_id: Annotated[str, describe("Id of the job's publish. It differs from `id` for a dead letter or a redrive.")]
+    has_message: Annotated[
+        bool, describe("Whether `message` and `headers` are shown. They are null once no copy of them is stored.")
+    ]
     message: Annotated[msgspec.Raw, describe("The JSON as it was published, byte for byte.")]
     priority: Annotated[str, describe("Name of its priority level.")]
     level: Annotated[int, describe("Number of its priority level; 0 is the least urgent.")]
@@ -113,8 +124,10 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
     timestamp: Annotated[
         str | None, describe("When it entered its level; null while the message is scheduled.", format="date-time")
     ]
+    published_at: Annotated[str | None, describe("When it was published, if that is known.", format="date-time")]
+    forwarded_by: Annotated[JobAddressAnswer | None, describe("The job of which this kept one is a step.")]
     headers: Headers
-    partition_key: Annotated[str | None, describe("Key that determined its partition.")]
+    partition_key: Annotated[str | None, describe("Key that determined its partition. A kept outcome keeps it.")]
     state: Annotated[str, describe("Delivery state for the requested consumer, or for all together.", enum=STATES)]
     ahead: Annotated[
         int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
@@ -130,7 +143,8 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
         int | None, describe("How long the outcome is kept after the job's end; null if it is not.")
     ]
     result_count: Annotated[
-        int, describe("Number of consumers with a result. Without `consumer`, `result` is present only if this is 1.")
+        int,
+        describe("Number of consumers with a result, where null counts only alone. `result` is present if it is 1."),
     ]
     consumers: Annotated[
         list[ConsumerStateAnswer],
@@ -164,6 +178,10 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
     return ExplainedMessageAnswer(
         topic=message.topic,
         id=message.id,
+        job_id=message.job_id,
+        has_message=message.has_message,
+        published_at=_time(message.published_ms),
+        forwarded_by=None if message.forwarded_by is None else JobAddressAnswer(*message.forwarded_by),
         message=msgspec.Raw(message.message),
         priority=message.priority,
         level=message.level,
@@ -201,26 +219,9 @@ def _shown_consumer(state: MessageDeliveryState) -> ConsumerStateAnswer:
 
 
 def _for_publisher(message: JobLookup) -> JobLookup:
-    """Keeps only what the role `publish` may learn. Ids can be guessed, so the job may be another publisher's.
-
-    Errors and reasons are left out too, because they often quote the message.
-    """
-    job, state = message.job, message.job.state
-    shown = JobState(
-        consumer="",
-        status=state.status,
-        id=state.id,
-        tries=state.tries,
-        redrive_count=state.redrive_count,
-        started_ms=state.started_ms,
-        due_ms=state.due_ms,
-        ended_ms=state.ended_ms,
-        is_lease_expired=state.is_lease_expired,
-    )
-    job = JobReport(shown, job.result, job.result_error, job.running_ms)
-    return msgspec.structs.replace(
-        message, message=b"null", headers=None, partition_key=None, consumers=(), has_more=False, job=job
-    )
+    """Ids can be guessed, so the job may be another publisher's."""
+    content = {"message": b"null", "has_message": False, "headers": None, "partition_key": None, "forwarded_by": None}
+    return msgspec.structs.replace(message, **content, consumers=(), has_more=False, job=for_publisher(message.job))
 
 
 def _time(time_ms: int | None) -> str | None:
@@ -270,7 +271,8 @@ MESSAGE: dict[str, HttpOperation] = {
         summary="Cancel a message that was never delivered",
         tag="Messages",
         role=Role.PUBLISH,
-        text="The message is never delivered afterwards. It is safe to retry: 404 means that it is already gone.",
+        text="The id is followed through redrives. The message is never delivered afterwards. "
+        "It is safe to retry: 404 means that it is already gone.",
         headers=(MIN_INDEX,),
         replies=(HttpReply(text="The message is cancelled.", body=MessageCancelledAnswer),),
         problems=("request_timeout", "body_too_large", *_PROBLEMS_OF_CHANGES),
@@ -278,17 +280,26 @@ MESSAGE: dict[str, HttpOperation] = {
 }
 
 
+def wait_parameter(most: int) -> Number:
+    text = "How long to wait for the job's end, in ms; default 0. Then the response has its present state."
+    return Number(name="waitMs", text=text, most=most, default=0)
+
+
+def check_may_learn(caller: Caller, topic: str, error: FalconQError) -> None:
+    """Raises: forbidden in place of a lookup's error, if that would tell the role `publish` which ids exist."""
+    if caller.may(Role.CONSUME, topic) or error.code.code not in _PROBLEMS:
+        return
+    refusal = forbidden(caller, Role.CONSUME, topic)
+    text = f"{refusal.message}; the role 'publish' can look up a job only while 'keepOutcomeMs' keeps its outcome"
+    raise FalconQError("forbidden", text, details=refusal.details) from error
+
+
 class SingleMessageRoutes(Routes):
     """Handles the routes of a single message."""
 
     def __init__(self, backend: Backend) -> None:
         super().__init__(backend)
-        self._wait = Number(
-            name="waitMs",
-            text="How long to wait for the job's end, in ms; default 0. Then the response has its present state.",
-            most=self._limits.long_poll_ms_max,
-            default=0,
-        )
+        self._wait = wait_parameter(self._limits.long_poll_ms_max)
 
     def routes(self) -> list[Route]:
         lookup = dataclasses.replace(MESSAGE["GET"], parameters=(*MESSAGE["GET"].parameters, self._wait))
@@ -329,13 +340,8 @@ class SingleMessageRoutes(Routes):
         try:
             found = await self._service.look_up_job(asked)
         except FalconQError as error:
-            if not is_publisher or error.code.code not in _PROBLEMS:
-                raise
-            refusal = forbidden(request.caller, Role.CONSUME, topic)
-            text = (
-                f"{refusal.message}; the role 'publish' can look up a job only while 'keepOutcomeMs' keeps its outcome"
-            )
-            raise FalconQError("forbidden", text, details=refusal.details) from error
+            check_may_learn(request.caller, topic, error)
+            raise
         check_token(request)
         if is_publisher:
             found = _for_publisher(found)

@@ -85,6 +85,7 @@ class DeadLetterAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A message that could not be processed."""
 
     id: Annotated[str, describe("Message id in the topic `storedIn`.")]
+    job_id: Annotated[str, describe("Id of the job's publish. A redrive or a deletion takes this id too.")]
     message: Annotated[msgspec.Raw, describe("The JSON body, byte for byte as published.")]
     priority: Annotated[str, describe("Name of its priority level.")]
     partition_key: Annotated[str | None, describe("Key that determined its partition.")]
@@ -186,8 +187,7 @@ REDRIVE_ONE = HttpOperation(
     summary="Redrive one dead letter",
     tag="Consumers",
     role=Role.MANAGE,
-    text="The id is that of the list of dead letters. It is delivered to the consumers that `to` names. A dead "
-    "letter that a consumer of the dead-letter topic has received can be redriven only together with the others. "
+    text="The id is that of a dead letter, or of its job. It is delivered to the consumers that `to` names. "
     "A message of an SQS dead-letter queue returns to the queue that it came from, unless it is hidden by a receive.",
     parameters=(TO,),
     headers=(MIN_INDEX,),
@@ -214,7 +214,7 @@ DELETE_ONE = HttpOperation(
     summary="Delete one dead letter",
     tag="Consumers",
     role=Role.MANAGE,
-    text=f"The id is that of the list of dead letters. {_DELETES}",
+    text=f"The id is that of a dead letter, or of its job. {_DELETES}",
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="The dead letter is deleted.", body=ActionAnswer),),
     problems=(
@@ -376,6 +376,7 @@ def _shown(letter: DeadLetter, page: DeadLetterPage) -> DeadLetterAnswer:
         origin = OriginAnswer(letter.topic, letter.original_id, letter.partition, letter.offset)
     return DeadLetterAnswer(
         id=letter.id,
+        job_id=letter.job_id,
         message=msgspec.Raw(letter.message),
         priority=letter.priority,
         partition_key=letter.partition_key,

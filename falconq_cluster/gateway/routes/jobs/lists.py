@@ -1,4 +1,4 @@
-"""The routes that list a consumer's jobs and workers, and that retry or give up a selection of its jobs."""
+"""The routes that list a consumer's jobs and workers, and that retry, give up or cancel a selection of its jobs."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.jobs import duration_ms
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer, WorkerAnswer, shown_running_job, shown_worker
 from falconq_cluster.gateway.routes.base import READ, Routes
@@ -46,11 +47,11 @@ from falconq_cluster.gateway.routes.jobs.selections import (
     read_page_token,
     selection_of,
 )
-from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
+from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX, job_id_of
 from falconq_cluster.machine.views.job_lists import ListedJob, ListPosition, LiveStatus
 from falconq_cluster.times import rfc3339
 
-ListedStatus = Literal["running", "retrying", "waiting", "delayed", "dead"]
+ListedStatus = Literal["running", "retrying", "waiting", "delayed", "dead", "acked"]
 _POSITION = re.compile(r"[0-9]{1,18}(_[0-9]{1,18}){1,2}", re.ASCII)
 
 STATUS = Choice(
@@ -71,21 +72,34 @@ class ListedJobAnswer(msgspec.Struct, frozen=True, kw_only=True, rename="camel")
     """A job of one consumer. Fields that don't apply to its status are null."""
 
     id: Annotated[str, describe("Message id, for the lookup and the actions.")]
+    job_id: Annotated[str, describe("Id of the job's publish. It differs from `id` after a redrive.")]
     status: Annotated[ListedStatus, describe("The status that was asked for.")]
     partition_key: Annotated[str | None, describe("Key of the message.")]
     priority: Annotated[str, describe("Name of its priority level.")]
     published_at: Annotated[
-        str | None, describe("When it entered its level; null before that, and once it is dead.", format="date-time")
+        str | None,
+        describe(
+            "When it was published or entered its level; null before that, and once it is dead.", format="date-time"
+        ),
     ]
     tries: Annotated[int | None, describe("Number of deliveries to the consumer.")]
     error: Annotated[str | None, describe("The last error that a worker gave.")]
     reason: Annotated[str | None, describe("Why it is dead.")]
     next_try_at: Annotated[str | None, describe("When it is due.", format="date-time")]
     started_at: Annotated[str | None, describe("When its worker got it.", format="date-time")]
-    running_ms: Annotated[int | None, describe("Time since then, in ms.")]
-    worker: Annotated[WorkerAnswer | None, describe("The worker that runs it, if that has named itself.")]
+    running_ms: Annotated[int | None, describe("Time since then, in ms, while it is running.")]
+    worker: Annotated[WorkerAnswer | None, describe("Its worker, if that has named itself.")]
     died_at: Annotated[str | None, describe("When it became a dead letter.", format="date-time")]
     dead_letter: Annotated[StoredDeadLetterAnswer | None, describe("Its dead letter.")]
+    ended_at: Annotated[str | None, describe("When it was `acked`.", format="date-time")] = None
+    duration_ms: Annotated[int | None, describe("How long the delivery that has `acked` it took, in ms.")] = None
+    cancel_requested: Annotated[bool, describe("Whether it is `running`, and was cancelled.")] = False
+    progress: Annotated[msgspec.Raw | msgspec.UnsetType, describe("Its last progress; absent without one.")] = (
+        msgspec.UNSET
+    )
+    has_message: Annotated[bool, describe("Whether the message is stored. Otherwise it and its headers are null.")] = (
+        True
+    )
     message: Annotated[msgspec.Raw, describe("The JSON body, byte for byte as published.")]
     headers: Headers
 
@@ -99,7 +113,7 @@ class JobPageAnswer(msgspec.Struct, frozen=True):
 
 
 class RetryJobsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The jobs to retry."""
+    """The jobs to act on."""
 
     ids: Annotated[Ids, describe(f"Up to {SELECTION_MAX} message ids.")]
     status: Annotated[
@@ -158,7 +172,8 @@ LIST = _read(
     id="listJobs",
     summary="List the jobs of a consumer by their status",
     text="A page examines a bounded number of messages, so follow `next` until it is null. Dead jobs are listed the "
-    "oldest first. The others are listed by level, the most urgent first, and then by partition and offset.",
+    "oldest first, and `acked` ones, of which only those with `keepOutcomeMs` are known, the last published first. "
+    "The others are listed by level, the most urgent first, and then by partition and offset.",
     parameters=(STATUS, KEY, ERROR, MAX, AFTER, CONSISTENCY),
     replies=(HttpReply(text="One page.", body=JobPageAnswer, headers=("Link",)),),
 )
@@ -175,6 +190,14 @@ GIVE_UP = _action(
     text="A retrying or running job becomes a dead letter, and its worker loses the lease. Each id succeeds or fails "
     "alone.",
     body=Body(content={JSON: GiveUpJobsBody}, examples={JSON: {"ids": ["9.0"], "reason": "the account is closed"}}),
+)
+CANCEL = _action(
+    id="cancelJobs",
+    summary="Cancel jobs",
+    text="A job ends as `cancelled` for this consumer, without a retry or a dead letter. A running job keeps its "
+    "lease: its worker is told with its next extension or progress, and can still acknowledge it. A delayed message is "
+    "cancelled for all consumers. Each id succeeds or fails alone.",
+    body=Body(content={JSON: RetryJobsBody}, examples={JSON: {"ids": ["9.0"]}}),
 )
 WORKERS = _read(
     id="listWorkers",
@@ -195,6 +218,7 @@ class JobRoutes(Routes):
             Route(READ, f"{consumer}/jobs", self.listed, LIST),
             Route(("POST",), f"{consumer}/jobs/retry", self.retry, RETRY),
             Route(("POST",), f"{consumer}/jobs/give-up", self.give_up, GIVE_UP),
+            Route(("POST",), f"{consumer}/jobs/cancel", self.cancel, CANCEL),
             Route(READ, f"{consumer}/workers", self.workers, WORKERS),
         ]
 
@@ -240,22 +264,28 @@ class JobRoutes(Routes):
 
     def _shown(self, asked: JobsRequest, page: JobPage, job: ListedJob) -> ListedJobAnswer:
         message, state = job.message, job.state
-        worker = self._service.workers.of_nonce(asked.topic, asked.consumer, state.nonce)
+        worker = state.worker or self._service.workers.of_nonce(asked.topic, asked.consumer, state.nonce)
         return ListedJobAnswer(
             id=message.id,
+            job_id=job.facts.job_id or job_id_of(message.id, message.headers),
             status=asked.status,
             partition_key=message.key,
             priority=page.levels[message.level],
-            published_at=_time(message.timestamp_ms),
+            published_at=_time(job.facts.published_ms or message.timestamp_ms),
             tries=state.tries,
-            error=state.error or None,
+            error=state.error or state.earlier_error or None,
             reason=None,
             next_try_at=_time(state.due_ms),
             started_at=_time(state.started_ms),
-            running_ms=max(page.log_time_ms - state.started_ms, 0) if state.started_ms else None,
+            running_ms=max(page.log_time_ms - state.started_ms, 0) if state.started_ms and not state.ended_ms else None,
             worker=shown_worker(worker),
             died_at=None,
             dead_letter=None,
+            ended_at=_time(state.ended_ms),
+            duration_ms=duration_ms(state),
+            cancel_requested=state.is_cancelling,
+            progress=msgspec.Raw(state.progress) if state.progress else msgspec.UNSET,
+            has_message=job.has_message,
             message=msgspec.Raw(message.message),
             headers=msgspec.Raw(message.headers or b"null"),
         )
@@ -272,6 +302,12 @@ class JobRoutes(Routes):
         await self._wait_min_index(request)
         result = await self._service.selections.give_up(selection, consumer, body.status, body.reason or "")
         return action_response(result)
+
+    async def cancel(self, request: Request) -> Response:
+        body, consumer = await self._read_body(request, RetryJobsBody), request.variable("consumer")
+        selection = selection_of(request, self._queues, body.ids)
+        await self._wait_min_index(request)
+        return action_response(await self._service.selections.cancel(selection, consumer, body.status))
 
     async def workers(self, request: Request) -> Response:
         async with self._large_read(request, WORKERS_LISTED_MAX // 2):
@@ -311,6 +347,7 @@ def _time(at_ms: int) -> str | None:
 def _shown_dead(letter: DeadLetter, page: DeadLetterPage) -> ListedJobAnswer:
     return ListedJobAnswer(
         id=letter.original_id or letter.id,
+        job_id=letter.job_id,
         status="dead",
         partition_key=letter.partition_key,
         priority=letter.priority,

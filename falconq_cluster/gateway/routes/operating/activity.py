@@ -72,7 +72,9 @@ class ActivityCounts(msgspec.Struct, rename="camel"):
     backlog: Backlog = 0
     in_flight: InFlight = 0
     stored: Annotated[int, describe("Stored messages.")] = 0
-    stored_bytes: Annotated[int, describe("Size of the stored messages.")] = 0
+    stored_bytes: Annotated[
+        int, describe("Size of all that it stores: messages, also delayed ones, and outcomes of jobs.")
+    ] = 0
     delayed: Annotated[int, describe("Messages that wait for their due time.")] = 0
     dead_letters: Annotated[int, describe("Dead letters.")] = 0
     topics: Annotated[int, describe("Number of topics.")] = 0

@@ -4,6 +4,7 @@ Rules (P12, P15):
 - One entry ends the message's flight and appends it to the dead letters, so it moves exactly once. It keeps its
   message, key, level and headers; added headers give its origin and the reason.
 - Messages that do not fit into the entry stay in flight as dead, undelivered, for a later one.
+- A cancelled message ends in the same ways, and leaves a history but no dead letter.
 - Dead-letter topics ignore the limit on topics and have no dead letters of their own.
 """
 
@@ -21,11 +22,20 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_if_trimmed, drop_in_flight
 from falconq_cluster.machine.delivery.failures import count_failures
+from falconq_cluster.machine.delivery.progress import progress_of
 from falconq_cluster.machine.events import DeadLettered, TopicChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format import sqs_messages as sqs
 from falconq_cluster.machine.format.job_rows import Stored
-from falconq_cluster.machine.format.records import Record, batch_records, pack_record, read_batch_header
+from falconq_cluster.machine.format.records import (
+    JOB_ID,
+    Record,
+    batch_records,
+    pack_record,
+    read_batch_header,
+    read_headers,
+    write_headers,
+)
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.dead_letters.history import note_death
 from falconq_cluster.machine.operations.homes import is_foreign
@@ -46,6 +56,8 @@ PREFIX = "falconq-dead-"
 REASON, ID, DELIVERIES, CONSUMER = PREFIX + "reason", PREFIX + "id", PREFIX + "deliveries", PREFIX + "consumer"
 TOPIC, PARTITION, OFFSET = PREFIX + "topic", PREFIX + "partition", PREFIX + "offset"
 ERROR = PREFIX + "error"
+CANCELLED = "cancelled"
+"""This reason marks a cancelled message whose lease is over, until an entry has room to end it."""
 
 
 class DeadLettering:
@@ -70,14 +82,23 @@ class DeadLettering:
             return False
         level = self._topic.partitions[held.partition].levels[held.row.level]
         stored = self._mover.read(level, held.row.batch_offset, held.offset)
+        message = Stored(stored.log_index, stored.number, held.partition, held.row.level, held.offset)
+        progress = progress_of(
+            self._tx.key_store.rows, self._topic, self._consumer, (held.partition, held.offset), held.row
+        )
+        if held.row.is_cancelled:
+            self._tx.move_count_left -= 1
+            last = replace(held.row, reason="")
+            note_death(self._tx, self._topic, self._consumer, message, last, progress, None, message)
+            drop_in_flight(self._tx, self._topic, self._consumer, held)
+            return True
         if self._dead_topic is None:
             queue = dead_letter_queue(self._tx.state, self._topic, self._consumer)
             self._dead_topic = queue or _dead_topic_of(self._tx, self._topic)
         dead_level = min(held.row.level, len(self._dead_topic.config.levels) - 1)
         record = self._marked(held, stored)
-        message = Stored(stored.log_index, stored.number, held.partition, held.row.level, held.offset)
         last = replace(held.row, reason=held.row.reason or TOO_OFTEN)
-        then = partial(note_death, self._tx, self._topic, self._consumer, message, last, self._dead_topic)
+        then = partial(note_death, self._tx, self._topic, self._consumer, message, last, progress, self._dead_topic)
         self._mover.add(self._dead_topic, held.partition % len(self._dead_topic.partitions), dead_level, record, then)
         drop_in_flight(self._tx, self._topic, self._consumer, held)
         count_failures(self._tx, self._topic, self._consumer, 1 if held.row.nonce else 0)
@@ -103,6 +124,8 @@ class DeadLettering:
             CONSUMER: self._consumer.name,
             DELIVERIES: str(deliveries),
         }
+        if self._tx.keeps_facts:
+            headers.setdefault(JOB_ID, stored.id)
         if row.error:
             headers[ERROR] = row.error
         if self._topic.sqs is not None and self._dead_topic is not None and self._dead_topic.sqs is not None:
@@ -156,7 +179,7 @@ def dead_letter_failed(tx: Transaction, topic: TopicState, consumer: ConsumerSta
 def _revive(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
     while tx.move_count_left and (held := consumer.in_flight.first_dead()) is not None:
         tx.move_count_left -= 1
-        row = replace(held.row, nonce=b"", until_ms=tx.elapsed_ms, is_last=False, reason="")
+        row = replace(held.row, nonce=b"", until_ms=tx.elapsed_ms, is_last=False, reason="", is_cancelled=False)
         add_in_flight(tx, topic, consumer, (held.partition, held.offset), row)
 
 
@@ -168,6 +191,18 @@ def job_of(headers: dict[str, str]) -> tuple[str, str]:
 def without_marks(headers: dict[str, str]) -> dict[str, str]:
     """The headers without those that dead-lettering adds."""
     return {name: value for name, value in headers.items() if not name.startswith(PREFIX)}
+
+
+def own_headers(headers: bytes | None) -> bytes | None:
+    """Returns the headers that the publisher gave to a message that has died."""
+    return write_headers(
+        {name: value for name, value in without_marks(read_headers(headers)).items() if name != JOB_ID}
+    )
+
+
+def job_id_of(message_id: str, headers: bytes | None) -> str:
+    """Returns the id of the publish that a message with this id and these headers goes back to."""
+    return read_headers(headers).get(JOB_ID, message_id) if headers and JOB_ID.encode() in headers else message_id
 
 
 def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
@@ -196,10 +231,6 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
 def _is_taken(tx: Transaction, named: TopicState) -> bool:
     """Whether another topic has the name of a deleted dead-letter topic: a redrive would take its messages."""
     return tx.state.cluster.version >= OWN_DEAD_LETTERS_VERSION and not named.is_dead_letters
-
-
-_headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
-_headers_encoder = msgspec.json.Encoder()
 
 
 class MovedMessage(msgspec.Struct, frozen=True, gc=False):
@@ -303,19 +334,3 @@ class Mover:
             for index, then in enumerate(pile.callbacks if tx.follows_jobs else ()):
                 then(Stored(tx.id_index, first_id + index, partition, level, base + index))
         self._piles.clear()
-
-
-def read_headers(headers: bytes | None) -> dict[str, str]:
-    """A record's headers, as validated by the gateway; empty for none."""
-    if headers is None:
-        return {}
-    try:
-        return _headers_decoder.decode(headers)
-    except msgspec.DecodeError:
-        # They were not written by a gateway of this version; a move must not stop the process.
-        return {}
-
-
-def write_headers(headers: dict[str, str]) -> bytes | None:
-    """Headers as stored in a record; None if there are none."""
-    return _headers_encoder.encode(headers) if headers else None

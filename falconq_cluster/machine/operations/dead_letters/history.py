@@ -15,10 +15,20 @@ import re
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.delivery.outcomes import announce, count_dead, keep_outcomes, note_end, runs_at, set_timer
+from falconq_cluster.machine.delivery.facts import drop_notes, note_published
+from falconq_cluster.machine.delivery.outcomes import (
+    announce,
+    count_dead,
+    has_room_for_outcomes,
+    keep_outcomes,
+    note_end,
+    runs_at,
+    set_timer,
+)
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, End, Ending, JobRun, JobsRow, Stored
 from falconq_cluster.machine.format.keys import Kept, KeptKind
+from falconq_cluster.machine.format.records import JOB_ID, iter_records, read_headers, record_keys
 from falconq_cluster.machine.format.rows import InFlightRow, decode_row, encode_row
 from falconq_cluster.machine.operations.delayed.waiting import find_waiting
 from falconq_cluster.machine.operations.splitting import find_placed
@@ -36,10 +46,11 @@ def note_death(
     consumer: ConsumerState,
     message: Stored,
     row: InFlightRow,
-    dead_topic: TopicState,
+    progress: bytes,
+    dead_topic: TopicState | None,
     letter: Stored,
 ) -> None:
-    """`row` is the message's last one, with the reason."""
+    """`row` is the message's last one, with the reason. A cancelled message has no `dead_topic`, and no letter."""
     keep_ms = next((run.keep_ms for run, _, _ in runs_at(tx, topic, message.partition, message.offset, 1)), 0)
     if keep_ms and _read(tx, topic, message.log_index, message.number, consumer.name) is None:
         count_dead(tx, topic, message.log_index, message.number, 1)
@@ -51,28 +62,49 @@ def note_death(
         tries=row.try_count,
         reason=row.reason,
         error=row.error,
-        traceback=row.traceback,
-        letter_topic=dead_topic.name,
-        letter_topic_number=dead_topic.receipt_number,
+        traceback=row.traceback if has_room_for_outcomes(tx, topic) else "",
+        letter_topic="" if dead_topic is None else dead_topic.name,
+        letter_topic_number=0 if dead_topic is None else dead_topic.receipt_number,
         letter=letter,
         check_ms=tx.elapsed_ms + max(keep_ms, CHECK_MS_MIN),
         is_lease_expired=bool(row.nonce),
+        is_counted=tx.keeps_facts,
+        is_cancelled=dead_topic is None,
+        progress=progress,
     )
+    drop_notes(tx, topic, consumer.name, (message.partition, message.offset))
     _write_with_timer(tx, topic, consumer.name, dead)
-    _note_end(tx, topic, consumer.name, dead, Ending.DEAD)
+    _note_end(tx, topic, consumer.name, dead, Ending.CANCELLED if dead.is_cancelled else Ending.DEAD)
 
 
 def note_redriven(
-    tx: Transaction, topic: TopicState, job: tuple[str, str], letter_id: str, copy: Stored, only_for: int = 0
+    tx: Transaction,
+    topic: TopicState,
+    job: tuple[str, str],
+    letter_id: str,
+    record: bytes,
+    copy: Stored,
+    only_for: int = 0,
 ) -> None:
     """Links the job to its new message. `job` is the id and the consumer that the dead letter's headers name."""
     if (dead := _of_letter(tx, topic, job, letter_id)) is None:
         return
-    _write(tx, topic, job[1], replace(dead, copy=copy))
+    _write(tx, topic, job[1], replace(dead, copy=copy, is_replayed=False))
     _note_end(tx, topic, job[1], dead, Ending.REDRIVEN)
     if dead.keep_ms:
         position = copy.partition, copy.level, copy.offset
-        keep_outcomes(tx, topic, JobRun(copy.log_index, copy.number, 1, dead.keep_ms, *position, only_for))
+        keep_outcomes(tx, topic, run := JobRun(copy.log_index, copy.number, 1, dead.keep_ms, *position, only_for))
+        headers = read_headers(next(iter_records(record)).headers)
+        note_published(tx, topic, run, record_keys(record, 0), headers.get(JOB_ID, job[0]))
+
+
+def with_job_id(
+    tx: Transaction, topic: TopicState, headers: dict[str, str], job: tuple[str, str], letter_id: str
+) -> dict[str, str]:
+    """Adds the id of the publish to the headers of a redriven message, if it died before cluster version 11."""
+    if tx.keeps_facts and JOB_ID not in headers and _of_letter(tx, topic, job, letter_id) is not None:
+        return headers | {JOB_ID: job[0]}
+    return headers
 
 
 def note_letter_moved(tx: Transaction, topic: TopicState, job: tuple[str, str], letter_id: str, letter: Stored) -> None:
@@ -90,9 +122,25 @@ def check_history(tx: Transaction, topic: TopicState, timer: Kept) -> None:
         wait_ms = min(max(tx.log_time_ms - dead.died_ms, CHECK_MS_MIN), CHECK_MS_MAX)
         _write_with_timer(tx, topic, timer.consumer, replace(dead, check_ms=tx.elapsed_ms + wait_ms))
         return
-    tx.key_store.rows.delete(keys.job_key(keys.DEAD_JOB, topic.number, timer.log_index, timer.number, timer.consumer))
+    _delete(tx, topic, timer.consumer, dead)
+
+
+def drop_needless(tx: Transaction, topic: TopicState, job: tuple[int, int, str], kept_to_ms: int) -> bool:
+    """Deletes a row before its time, unless it is needed, or is the outcome of a death after this log time."""
+    dead = _read(tx, topic, *job)
+    if dead is None or (dead.keep_ms and dead.died_ms > kept_to_ms) or _is_needed(tx, topic, job[2], dead):
+        return False
+    tx.key_store.rows.delete(keys.kept_key(topic.number, Kept(dead.check_ms, KeptKind.DEAD_JOB, *job)))
+    _delete(tx, topic, job[2], dead)
+    return True
+
+
+def _delete(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow) -> None:
+    log_index, number = dead.message.log_index, dead.message.number
+    tx.put_outcome(topic, keys.job_key(keys.DEAD_JOB, topic.number, log_index, number, consumer), None)
+    topic.history_count -= dead.is_counted
     if dead.keep_ms:
-        count_dead(tx, topic, timer.log_index, timer.number, -1)
+        count_dead(tx, topic, log_index, number, -1)
 
 
 def letter_topic_of(state: State, dead: DeadRow) -> TopicState | None:
@@ -102,7 +150,7 @@ def letter_topic_of(state: State, dead: DeadRow) -> TopicState | None:
 
 
 def _is_needed(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow) -> bool:
-    if not _is_trimmed(topic, dead.message):
+    if _may_be_there(tx, topic, dead.message) if tx.keeps_facts else not _is_trimmed(topic, dead.message):
         return True
     if (copy := dead.copy) is None:
         return _may_be_there(tx, letter_topic_of(tx.state, dead), dead.letter)
@@ -119,8 +167,14 @@ def _is_trimmed(topic: TopicState, message: Stored) -> bool:
 
 def _may_be_there(tx: Transaction, topic: TopicState | None, message: Stored) -> bool:
     """Whether the message may be at its first position, or wherever an edit has put it."""
-    if topic is None or not _is_trimmed(topic, message):
-        return topic is not None
+    if topic is None:
+        return False
+    if not _is_trimmed(topic, message):
+        if not tx.keeps_facts:
+            return True
+        batch = topic.partitions[message.partition].levels[message.level].batch_holding(tx.reader, message.offset)
+        if batch is not None and not batch.is_cancelled:
+            return True
 
     def last_key(start: bytes, stop: bytes) -> bytes | None:
         return next(iter(tx.reader.scan_keys(start, stop, reverse=True)), None)
@@ -151,7 +205,9 @@ def _read(tx: Transaction, topic: TopicState, log_index: int, number: int, consu
 
 def _write(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow) -> None:
     key = keys.job_key(keys.DEAD_JOB, topic.number, dead.message.log_index, dead.message.number, consumer)
-    tx.key_store.rows.put(key, encode_row(dead))
+    before = _read(tx, topic, dead.message.log_index, dead.message.number, consumer)
+    topic.history_count += dead.is_counted - (before is not None and before.is_counted)
+    tx.put_outcome(topic, key, encode_row(dead))
 
 
 def _write_with_timer(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow) -> None:

@@ -26,7 +26,7 @@ from falconq_cluster.machine.commands.edit import RedriveMessage, RedriveMessage
 from falconq_cluster.machine.delivery.rates import wait_ms
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import pack_record, read_batch_header
+from falconq_cluster.machine.format.records import pack_record, read_batch_header, read_headers, write_headers
 from falconq_cluster.machine.format.rows import RedriveRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     CONSUMER,
@@ -35,11 +35,9 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     MovedMessage,
     Mover,
     job_of,
-    read_headers,
     without_marks,
-    write_headers,
 )
-from falconq_cluster.machine.operations.dead_letters.history import note_letter_moved, note_redriven
+from falconq_cluster.machine.operations.dead_letters.history import note_letter_moved, note_redriven, with_job_id
 from falconq_cluster.machine.operations.edit import find_stored, not_found, note_taken_out, refusal_of_edit, take_stored
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.operations.retention import Trimming
@@ -248,13 +246,14 @@ class _Return:
         if CONSUMER in headers:
             kept[CONSUMER] = headers[CONSUMER]
         self.origin, self.job = origin, job_of(headers)
+        kept = with_job_id(tx, origin, kept, self.job, letter.id)
         self.record = pack_record(letter.record.message, letter.record.key, write_headers(kept))
         # A message that was published into the dead-letter topic names no consumer, and none has received it yet.
         consumer = self.job[1] if is_to_failed else ""
         self.must_stay = bool(consumer) and consumer not in origin.consumers
         self._partition = _known_partition(origin, headers.get(PARTITION, ""))
         self._only_for = keys.consumer_hash(consumer) if consumer else 0
-        self._then = partial(note_redriven, tx, origin, self.job, letter.id, only_for=self._only_for)
+        self._then = partial(note_redriven, tx, origin, self.job, letter.id, self.record, only_for=self._only_for)
 
     def add_to(self, mover: Mover, level: int) -> None:
         level = min(level, len(self.origin.config.levels) - 1)

@@ -3,17 +3,30 @@
 Rules:
 - All of it happens, or nothing.
 - A repeat returns the first result, though its leases are over.
+- The new messages are the *steps* of the acknowledged jobs, whose kept outcomes name them.
 """
 
 from __future__ import annotations
 
-from falconq_cluster.machine.commands.append import Appended, AppendedMany, Duplicate
+from msgspec.structs import asdict
+
+from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendMany, AppendManyKept, Duplicate
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.deliver import AckAndAppend, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.deliver import (
+    AckAndAppend,
+    ForwardJobs,
+    Settle,
+    SettleItem,
+    SettleJobs,
+    SettleKind,
+)
+from falconq_cluster.machine.delivery.facts import kept_at, note_steps
+from falconq_cluster.machine.format.job_rows import JobRun, Steps
 from falconq_cluster.machine.operations.append import append_many
 from falconq_cluster.machine.operations.dedupe import first_result
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.operations.preamble import advance, refused_early
+from falconq_cluster.machine.operations.retention import refusal_of_full
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.transaction import Transaction
 
@@ -32,11 +45,32 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
         return first if isinstance(first, Duplicate) else lost
     # The deliveries of one event stream share a nonce: after a consumer was moved back, leases that were acknowledged
     # are held again, and what comes of their messages now is no repeat.
-    result = append_many(tx, operation.append, is_new=True)
-    if not isinstance(result, Refused):
-        items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
-        settle(tx, Settle(operation.not_after_ms, operation.topic, operation.consumer, items))
+    topic = tx.state.topics[operation.topic]
+    jobs = [job for partition, offset, _ in operation.leases for job in kept_at(tx, topic, (partition, offset, 1))]
+    result = append_many(tx, _kept_like(tx, operation.append, jobs), is_new=True)
+    if isinstance(result, Refused):
+        return result
+    items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
+    fields = operation.not_after_ms, operation.topic, operation.consumer, items
+    workers = operation.workers if isinstance(operation, ForwardJobs) and jobs else None
+    settle(tx, SettleJobs(*fields, [b""] * len(items), workers) if workers else Settle(*fields))
+    if jobs and not isinstance(result, Duplicate):
+        target = tx.state.topics[result.topic]
+        steps = Steps(target.name, target.receipt_number, tx.id_index, result.first_id, result.count)
+        note_steps(tx, topic, operation.consumer, jobs, steps)
     return result
+
+
+def _kept_like(tx: Transaction, append: AppendMany, jobs: list[JobRun]) -> AppendMany:
+    """Keeps the outcomes of a kept job's steps as long as its own, unless they have a time, or their topic no room."""
+    if not jobs:
+        return append
+    target, count = tx.state.topics.get(append.topic), sum(part.count for part in append.parts)
+    if target is not None and refusal_of_full(tx, target, append.parts, count) is not None:
+        return append
+    keep_ms = max(job.keep_ms for job in jobs)
+    given = append.keeps_ms if isinstance(append, AppendManyKept) else [0] * len(append.parts)
+    return AppendManyKept(**asdict(append) | {"keeps_ms": [each or keep_ms for each in given]})
 
 
 def _lost(tx: Transaction, operation: AckAndAppend) -> Refused | None:

@@ -11,6 +11,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import repeat
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ from falconq_cluster.machine.commands.deliver import (
     Range,
     Settle,
     SettleItem,
+    SettleJobs,
     SettleKind,
     SettleWithDetails,
     StreamKind,
@@ -48,7 +50,9 @@ from falconq_cluster.machine.delivery.consumers import (
     used,
     wake_key,
 )
-from falconq_cluster.machine.delivery.failures import count_failures, shortened_traceback
+from falconq_cluster.machine.delivery.facts import note_reported, note_try, note_worker
+from falconq_cluster.machine.delivery.failures import count_failures, shortened, shortened_traceback
+from falconq_cluster.machine.delivery.progress import drop_progress, progress_of, put_progress
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.delivery.rates import charge_total, total_allowed
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
@@ -57,7 +61,12 @@ from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, t
 from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import InFlightRow
-from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX, TOO_OFTEN, DeadLettering
+from falconq_cluster.machine.operations.dead_letters.dead_letters import (
+    CANCELLED,
+    REASON_CHARS_MAX,
+    TOO_OFTEN,
+    DeadLettering,
+)
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import in_flight_left, refusal_of_in_flight
 from falconq_cluster.machine.operations.sqs.receives import dead_letter_exhausted, receive_again
@@ -143,6 +152,10 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         taken.split()
     leasing = _Leasing(tx, topic, consumer, until_ms, first_number, taken)
     ranges = list(map(leasing.deliver, taken.ranges, nonces)) if nonces else leasing.deliver_all(operation.nonce)
+    if topic.outcomes.message_count and until_ms:
+        for each, nonce in zip(ranges, nonces or repeat(operation.nonce), strict=False):
+            messages = each.messages.partition, each.messages.offset, each.messages.count
+            note_try(tx, topic, consumer.name, messages, each.delivery_count, nonce)
     # A leased pull goes on without its attempt if the table is full, because its messages can't be lost.
     if operation.attempt and (operation.auto_commit or not refusal_of_attempt(tx, consumer, operation.attempt, "")):
         counts = [(found.delivery_count, found.acquired_count) for found in ranges]
@@ -179,10 +192,13 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     dead_lettering = DeadLettering(tx, topic, consumer)
     failed: list[tuple[int, str, str]] = []
     ack_counts = _successive_ack_counts(operation.items) if isinstance(operation, SettleWithDetails) else None
-    acked_to = 0
+    acked_to, cancelled = 0, []
+    workers = operation.workers if isinstance(operation, SettleJobs) and topic.outcomes.message_count else None
     for position, item in enumerate(operation.items):
         if ack_counts and position >= acked_to and (count := ack_counts[position]) > 1:
             leases, results = LeaseRange(item.partition, item.offset, count, item.nonce), details[position:]
+            if workers:
+                note_worker(tx, topic, consumer.name, (item.partition, item.offset, count), item.nonce, workers)
             acked_to = position + acknowledge_members(tx, topic, consumer, leases, results)
         if position < acked_to:
             continue
@@ -193,13 +209,19 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
         if drop_if_trimmed(tx, topic, consumer, held):
             failed.append((position, "lease_lost", "retention or a purge has removed the message"))
             continue
+        if workers:
+            note_worker(tx, topic, consumer.name, (item.partition, item.offset, 1), item.nonce, workers)
         if item.kind is SettleKind.ACK and not item.reason and item.priority == -1:  # Fast path: a plain ack.
             acknowledge(tx, topic, consumer, held, details[position])
             continue
         mistake = _mistake(item, topic)
+        if item.kind is SettleKind.PROGRESS and not (isinstance(operation, SettleJobs) and details[position]):
+            mistake = "the progress is missing"
         if mistake is not None:
             failed.append((position, "bad_request", mistake))
             continue
+        if held.row.is_cancelled and item.kind in (SettleKind.EXTEND, SettleKind.PROGRESS):
+            cancelled.append(position)
         _settle_one(tx, topic, consumer, held, item, details[position], dead_lettering)
     dead_lettering.close()
     store_idle(tx, topic, consumer)
@@ -207,7 +229,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
         tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))
     if len(failed) < len(operation.items):
         tx.events.append(InFlightChanged(topic.name, consumer.name))
-    return LeaseSettled(len(operation.items) - len(failed), failed)
+    return LeaseSettled(len(operation.items) - len(failed), failed, tuple(cancelled))
 
 
 def _successive_ack_counts(items: Sequence[SettleItem]) -> list[int]:
@@ -366,6 +388,8 @@ class _Leasing:
                 self._number += 1 if self._number else 0
             else:
                 self._tx.delete(_key(self._topic, self._consumer, position))
+                if row.has_progress:
+                    drop_progress(self._tx.key_store.rows, self._topic, self._consumer, position)
                 if row.order_key:
                     self._consumer.in_flight.free_key(*position, row)
                     wake_key(self._tx, self._topic, self._consumer, row.order_key)
@@ -449,6 +473,15 @@ def _settle_one(
             acknowledge(tx, topic, consumer, held, detail)
         case SettleKind.EXTEND:
             add_in_flight(tx, topic, consumer, position, replace(row, until_ms=now_ms + item.ms))
+        case SettleKind.PROGRESS:
+            put_progress(tx.key_store.rows, topic, consumer, position, detail)
+            if not row.has_progress:
+                add_in_flight(tx, topic, consumer, position, replace(row, has_progress=True))
+        case SettleKind.RELEASE | SettleKind.NACK | SettleKind.REJECT if row.is_cancelled:
+            ended = replace(row, nonce=b"", until_ms=now_ms, failed_count=row.try_count, reason=CANCELLED, number=0)
+            if item.reason:
+                ended = replace(ended, error=shortened(item.reason), traceback=shortened_traceback(detail))
+            dead_letter(tx, topic, consumer, position, replace(ended, stream_before=None), dead_lettering)
         case SettleKind.RELEASE:
             released = replace(row, nonce=b"", until_ms=now_ms, number=0, is_postponed=False)
             if item.ms > 0 and has_details:
@@ -456,7 +489,8 @@ def _settle_one(
                 released = replace(released, until_ms=until_ms, is_postponed=True, stream_before=None)
             elif tx.puts_released_first:
                 released = replace(released, is_released=True)
-            add_in_flight(tx, topic, consumer, position, released)
+            note_try(tx, topic, consumer.name, (*position, 1), row.failed_count, None)
+            _wait_again(tx, topic, consumer, position, released)
         case SettleKind.NACK:
             count_failures(tx, topic, consumer, 1, item.reason, position)
             priority = row.priority if item.priority < 0 else item.priority
@@ -478,7 +512,7 @@ def _settle_one(
                     tx, topic, consumer, position, replace(waiting, until_ms=now_ms, reason=TOO_OFTEN), dead_lettering
                 )
             else:
-                add_in_flight(tx, topic, consumer, position, waiting)
+                _wait_again(tx, topic, consumer, position, waiting)
         case SettleKind.REJECT:
             count_failures(tx, topic, consumer, 1, item.reason, position)
             failed_count, reason = row.failed_count + 1, item.reason or REJECTED
@@ -488,6 +522,15 @@ def _settle_one(
             dead_letter(tx, topic, consumer, position, dead, dead_lettering)
         case _:
             assert_never(item.kind)
+
+
+def _wait_again(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int], row: InFlightRow
+) -> None:
+    add_in_flight(tx, topic, consumer, position, row)
+    if topic.outcomes.message_count and (row.error or row.traceback or row.has_progress):
+        progress = progress_of(tx.key_store.rows, topic, consumer, position, row)
+        note_reported(tx, topic, consumer.name, position, row, progress)
 
 
 def dead_letter(
@@ -505,7 +548,7 @@ def dead_letter(
     consumer.in_flight.put(*position, dead)
     held = consumer.in_flight.get(*position)
     if held is not None and not dead_lettering.take(held, is_first_free=is_first_free):
-        add_in_flight(tx, topic, consumer, position, dead)
+        _wait_again(tx, topic, consumer, position, dead)
 
 
 def _key(topic: TopicState, consumer: ConsumerState, position: tuple[int, int]) -> bytes:

@@ -23,7 +23,7 @@ from falconq_cluster.machine.delivery.retries import recall, store_idle, unsettl
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.events import Event, LeftUndone
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import pack_record, read_batch_header
+from falconq_cluster.machine.format.records import pack_record, read_headers, write_headers
 from falconq_cluster.machine.format.rows import MoveStatus, MoveTask, QueueRow, RedriveRow
 from falconq_cluster.machine.format.sqs_messages import FIRST_RECEIVE_MS, MESSAGE_ID, RECEIVES, SENT_MS
 from falconq_cluster.machine.operations.consumers import refusal_of_deletion
@@ -31,14 +31,12 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     TOPIC,
     Mover,
     job_of,
-    read_headers,
     source_queue_topic,
     without_marks,
-    write_headers,
 )
-from falconq_cluster.machine.operations.dead_letters.history import note_redriven
+from falconq_cluster.machine.operations.dead_letters.history import note_redriven, with_job_id
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
-from falconq_cluster.machine.operations.edit import StoredMessage, find_stored, not_found, refusal_of_edit
+from falconq_cluster.machine.operations.edit import find_stored, not_found, ordinal_of, refusal_of_edit
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, lease_pull
 from falconq_cluster.machine.operations.preamble import advance
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, refusal_of_moved
@@ -116,7 +114,7 @@ def redrive_from_queue(tx: Transaction, operation: RedriveFromQueue) -> Redriven
     found = not_found(operation, "it is no queue") if topic.sqs is None else find_stored(tx, topic, operation)
     if isinstance(found, Refused):
         return found
-    consumer, partition, ordinal = topic.consumers[SQS_CONSUMER], found.partition, _ordinal(tx, found)
+    consumer, partition, ordinal = topic.consumers[SQS_CONSUMER], found.partition, ordinal_of(tx, found)
     level, cursor = partition.levels[found.level], consumer.cursors_of(partition)[found.level]
     stays = f"message {operation.log_index}.{operation.number} stays in the dead-letter queue {topic.name!r}"
     advance(tx, topic, consumer)
@@ -143,12 +141,6 @@ def redrive_from_queue(tx: Transaction, operation: RedriveFromQueue) -> Redriven
         store_idle(tx, topic, consumer)
     mover.close()
     return Redriven(source.name, topic.name, 1)
-
-
-def _ordinal(tx: Transaction, found: StoredMessage) -> int:
-    """Returns the number of messages that entered the level before this one."""
-    value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
-    return read_batch_header(value).before_count + found.offset - found.batch.base
 
 
 def _update_task(topic: TopicState, moved_count: int, status: MoveStatus) -> None:
@@ -223,10 +215,11 @@ def _move(tx: Transaction, topic: TopicState, message: Range, named: str, mover:
     if not named and destination.sqs.config.dead_letter_topic != topic.name:
         return MoveStatus.NO_SOURCE
     kept = {name: value for name, value in without_marks(headers).items() if name not in _HISTORY}
+    kept = with_job_id(tx, destination, kept, job_of(headers), letter.id)
     packed = pack_record(record.message, record.key, write_headers(kept))
     if refusal_of_moved(tx, destination, mover.bytes_for(destination) + len(packed)) is not None:
         return MoveStatus.OVER_QUOTA
     partition = message.partition % len(destination.partitions)
-    then = partial(note_redriven, tx, destination, job_of(headers), letter.id)
+    then = partial(note_redriven, tx, destination, job_of(headers), letter.id, packed)
     mover.add(destination, partition, min(message.level, len(destination.config.levels) - 1), packed, then)
     return destination

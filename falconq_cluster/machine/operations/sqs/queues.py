@@ -34,6 +34,7 @@ from falconq_cluster.machine.commands.sqs import (
     UseGroups,
 )
 from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, PurgeWithDelayed, SetFairTopic
+from falconq_cluster.machine.delivery.starts import note_start
 from falconq_cluster.machine.events import TopicChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import QueueRow
@@ -130,6 +131,8 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
     if follows_deleted:
         # The topic may still hold the messages of its earlier queue, also those that SQS clients have deleted.
         manage_consumer(tx, Seek(NO_DEADLINE, topic.name, SQS_CONSUMER, Start(StartKind.TIME), topic.queue_ends))
+        if result.is_new and tx.keeps_facts:  # That is where the queue starts, so it has abandoned nothing.
+            note_start(tx, topic, topic.consumers[SQS_CONSUMER])
     now_ms, version = tx.log_time_ms, tx.next_number()
     if before is None:
         row = QueueRow(config, version, now_ms, now_ms, is_new_topic, f"{tx.state.cluster.cluster_id} {version}")

@@ -13,6 +13,7 @@ fails as soon as one of these promises is broken:
 - Only the holder of a running lease can settle a message, and that holder always can.
 - Sends enter a FIFO queue in order, whatever happens to its delay. A new queue has no message of a deleted one.
 - No delivery rate is exceeded (`rates.py`), and each run of a schedule takes effect once.
+- A cancelled job keeps its lease, and is neither redelivered nor dead-lettered.
 - A lookup tells the outcome of every job for every consumer (`outcomes.py`).
 - A redrive, or a move task without a destination, takes only dead letters, whatever headers a publisher has set.
 """
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from falconq_cluster.machine.commands.access import CreateToken
 from falconq_cluster.machine.commands.append import (
@@ -47,8 +49,10 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import (
     SQS_CONSUMER,
+    TAG_BYTES,
     AckAndAppend,
     AckRanges,
+    CancelJobs,
     GiveUpJobs,
     LeaseEach,
     LeasePull,
@@ -71,6 +75,7 @@ from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSche
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
+    DeleteOutcomes,
     DeleteTopic,
     DropOverflow,
     Purge,
@@ -80,6 +85,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.delivery.key_turns import TURNS_PER_PULL
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobsRow
 from falconq_cluster.machine.format.records import batch_records, iter_records, pack_record, read_batch_header
 from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
@@ -99,6 +105,7 @@ from falconq_cluster.machine.versions import (
     LONG_TURNS_VERSION,
     OVERFLOW_VERSION,
     QUEUE_ENDS_VERSION,
+    READ_LETTERS_VERSION,
     REVOKED_SECRETS_VERSION,
     SCHEDULE_HISTORY_VERSION,
     UNGROUPED_ORDER_VERSION,
@@ -145,6 +152,11 @@ class Message:
     def position(self):
         return self.partition, self.offset
 
+    @property
+    def is_gone(self):
+        """A consumer may still hold a dead letter that was taken out."""
+        return self.is_trimmed or self.is_cancelled
+
     def is_expired(self, now_ms):
         return self.has_expired or 0 < self.expires_ms <= now_ms
 
@@ -161,6 +173,8 @@ class Delivery:
     """Whether the consumer was ordered, or had a limit for each key, at the first delivery."""
     event_number: int = 0
     """The number of its first delivery to an event stream, or 0."""
+    is_cancelled: bool = False
+    progress: bytes = b""
 
 
 @dataclass
@@ -181,6 +195,10 @@ class Consumer:
     skipped: set[Job] = field(default_factory=set)
     """The jobs that were before its start, or that a seek has passed."""
     seek_count: int = 0
+    owed: set[Job] = field(default_factory=set)
+    """The jobs that it was to receive when a seek moved it."""
+    first: Consumer | None = field(default=None, repr=False)
+    """What it was before its first seek."""
 
     def group(self, message):
         """Returns what the consumer treats as the message's key."""
@@ -226,6 +244,8 @@ class Topic:
     jobs: dict[tuple[int, int], Job] = field(default_factory=dict)
     """All ids that it ever had."""
     redrives_to_failed: bool = False
+    deleted_ms: int = -1
+    """The elapsed time of the last deletion of its outcomes."""
 
     def at(self, ranges):
         return [self.messages[each.partition, each.offset + n] for each in ranges for n in range(each.count)]
@@ -245,6 +265,7 @@ class Model:
         """(topic, ranges) of every pull since the caller last cleared the list."""
         self.delivery_count = 0
         self._tx = None
+        self._cancelled_extensions = []
         self._seen_count = 0
         self._had_clock_steps = False
         self._tokens, self._revoked = {}, {}
@@ -391,15 +412,24 @@ class Model:
             case Append() | AppendMany():
                 self._accept(operation, result)
             case AckAndAppend() if isinstance(result, Appended | AppendedMany):
-                self._accept(operation.append, result)
                 topic, places = self.topics[operation.topic], {lease[:2] for lease in operation.leases}
+                held = [each for each in map(topic.messages.get, places) if not each.is_gone]
+                kept = [topic.jobs[each.id] for each in held if topic.jobs[each.id].keep_ms and self._tx.keeps_facts]
+                self._accept(operation.append, result, self._inherited_ms(kept, operation.append, result))
                 # A forward succeeds with a message that retention has removed, which counts as lost all the same.
                 removed = [each for each in map(topic.messages.get, places) if self._is_removed(topic, each)]
                 topic.consumers[operation.consumer].lost_count += sum(not each.has_ttl for each in removed)
                 items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
-                self._settle(Settle(0, operation.topic, operation.consumer, items), {})
+                self._settle(
+                    Settle(0, operation.topic, operation.consumer, items), {}, getattr(operation, "workers", {})
+                )
+                for job in kept:
+                    job.ends[operation.consumer].steps = result.topic, self._tx.id_index, result.first_id, result.count
             case RunSchedule():
-                self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result)
+                keep_ms = self.topics[operation.topic].state.schedules[operation.name].keep_ms
+                self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result, keep_ms)
+            case DeleteOutcomes():
+                self.topics[operation.topic].deleted_ms = self._tx.elapsed_ms
             case SetClockBack() if self._tx.events:
                 self._set_back(self._tx.events[-1].step_ms)
             case PauseSchedule():
@@ -410,7 +440,15 @@ class Model:
                 self._run_schedules(operation)
             case Settle() | AckRanges():
                 failed = {number: code for number, code, _ in result.failed}
-                self._settle(operation if isinstance(operation, Settle) else operation.one_by_one(), failed)
+                self._settle(
+                    operation if isinstance(operation, Settle) else operation.one_by_one(),
+                    failed,
+                    getattr(operation, "workers", {}),
+                )
+                told = [operation.items[number] for number in result.cancelled]
+                assert told == self._cancelled_extensions, f"{operation} has reported {told} as cancelled"
+            case CancelJobs():
+                self._cancel_jobs(operation, {number: code for number, code, _ in result.failed})
             case RetryJobs():
                 self._act_on_jobs(operation, {number: code for number, code, _ in result.failed})
             case Redrive() if result.count:
@@ -464,7 +502,17 @@ class Model:
             is_passed = is_passed or (message.only_for and isinstance(operation, ChangeMessage))
             assert is_passed or message.has_expired, f"no consumer has passed {message}, but it can't be edited"
 
-    def _accept(self, operation, result):
+    def _inherited_ms(self, jobs, append, result):
+        """The steps of kept jobs are kept too, unless a limit of their topic may have had no room for that."""
+        target, keep_ms = self.topics[append.topic].state, max((job.keep_ms for job in jobs), default=0)
+        if keep_ms and (target.quotas.stored_bytes or target.config.retention.bytes):
+            numbers = range(result.first_id, result.first_id + result.count)
+            page = partial(keys.job_key, keys.JOBS, target.number, self._tx.id_index)
+            is_kept = all(self._tx.job_pages.read(page(each >> PAGE_BITS), JobsRow).job(each) for each in numbers)
+            return keep_ms if is_kept else 0
+        return keep_ms
+
+    def _accept(self, operation, result, default_keep_ms=0):
         """Notes the messages that a publish confirms."""
         skipped = {}
         if isinstance(result, AppendedKeyed):
@@ -490,7 +538,7 @@ class Model:
                 message.until_ms = self._until_ms(delay_ms)
                 message.offset = -1 if place.due_ms else place.base_offset + index
                 topic.delayed[message.id] = message
-                self.outcomes.stored(topic, message, keep_ms)
+                self.outcomes.stored(self._tx, topic, message, keep_ms or default_keep_ms)
                 topic.fifo_sends += [message] * is_fifo_send
                 number += 1
 
@@ -512,7 +560,7 @@ class Model:
                 partition, level, offset, _ = row.last_message
                 first_id = int(row.last.detail.partition(".")[2])
                 appended = Appended(name, partition, level, offset, 1, first_id, self._tx.log_time_ms)
-                self._accept(AppendMany(0, name, [run.part], may_create=False), appended)
+                self._accept(AppendMany(0, name, [run.part], may_create=False), appended, row.keep_ms)
             if row.options.skips_while_unsettled and outcome in (RunOutcome.PUBLISHED, RunOutcome.SKIPPED):
                 self._check_skipping(topic, schedule, is_skipped=outcome is RunOutcome.SKIPPED)
 
@@ -534,8 +582,9 @@ class Model:
         is_stored = last is not None and not last.is_trimmed and not last.is_cancelled
         assert is_skipped == (is_stored and (is_needed or not topic.consumers)), f"{schedule} came after {last}"
 
-    def _settle(self, operation, failed):
+    def _settle(self, operation, failed, workers):
         topic, now_ms = self.topics[operation.topic], self._tx.elapsed_ms
+        self._cancelled_extensions = []
         consumer = topic.consumers.get(operation.consumer)
         for number, item in enumerate(operation.items):
             message = topic.messages.get((item.partition, item.offset))
@@ -545,12 +594,21 @@ class Model:
                 assert failed[number] != "lease_lost" or not is_leased or message.is_trimmed, f"{item} was refused"
                 continue
             assert is_leased, f"{item} succeeded without a lease"
+            detail = operation.details[number] if hasattr(operation, "details") else b""
+            self.outcomes.settled(
+                self._tx, topic, operation.consumer, message, item, workers.get(item.nonce[-TAG_BYTES:])
+            )
+            if held.is_cancelled and item.kind in (SettleKind.EXTEND, SettleKind.PROGRESS):
+                self._cancelled_extensions.append(item)
             if item.kind is SettleKind.ACK:
                 del consumer.in_flight[message]
-                result = operation.details[number] if hasattr(operation, "details") else b""
-                self.outcomes.acknowledged(self._tx, topic, operation.consumer, message, result)
+                self.outcomes.acknowledged(self._tx, topic, operation.consumer, message, detail, held.progress)
             elif item.kind is SettleKind.EXTEND:
                 held.until_ms = now_ms + item.ms
+            elif item.kind is SettleKind.PROGRESS:
+                held.progress = detail
+            elif held.is_cancelled:
+                held.nonce, held.until_ms = b"", NEVER_MS
             else:
                 postponed_ms = item.ms if self._version >= FAILURE_DETAILS_VERSION else 0
                 waits_ms = {
@@ -582,6 +640,29 @@ class Model:
                 )
                 held.until_ms = min(held.until_ms, now_ms)
 
+    def _cancel_jobs(self, operation, failed):
+        topic, name, now_ms = self.topics[operation.topic], operation.consumer, self._tx.elapsed_ms
+        consumer = topic.consumers[name]
+        for number, position in enumerate(operation.positions):
+            message = topic.messages.get(position)
+            held = consumer.in_flight.get(message)
+            is_running = bool(held and held.nonce) and held.until_ms > now_ms and not message.is_trimmed
+            is_spared = is_running and operation.spares_running
+            if number in failed:
+                is_waiting = message in consumer.waiting and not message.is_expired(self._tx.log_time_ms)
+                may_fail = is_spared or not (is_running or is_waiting) or failed[number] == "overloaded"
+                assert may_fail, f"{message} was not cancelled"
+            elif held is None:
+                assert message in consumer.waiting or message.has_expired, f"{message} was cancelled after its end"
+                consumer.waiting.pop(message, None)
+                consumer.received.add(message)
+                consumer.turns.forget()
+                self.outcomes.cancelled(self._tx, topic, name, message)
+            else:
+                assert not is_spared, f"{operation} has succeeded with {message}, which is running"
+                held.is_cancelled = True
+                held.nonce, held.until_ms = (held.nonce, held.until_ms) if is_running else (b"", NEVER_MS)
+
     def _settle_receipts(self, operation, failed):
         topic = self.topics[operation.topic]
         in_flight = topic.consumers[SQS_CONSUMER].in_flight
@@ -591,8 +672,9 @@ class Model:
                 continue
             assert receipt.topic_number == topic.state.number, "the receipt of another queue was accepted"
             if receipt.visibility_ms == DELETE:
-                del in_flight[message]
-                self.outcomes.acknowledged(self._tx, topic, SQS_CONSUMER, message)
+                self.outcomes.acknowledged(
+                    self._tx, topic, SQS_CONSUMER, message, progress=in_flight.pop(message).progress
+                )
             else:
                 held = in_flight[message]
                 held.nonce, held.until_ms = held.nonce or receipt.nonce, self._tx.elapsed_ms + receipt.visibility_ms
@@ -619,7 +701,7 @@ class Model:
                 is_now = result.due_ms <= self._tx.log_time_ms
                 changed["until_ms"] = None if is_now else self._until_ms(operation.delay_ms)
             topic.delayed[message.id] = replace(message, **changed)
-            self.outcomes.stored(topic, topic.delayed[message.id])
+            self.outcomes.stored(self._tx, topic, topic.delayed[message.id])
 
     def _cancel(self, topic, operation):
         message = self._take_out(topic, operation)
@@ -634,7 +716,9 @@ class Model:
         if topic.delayed.pop(message.id, None) is None:
             message.is_cancelled = True
             for name, consumer in topic.consumers.items():
-                assert message not in consumer.received, f"{message} was edited after {name} had received it"
+                is_free = topic.state.is_dead_letters and self._version >= READ_LETTERS_VERSION
+                is_free = is_free and not isinstance(operation, ChangeMessage)
+                assert is_free or message not in consumer.received, f"{message} was edited after {name} had received it"
                 consumer.waiting.pop(message, None)
                 consumer.turns.forget()
         return message
@@ -654,6 +738,7 @@ class Model:
                 (consumer,) = (each for each in topic.consumers.values() if each.state.number == number)
                 message = topic.messages[partition, keys.read_dead_lettered_offset(key)]
                 held = consumer.in_flight.pop(message)
+                assert not held.is_cancelled, f"{message} was cancelled, and has become a dead letter"
                 assert not held.nonce or held.until_ms <= self._tx.elapsed_ms, f"{message} died while it was leased"
                 self._moving[message.body] += 1
             elif (partition, (batch := keys.read_batch_key(key)).base) not in topic.messages:
@@ -684,7 +769,7 @@ class Model:
             assert is_released or accepted.offset == message.offset, f"{accepted} is stored as {message}"
         topic.messages[message.position] = message
         topic.retained[message] = None
-        self.outcomes.stored(topic, message)
+        self.outcomes.stored(self._tx, topic, message)
         for name, consumer in topic.consumers.items():
             if message.is_for(name):
                 consumer.waiting[message] = None
@@ -802,9 +887,14 @@ class Model:
             if found is not None:
                 if isinstance(operation, OpenStream) and held.event_number and held.nonce and not found.row.nonce:
                     held.nonce, held.until_ms = b"", 0
+                    self.outcomes.given_back(topic, consumer.state.name, message)
+                held.is_cancelled = held.is_cancelled and (found.row.is_cancelled or not topic.state.is_dead_letters)
                 continue
             is_seen = isinstance(operation, OpenStream) and 0 < held.event_number <= operation.acked_number
-            if message.is_trimmed or 0 < message.expires_ms <= self._tx.log_time_ms:
+            if held.is_cancelled and not message.is_trimmed and not is_seen:
+                assert not held.nonce or held.until_ms <= self._tx.elapsed_ms, f"{message} has lost its lease"
+                self.outcomes.cancelled(self._tx, topic, consumer.state.name, message)
+            elif message.is_trimmed or 0 < message.expires_ms <= self._tx.log_time_ms:
                 consumer.lost_count += not message.has_ttl and not is_seen
             elif isinstance(operation, LeasePull) and operation.auto_commit:
                 continue  # It must be among the pull's messages; otherwise the next operation misses it.
@@ -816,7 +906,7 @@ class Model:
             else:
                 assert is_seen, f"{message} has vanished from flight"
             if is_seen:
-                self.outcomes.acknowledged(self._tx, topic, consumer.state.name, message)
+                self.outcomes.acknowledged(self._tx, topic, consumer.state.name, message, progress=held.progress)
             del consumer.in_flight[message]
 
     # Deliveries.
@@ -868,6 +958,7 @@ class Model:
                 assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
                 held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
             else:
+                assert not held.is_cancelled, f"{message} was redelivered after its cancellation"
                 assert held.until_ms <= self._tx.elapsed_ms, f"{message} was redelivered in spite of {held}"
                 holders = holders[: holders.index(message)] if held.holds_key else []
                 consumer.turns.note_turn(message)
@@ -875,6 +966,7 @@ class Model:
                 earlier = [each for each in holders if not self._unsettled(topic, consumer, each).row.reason]
                 assert all(each in messages[:index] for each in earlier), f"{message} has overtaken {earlier}"
                 assert len(earlier) < consumer.state.messages_per_key
+            self.outcomes.delivered(self._tx, topic, consumer.state.name, message)
             if is_leased:
                 held.nonce, held.until_ms = result.nonce, until_ms
                 held.event_number = held.event_number or (result.first_number and result.first_number + index)
@@ -906,6 +998,10 @@ class Model:
 def _note_skipped(topic, consumer, before, *, is_purged):
     """Notes the jobs that a new consumer is not owed. After a seek, those that are gone stay as they were `before`."""
     consumer.seek_count = 0 if before is None else before.seek_count + 1
+    if before is not None:
+        consumer.first = before.first or before
+        owed = (*before.waiting, *before.in_flight) if not is_purged else ()
+        consumer.owed = before.owed | {topic.jobs[each.id] for each in owed}
     for job in topic.jobs.values():
         if job.removal or is_purged:
             is_skipped = before is None or job in before.skipped

@@ -167,6 +167,12 @@ def redrive_one(w, kind):
     return kind(*w.head(), *w.message(dead_letter_topic(w.topic, w.config)))
 
 
+@generates(edit.RedriveInOrder)
+def redrive_in_order(w, kind):
+    own = w.pick(edit.RedriveMessage, edit.RedriveMessageToFailed)
+    return kind(*w.head(), [redrive_one(w, own) for _ in range(w.pick(1, 3, 6))])
+
+
 @generates(consumers.Redrive, consumers.RedriveToFailed)
 def redrive(w, kind):
     return kind(*w.head(), w.pick(0, 0, 2, consumers.NOTHING), w.pick(0, 0, 20))
@@ -241,7 +247,23 @@ def settle_with_details(w, kind):
     return plain and kind(**asdict(plain), details=[w.pick(b"", *[b"%d" % w.serial()] * 3) for _ in plain.items])
 
 
-@generates(deliver.RetryJobs, deliver.GiveUpJobs, weight=2)
+@generates(deliver.SettleJobs, weight=8)
+def settle_jobs(w, kind):
+    if (plain := settle_with_details(w, deliver.SettleWithDetails)) is None:
+        return None
+    reports = [deliver.SettleItem(SettleKind.PROGRESS, each.partition, each.offset, each.nonce) for each in plain.items]
+    reports = w.some(reports, w.pick(0, 1, 3))
+    details = [b"%d" % w.serial() for _ in reports] + plain.details
+    fields = {"items": reports + plain.items, "details": details}
+    return kind(**asdict(plain) | fields, workers=_workers(each.nonce for each in plain.items))
+
+
+def _workers(nonces):
+    tags = (nonce[-deliver.TAG_BYTES :] for nonce in nonces)
+    return {tag: deliver.WorkerName(tag.hex(), "host", 7, None) for tag in tags}
+
+
+@generates(deliver.RetryJobs, deliver.GiveUpJobs, deliver.CancelJobs, weight=2)
 def act_on_jobs(w, kind):
     name, known = w.consumer(), w.replicas.model.topics.get(w.topic)
     if known is None:
@@ -249,7 +271,9 @@ def act_on_jobs(w, kind):
     in_flight = known.consumers[name].in_flight if name in known.consumers else ()
     positions = [each.position for each in w.some(in_flight, w.pick(1, 2, 10))]
     positions += w.pick([], [], positions[:1], [w.message(w.topic)[2:]])
-    fields = {"spares_running": w.pick(False, False, True)} if kind is deliver.GiveUpJobs else {}
+    if kind is deliver.CancelJobs and name in known.consumers:
+        positions += [each.position for each in w.some(known.consumers[name].waiting, w.pick(0, 0, 2))]
+    fields = {"spares_running": w.pick(False, False, True)} if kind is not deliver.RetryJobs else {}
     return kind(*w.head(), known.state.receipt_number, name, positions, **fields)
 
 
@@ -284,10 +308,13 @@ def acknowledge_and_publish(w, kind):
     return kind(*head, consumer, leases, _atomic_batch(w, has_key=True)) if leases and not w.is_backlog_long else None
 
 
-@generates(deliver.AckAndAppendKept)
+@generates(deliver.AckAndAppendKept, deliver.ForwardJobs)
 def acknowledge_and_publish_with_outcomes(w, kind):
     plain = acknowledge_and_publish(w, deliver.AckAndAppend)
-    return plain and kind(**asdict(plain) | {"append": _with_outcomes(w, plain.append)})
+    if plain is None:
+        return None
+    named = {"workers": _workers(lease[2] for lease in plain.leases)} if kind is deliver.ForwardJobs else {}
+    return kind(**asdict(plain) | {"append": _with_outcomes(w, plain.append)}, **named)
 
 
 # Topics and consumers.
@@ -330,6 +357,11 @@ def delete_topic(w, kind):
 
 @generates(topics.Purge, topics.PurgeWithDelayed, sqs.PurgeQueue, sqs.DeleteQueue, weight=0.2, is_alone=True)
 def purge_or_delete(w, kind):
+    return kind(*w.head())
+
+
+@generates(topics.DeleteOutcomes, weight=0.1)
+def delete_outcomes(w, kind):
     return kind(*w.head())
 
 
@@ -456,7 +488,7 @@ def continue_work(w, kind):
 # Schedules.
 
 
-@generates(schedules.SetSchedule, schedules.SetOwnedSchedule, weight=0.5)
+@generates(schedules.SetSchedule, schedules.SetOwnedSchedule, schedules.SetKeptSchedule, weight=0.5)
 def set_schedule(w, kind):
     timing, options = schedules.Timing(every_ms=w.pick(20, 300)), schedules.ScheduleOptions(False, w.pick(True, False))
     name, next_ms = w.pick(*SCHEDULES), w.node.now_ms + timing.every_ms
@@ -464,7 +496,8 @@ def set_schedule(w, kind):
     if kind is schedules.SetSchedule:
         return kind(*fields)
     owner = w.pick(None, schedules.ScheduleOwner(w.pick(*TOKENS), w.pick(False, True)))
-    return kind(*fields, owner, w.pick(1, 100), w.pick(*[schedules.ANY_SCHEDULE] * 3, _schedule_version(w, name)))
+    fields = *fields, owner, w.pick(1, 100), w.pick(*[schedules.ANY_SCHEDULE] * 3, _schedule_version(w, name))
+    return kind(*fields, keep_ms=w.pick(*KEEPS_MS)) if kind is schedules.SetKeptSchedule else kind(*fields)
 
 
 def _schedule_version(w, name):

@@ -4,18 +4,25 @@
 
 - A kept outcome is exact, with its result, for as long as its publisher asked. An entry that ends it wakes its callers.
 - Of any other job the lookup tells the truth or says `unknown`, and it knows a dead job while its dead letter is there.
+- A kept job also has its key, its times, its worker, its last error, its progress and its steps, however it has ended.
+- A job that a consumer has abandoned is no success, and the size of a topic's outcomes is that of their rows.
 - An id leads through dead letters and redrives, and a redrive to the failed consumer is for that consumer alone.
 """
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from dataclasses import dataclass, field
 
+from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import PAGE_BITS
-from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID, read_headers
-from falconq_cluster.machine.versions import JOBS_VERSION
+from falconq_cluster.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES, PAGE_BITS
+from falconq_cluster.machine.format.records import JOB_ID, read_headers
+from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID
+from falconq_cluster.machine.versions import JOB_FACTS_VERSION, JOBS_VERSION, OUTCOME_ROOM_VERSION
+from falconq_cluster.machine.views.jobs import ENDED
 from tests.unit.machine.edits import position_of
 
 
@@ -31,6 +38,21 @@ class End:
     letter: Job | None = field(default=None, repr=False)
     copy: Job | None = field(default=None, repr=False)
     """What a redrive has made of the dead letter."""
+    progress: bytes = b""
+    steps: tuple[str, int, int, int] | None = None
+    """The topic, the first id and the number of the messages that it has forwarded."""
+    is_replayed: bool = False
+    """Whether the consumer has received the message again since, or is owed an edit of it."""
+
+
+@dataclass
+class Tries:
+    """What one consumer's workers have done with a job."""
+
+    started_ms: int = 0
+    """The log time of the last delivery, or 0 if that was given back."""
+    worker: object = None
+    error: str = ""
 
 
 @dataclass(eq=False)
@@ -41,10 +63,17 @@ class Job:
     message: object
     """The id's latest message, which an edit replaces."""
     keep_ms: int = 0
+    published_ms: int = 0
+    """This is a log time, and 0 before cluster version 11."""
+    first: Job | None = field(default=None, repr=False)
+    """The job of the publish, for a dead letter or a redriven message."""
+    tries: dict[str, Tries] = field(default_factory=lambda: defaultdict(Tries))
     ends: dict[str, End] = field(default_factory=dict)
     deaths: dict[str, End] = field(default_factory=dict)
     """By consumer, its last death, which is no longer its end if it has acknowledged the job after a seek."""
     acked_by: set[str] = field(default_factory=set)
+    first_ended_ms: float = math.inf
+    """The log time at which the first consumer has ended it."""
     removal: str = ""
     removed_ms: int = 0
     death: tuple[Job, str] | None = None
@@ -73,19 +102,49 @@ class Outcomes:
         self.due_events = set()
         """The present entry must have these events."""
 
-    def stored(self, topic, message, keep_ms=0):
+    def stored(self, tx, topic, message, keep_ms=0):
         """Notes a new id, or the new message of an id that was delayed or edited."""
-        job = topic.jobs.setdefault(message.id, Job(topic, message, keep_ms))
+        job = topic.jobs.setdefault(message.id, Job(topic, message, keep_ms, tx.log_time_ms * tx.keeps_facts))
+        for end in job.deaths.values() if job.message is not message else ():
+            end.is_replayed = True
         job.message, job.removal = message, ""
         self.changed[job] = None
 
-    def acknowledged(self, tx, topic, name, message, result=b""):
-        if not message.is_trimmed:  # Otherwise callers may have been told of its removal.
+    def delivered(self, tx, topic, name, message):
+        if message.is_gone:
+            return
+        job = topic.jobs[message.id]
+        job.tries[name].started_ms, job.tries[name].worker = tx.log_time_ms, None
+        if name in job.deaths:
+            job.deaths[name].is_replayed = True
+
+    def given_back(self, topic, name, message):
+        if not message.is_gone:
+            topic.jobs[message.id].tries[name].started_ms = 0
+
+    def settled(self, tx, topic, name, message, item, worker):
+        tries = topic.jobs[message.id].tries[name]
+        if message.is_gone:
+            return
+        tries.worker = worker or tries.worker
+        if item.kind is SettleKind.NACK and item.reason:
+            tries.error = item.reason
+        if item.kind is SettleKind.RELEASE and not topic.consumers[name].in_flight[message].is_cancelled:
+            self.given_back(topic, name, message)
+
+    def cancelled(self, tx, topic, name, message):
+        job = topic.jobs[message.id]
+        job.ends[name] = job.deaths[name] = End("cancelled", topic.consumers[name], tx.elapsed_ms)
+        job.tries[name].error, job.first_ended_ms = "", min(job.first_ended_ms, tx.log_time_ms)
+        self._ended(job, is_announced=True)
+
+    def acknowledged(self, tx, topic, name, message, result=b"", progress=b""):
+        if not message.is_gone:  # Otherwise callers may have been told of its removal.
             job = topic.jobs[message.id]
-            job.ends[name] = End(
-                "acked", topic.consumers[name], tx.elapsed_ms, result, topic.state.quotas.stored_bytes > 0
-            )
+            is_limited = topic.state.quotas.stored_bytes > 0 or topic.state.config.retention.bytes > 0
+            job.ends[name] = End("acked", topic.consumers[name], tx.elapsed_ms, result, is_limited, progress=progress)
             job.acked_by.add(name)
+            job.first_ended_ms = min(job.first_ended_ms, tx.log_time_ms)
             self._ended(job, is_announced=job.keep_ms > 0)
 
     def removed(self, tx, topic, message, removal):
@@ -111,7 +170,8 @@ class Outcomes:
             headers, only_for = read_headers(new.message.headers), 0
             if headers.get(ID) == "{}.{}".format(*old.message.id):
                 name = headers[CONSUMER]
-                new.death = old, name
+                new.death, old.tries[name].error = (old, name), ""
+                old.first_ended_ms = min(old.first_ended_ms, tx.log_time_ms)
                 old.ends[name] = old.deaths[name] = End("dead", topic.consumers.get(name), tx.elapsed_ms, letter=new)
                 self._ended(old, is_announced=True)
             elif new.topic is topic and topic.state.is_dead_letters:
@@ -119,6 +179,9 @@ class Outcomes:
             else:
                 self._redriven(old, new)
                 only_for = keys.consumer_hash(headers[CONSUMER]) if CONSUMER in headers and is_to_failed(topic) else 0
+            new.first = old.first or (old if new.death and new.death[0] is old else None)
+            if new.first is not None and new.first.published_ms:
+                assert headers[JOB_ID] == "{}.{}".format(*new.first.message.id), f"{new.message} has lost its job's id"
             assert new.message.only_for == only_for, f"{new.message} is for the wrong consumers"
         self.moves.clear()
 
@@ -137,7 +200,7 @@ class Outcomes:
             return
         if job.deaths[name].letter is letter:  # After a seek it may have died again, with another letter.
             job.ends[name] = job.deaths[name]
-            job.ends[name].copy, copy.keep_ms = copy, job.keep_ms
+            job.ends[name].copy, job.ends[name].is_replayed, copy.keep_ms = copy, False, job.keep_ms
             self._ended(job, is_announced=True)
 
     def _exists(self, job):
@@ -163,8 +226,52 @@ class Outcomes:
                     result, why = views.result(states[name])
                     is_kept = elapsed_ms < end.at_ms + last.keep_ms
                     is_refused = result is None and end.may_lack_room and "storedBytes" in why
+                    is_refused = is_refused or (result is None and end.at_ms <= job.topic.deleted_ms)
                     expected = end.result if end.result and is_kept else None
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"
+                if name in states and job.published_ms and status != "unknown":
+                    self._check_facts(last, name, end, states[name], what)
+            if view is not None and view.keep_ms and job.published_ms:
+                assert (view.facts.key, view.facts.published_ms) == (job.message.key, job.published_ms), job.message
+            if view is not None and any(state.is_abandoned for state in view.consumers):
+                assert view.together.status != "acked", f"{job.message} was abandoned, and counts as a success"
+
+    def _check_facts(self, job, name, end, state, what):
+        consumer, tries = job.topic.consumers.get(name), job.tries[name]
+        if state.id != "{}.{}".format(*job.message.id) or job.has_moved_on:
+            return
+        if consumer is not None and job.message in consumer.in_flight and not job.removal:
+            assert state.progress == consumer.in_flight[job.message].progress, f"{what} with {state.progress}"
+        if state.status == "skipped":
+            is_owed = (
+                consumer is not None
+                and job in consumer.owed
+                and job not in (consumer.first.skipped if consumer.first else ())
+                and not job.first_ended_ms <= consumer.state.created_ms
+            )
+            assert state.is_abandoned or not is_owed or job.message.has_expired, f"{what}, and was abandoned"
+            may_be_owed = job.tries[name].started_ms or state.tries or (consumer is not None and consumer.first)
+            assert may_be_owed or not state.is_abandoned, f"{what}, and was never meant for it"
+        if not job.keep_ms or state.status not in ENDED or state.is_held or state.position is not None:
+            return
+        if state.status == "acked":
+            steps = state.steps and (state.steps.topic, state.steps.log_index, state.steps.number, state.steps.count)
+            assert (steps, state.progress) == (end.steps, end.progress), f"{what} with {steps} and {state.progress}"
+            assert state.earlier_error == tries.error or state.redrive_count, f"{what} after {state.earlier_error!r}"
+        elif end is None:
+            assert state.error == tries.error or state.redrive_count, f"{what} with the error {state.error!r}"
+        if end is None or (state.status == "acked" and state.ended_ms >= tries.started_ms):
+            assert state.started_ms == tries.started_ms, f"{what} and began at {state.started_ms}, not as in {tries}"
+            assert not tries.started_ms or tries.worker in (None, state.worker), f"{what} by {state.worker}"
+
+    def check_sizes(self, node):
+        """Compares the size that each topic shows for its outcomes with the bytes of their pairs, without timers."""
+        for topic in (each for each in self._topics.values() if each.first_version >= OUTCOME_ROOM_VERSION):
+            ranges = (keys.topic_range(prefix, topic.state.number) for prefix in keys.OF_OUTCOMES)
+            pairs = [pair for each in ranges for pair in node.store.scan(*each) if pair[1]]
+            stored, shown = sum(len(key) + len(value) for key, value in pairs), topic.state.outcomes.size_bytes
+            fixed = OUTCOME_BYTES * sum(job.keep_ms > 0 for job in topic.jobs.values()) + HISTORY_BYTES * len(pairs)
+            assert stored / 3 <= shown <= stored + fixed, f"{topic.state.name} has {stored} bytes, and shows {shown}"
 
     def _expected(self, job, name, now_ms, elapsed_ms, *, is_redriven=False):
         """Returns the job's last id for this consumer, its end, and the statuses that a lookup may give."""
@@ -175,7 +282,8 @@ class Outcomes:
         if consumer is not None and not job.removal:
             if (held := consumer.in_flight.get(message)) is not None:
                 is_running = held.nonce and held.until_ms > elapsed_ms
-                others = {"retrying", "waiting", "delayed", "dead"} | ({"running"} if held.nonce else set())
+                others = {"cancelled"} if held.is_cancelled else {"retrying", "waiting", "delayed", "dead"}
+                others |= {"running"} if held.nonce else set()
                 return job, None, {"running"} if is_running else others | ({"expired"} if has_expired else set())
             if message in consumer.waiting and not message.is_expired(now_ms):
                 return job, None, {"waiting"}
@@ -191,6 +299,12 @@ class Outcomes:
         is_letter_there = end is not None and end.letter is not None and self._is_there(end.letter)
         if last is job and job.removal and not is_letter_there and elapsed_ms >= job.removed_ms + job.keep_ms:
             allowed |= {"unknown"}
+        if (
+            job.removal
+            and not is_letter_there
+            and job.removed_ms <= job.topic.deleted_ms + self.is_clock_set_back * elapsed_ms
+        ):
+            allowed |= {"unknown"} if job.topic.deleted_ms >= 0 else set()
         if not job.keep_ms:
             allowed |= self._without_outcome(job, name, now_ms, elapsed_ms)
         copies = [each.copy for each in job.deaths.values() if each.copy and not each.copy.message.only_for]
@@ -232,9 +346,20 @@ class Outcomes:
     def _without_outcome(self, job, name, now_ms, elapsed_ms):
         """Returns what else may be said of a job whose outcome is not kept. Only cursors and deaths tell of it."""
         consumer, end = job.topic.consumers.get(name), job.ends.get(name)
-        allowed = {"acked"} if job.has_moved_on else set()
-        if consumer is None or consumer.seek_count or (end is not None and end.consumer is not consumer):
-            death = job.deaths.get(name)
+        allowed, death = {"acked"} if job.has_moved_on else set(), job.deaths.get(name)
+        if death is not None and death.copy is not None and not death.is_replayed:
+            # It was redriven while a worker had the same message again, so both runs are the job's.
+            allowed |= self._after_redrive(death.copy, name, now_ms, elapsed_ms)[2]
+        is_same = consumer is not None and (
+            end is None or (end.consumer.first or end.consumer) is (consumer.first or consumer)
+        )
+        if job.topic.first_version >= JOB_FACTS_VERSION and is_same and consumer.seek_count:
+            is_known = (
+                end is not None and end is death and not end.is_replayed and end.letter and self._is_there(end.letter)
+            )
+            allowed |= set() if is_known else {"unknown"}
+            allowed |= {"acked"} if name in job.acked_by and end.copy else set()
+        elif consumer is None or consumer.seek_count or (end is not None and end.consumer is not consumer):
             allowed |= {"acked"} if name in job.acked_by else set()  # Its dead letter may have been redriven since.
             allowed |= {"unknown", *self._without_end(job, consumer, now_ms)}
             if death is not None and (consumer is None or job in consumer.skipped or job.removal):
@@ -243,6 +368,6 @@ class Outcomes:
                 )
         elif job.message.has_ttl and (end is None or end.status == "acked"):
             allowed |= {"unknown"}
-        if job.removal and (end is None or end.status == "acked"):
+        if job.removal and (end is None or end.status in ("acked", "cancelled")):
             allowed |= {"unknown"}
         return allowed

@@ -32,6 +32,8 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import (
     SQS_CONSUMER,
+    CancelJobs,
+    ForwardJobs,
     GiveUpJobs,
     Leased,
     LeasedEach,
@@ -40,16 +42,23 @@ from falconq_cluster.machine.commands.deliver import (
     RetryJobs,
     Settle,
     SettleItem,
+    SettleJobs,
     SettleKind,
-    SettleWithDetails,
 )
 from falconq_cluster.machine.commands.directory import Home
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage, RedriveMessageToFailed
+from falconq_cluster.machine.commands.edit import (
+    CancelMessage,
+    ChangeMessage,
+    RedriveInOrder,
+    RedriveMessage,
+    RedriveMessageToFailed,
+)
 from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, SetOwnedSchedule, SetSchedule
 from falconq_cluster.machine.commands.sqs import SetQueue
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     ApplyRetention,
+    DeleteOutcomes,
     DeleteTopic,
     EraseDeleted,
     Purge,
@@ -70,7 +79,6 @@ from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
-from falconq_cluster.machine.state.job_references import TABLES as JOB_TABLES
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION, MOVED_IDS_VERSION
 from falconq_cluster.machine.views.retention_scan import is_due as is_trimmable
@@ -159,6 +167,7 @@ class Run:
                     self._step()
                 assert (problems := problems_of(self.node)) == [], problems
                 self._look_up(1000)
+                self.model.outcomes.check_sizes(self.node)
                 self._remove_settled()
                 if self.seed % 4 == 0:
                     self._pause_for_a_week()
@@ -502,8 +511,11 @@ class OutcomeRun(Run):
     def _set_up(self):
         super()._set_up()
         self.weights = {kind: weight / 4 for kind, weight in self.weights.items()}
-        self.weights |= {AppendManyKept: 4, LeasePull: 8, SettleWithDetails: 6, GiveUpJobs: 2, RetryJobs: 1}
-        self.weights |= dict.fromkeys((Redrive, RedriveToFailed, RedriveMessage, RedriveMessageToFailed), 0.7)
+        self.weights |= {AppendManyKept: 4, LeasePull: 8, SettleJobs: 6, GiveUpJobs: 2, RetryJobs: 1}
+        self.weights |= {CancelJobs: 1, ForwardJobs: 1, DeleteOutcomes: self.workload.pick(0, 0, 0.2)}
+        self.weights |= dict.fromkeys(
+            (Redrive, RedriveToFailed, RedriveInOrder, RedriveMessage, RedriveMessageToFailed), 0.7
+        )
         self.weights |= {ApplyRetention: 1.5, RemoveSettled: 1, Expire: 1, CancelMessage: 1, ReleaseDelayed: 0.5}
         self.weights |= {kind: self.workload.pick(0, 0.4) for kind in (Seek, DeleteConsumer, PurgeWithDelayed)}
 
@@ -520,7 +532,7 @@ class OutcomeRun(Run):
                     break
                 self._apply(EraseDeleted() if state.deletions else due)
             self._look_up(20)
-            if not (left := [name_of(key) for key, _ in self.node.everything() if key[:1] in JOB_TABLES]):
+            if not (left := [name_of(key) for key, _ in self.node.everything() if key[:1] in keys.OF_OUTCOMES]):
                 break
         assert left == [], f"these outcomes are never forgotten: {left}"
         assert (problems := problems_of(self.node)) == [], problems

@@ -12,8 +12,8 @@ import random
 
 from falconq_cluster.broker.publish.partitioner import partition_of_key
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC, write_headers
+from falconq_cluster.machine.format.records import pack_record, write_headers
+from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.retention_scan import remove_settled_now
 

@@ -1,0 +1,136 @@
+"""Looks up a kept job together with its steps: the jobs that it has forwarded, and those that they have forwarded.
+
+Rules (P25):
+- The acknowledgement that ends a step stores its later steps, so a walk never sees a step end without seeing them.
+- Each walk follows a confirmation of this node's state, and other work runs between its parts.
+- A step that can't be followed is `unknown`, and so is the whole, unless another step is pending or has failed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+
+from msgspec.structs import replace
+
+from falconq_cluster.broker.api.message import JobReport, JobStep, JobSteps, LookupRequest, MessageId
+from falconq_cluster.broker.async_engine import AsyncEngine
+from falconq_cluster.broker.engine import BrokerEngine
+from falconq_cluster.broker.jobs.lookups import Lookups
+from falconq_cluster.broker.jobs.reports import Reports, check_known
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.format.job_rows import Steps
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView, rank_of
+
+STEP_JOBS = 10
+"""This many jobs are read before other work runs."""
+_GONE = "topic_not_found", "message_not_found", "consumer_not_found", "wrong_shard"
+_UNKNOWN = JobState(consumer="", status="unknown", id="")
+_TOO_MUCH = "the results of the steps are too large for one response; look this step up by its id"
+
+
+class StepLookups:
+    """The lookups of steps of one node."""
+
+    def __init__(
+        self, engine: BrokerEngine, waits: AsyncEngine, lookups: Lookups, confirm_read: Callable[[int], Awaitable[None]]
+    ) -> None:
+        self._engine, self._waits, self._lookups, self._confirm_read = engine, waits, lookups, confirm_read
+
+    async def look_up(self, request: LookupRequest, check_topic: Callable[[str], None]) -> JobSteps:
+        """Returns the steps once all have ended, or else when the wait is over. Raises: FalconQError.
+
+        `check_topic` raises if the caller may not look up the jobs of a topic.
+        """
+        clock = self._engine.clock
+        began_ms = clock.monotonic_ms()
+        timeout_ms = request.deadline_ms - began_ms
+        until_ms = began_ms + (request.wait_ms if request.wait is None else request.wait.left_ms(request.wait_ms))
+        while True:
+            await self._confirm_read(clock.monotonic_ms() + timeout_ms)
+            found = await self._walk(request, check_topic)
+            pending = [(each.topic, each.id) for each in found.steps if each.job.state.status not in ENDED]
+            if not pending or clock.monotonic_ms() >= until_ms or self._lookups.is_hurried(request):
+                return found
+            del found  # The results must not stay in memory during the wait.
+            for topic, job in pending:
+                if (now_ms := clock.monotonic_ms()) >= until_ms or self._lookups.is_hurried(request):
+                    break
+                wait_ms, deadline_ms = request.wait_ms - (now_ms - began_ms), now_ms + timeout_ms
+                await self._wait(replace(self._of_step(request, topic, job), wait_ms=wait_ms, deadline_ms=deadline_ms))
+
+    async def _wait(self, request: LookupRequest) -> None:
+        try:
+            await self._lookups.look_up(request)
+        except FalconQError as error:
+            if error.code.code not in _GONE:
+                raise
+        await self._waits.rest(0)
+
+    def _of_step(self, request: LookupRequest, topic: str, job: str) -> LookupRequest:
+        """The consumer that the request names applies to each topic that has one of this name."""
+        has_consumer = request.consumer is not None and self._engine.views().consumer_exists(topic, request.consumer)
+        consumer = request.consumer if has_consumer else None
+        return replace(request, topic=topic, id=MessageId.of(job), consumer=consumer, limit=1, is_only_kept=True)
+
+    async def _walk(self, request: LookupRequest, check_topic: Callable[[str], None]) -> JobSteps:
+        first = self._first(request)
+        most, bytes_left = self._engine.limits.job_steps_max, self._engine.limits.pull_bytes_max
+        left: deque[tuple[Steps | None, str, int | None]] = deque([(None, str(request.id), None)])
+        steps: list[JobStep] = []
+        seen, is_truncated = {(request.topic, str(request.id))}, False
+        while left:
+            source, job_id, parent = left.popleft()
+            topic = request.topic if source is None else source.topic
+            check_topic(topic)
+            job = first if source is None else self._later(request, source, job_id)
+            later = [] if job is None else [each.steps for each in job.consumers if each.steps is not None]
+            for each in later:
+                new = [step for step in each.ids if (each.topic, step) not in seen]
+                is_truncated = is_truncated or len(seen) + len(new) > most
+                for step in new[: most - len(seen)]:
+                    seen.add((each.topic, step))
+                    left.append((each, step, len(steps)))
+            step_report = (
+                JobReport(replace(_UNKNOWN, id=job_id)) if job is None else Reports(self._engine, topic).overall(job)[0]
+            )
+            bytes_left -= len(step_report.result or b"")
+            if bytes_left < 0 and step_report.result is not None:
+                step_report = replace(step_report, result=None, result_error=_TOO_MUCH)
+            shown = JobStep(topic=topic, id=job_id, parent=parent, is_last=not later, job=step_report)
+            steps.append(
+                shown
+                if job is None
+                else replace(shown, partition_key=job.facts.key, published_ms=job.facts.published_ms)
+            )
+            if not len(steps) % STEP_JOBS:
+                await self._waits.rest(0)
+        worst = min([*(each.job.state for each in steps), *[_UNKNOWN] * is_truncated], key=_rank_of_step)
+        return JobSteps(
+            status=worst.status, steps=steps, is_truncated=is_truncated, index=self._engine.raft.applied_index
+        )
+
+    def _first(self, request: LookupRequest) -> JobView:
+        """Raises: FalconQError, if the topic has moved, or the job's outcome is not kept."""
+        if (refused := misplaced(self._engine.views().state, request.topic)) is not None:
+            raise FalconQError(refused.code, refused.detail)
+        job = check_known(self._engine.views(), request, self._lookups.follow(replace(request, is_only_kept=True)))
+        if not job.facts.published_ms:
+            text = f"job {request.id} was published before all nodes had release 0.5.0, so its steps are not known"
+            raise FalconQError("precondition_failed", text)
+        return job
+
+    def _later(self, request: LookupRequest, source: Steps, job_id: str) -> JobView | None:
+        state = self._engine.views().state
+        if (refused := misplaced(state, source.topic)) is not None and refused.code != "wrong_shard":
+            raise FalconQError(refused.code, refused.detail)
+        topic = state.topics.get(source.topic)
+        if refused is not None or topic is None or topic.receipt_number != source.topic_number:
+            return None
+        return self._lookups.follow(self._of_step(request, source.topic, job_id))
+
+
+def _rank_of_step(state: JobState) -> float:
+    """A step that no consumer was meant to run is no success either."""
+    return rank_of(replace(state, is_abandoned=state.status == "skipped"))

@@ -1,0 +1,172 @@
+"""The facts of kept jobs, which outlive their messages: key, time of publish, tries, worker, last error and steps.
+
+Each is stored when it happens, because nothing shows it later: a message leaves its topic without a visit to the
+consumers that hold it, and a seek forgets all that a consumer had in flight. They are deleted with their page of ids
+(machine/operations/forgetting.py). Nothing here is written before cluster version 11.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.deliver import TAG_BYTES, WorkerName
+from falconq_cluster.machine.delivery.outcomes import has_room_for_outcomes, pages_of, runs_at
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import (
+    PAGE_BITS,
+    PAGE_SIZE,
+    FactsRow,
+    JobRun,
+    NotesRow,
+    Steps,
+    TriesRow,
+    Try,
+)
+from falconq_cluster.machine.format.rows import InFlightRow, decode_row, encode_row
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+Messages = tuple[int, int, int]
+"""A partition, an offset and a count."""
+NO_NOTES = NotesRow()
+
+
+def note_published(
+    tx: Transaction, topic: TopicState, run: JobRun, message_keys: Sequence[bytes | None], job_id: str = ""
+) -> None:
+    """Records the keys of messages that got their ids in this entry. Only a redriven message has a `job_id`."""
+    if not tx.keeps_facts:
+        return
+    for page, first, count in pages_of(run.number, run.count):
+        facts = _facts(tx, topic, run.log_index, page)
+        facts.published_ms = max(tx.log_time_ms, 1)
+        for number, key in enumerate(message_keys[first - run.number :][:count], first):
+            if key is not None:
+                facts.keys.append((number % PAGE_SIZE, key))
+        if job_id:
+            facts.job_ids.append((first % PAGE_SIZE, job_id))
+
+
+def note_try(
+    tx: Transaction, topic: TopicState, consumer: str, messages: Messages, count: int, nonce: bytes | None
+) -> None:
+    """Records a delivery. `nonce` is empty if it has no lease, and None if its worker has given the messages back."""
+    made = Try(0, count, 0, b"") if nonce is None else Try(0, count, tx.log_time_ms, nonce[-TAG_BYTES:])
+    for key, members in _pages(tx, topic, consumer, messages):
+        row = tx.job_pages.change(key, TriesRow, topic)
+        if any(each.members & members for each in row.tries):
+            row.tries = [replace(each, members=rest) for each in row.tries if (rest := each.members & ~members)]
+            tags = [made.worker_tag, *(each.worker_tag for each in row.tries)]
+            row.workers = [each for each in row.workers if each[0] in tags]
+        if row.tries and replace(made, members=row.tries[-1].members) == row.tries[-1]:
+            row.tries[-1].members |= members
+        else:
+            row.tries.append(replace(made, members=members))
+
+
+def note_worker(
+    tx: Transaction,
+    topic: TopicState,
+    consumer: str,
+    messages: Messages,
+    nonce: bytes,
+    workers: Mapping[bytes, WorkerName],
+) -> None:
+    """Records the name of the worker that holds these leases. A pull tells only its tag."""
+    tag = nonce[-TAG_BYTES:]
+    for key, _ in _pages(tx, topic, consumer, messages) if tag in workers else ():
+        row = tx.job_pages.read(key, TriesRow)
+        if tag not in dict(row.workers) and any(each.worker_tag == tag for each in row.tries):
+            tx.job_pages.change(key, TriesRow, topic).workers.append((tag, workers[tag]))
+
+
+def note_reported(
+    tx: Transaction, topic: TopicState, consumer: str, position: tuple[int, int], row: InFlightRow, progress: bytes
+) -> None:
+    """Records what the workers have reported of a job that goes on."""
+    for job in kept_at(tx, topic, (*position, 1)):
+        notes = replace(_notes(tx, topic, consumer, job), progress=progress)
+        if row.error or row.traceback:
+            traceback = row.traceback if has_room_for_outcomes(tx, topic) else ""
+            notes = replace(notes, error=row.error, traceback=traceback)
+        _write_notes(tx, topic, consumer, job, notes)
+
+
+def note_success(tx: Transaction, topic: TopicState, consumer: str, messages: Messages, progress: bytes = b"") -> None:
+    """Keeps only the last error of acknowledged jobs, with their last progress."""
+    if progress or any(
+        tx.job_pages.read(key, TriesRow).noted & each for key, each in _pages(tx, topic, consumer, messages)
+    ):
+        for job in kept_at(tx, topic, messages):
+            _write_notes(tx, topic, consumer, job, NotesRow(_notes(tx, topic, consumer, job).error, progress=progress))
+
+
+def note_steps(tx: Transaction, topic: TopicState, consumer: str, jobs: Sequence[JobRun], steps: Steps) -> None:
+    """Links acknowledged jobs with the messages that they have forwarded in this entry. Those name the first job."""
+    for job in jobs:
+        _write_notes(tx, topic, consumer, job, replace(_notes(tx, topic, consumer, job), steps=steps))
+    target, first_job = tx.state.topics[steps.topic], jobs[0]
+    facts = tx.job_pages.read(
+        keys.job_key(keys.JOB_FACTS, topic.number, first_job.log_index, first_job.number >> PAGE_BITS), FactsRow
+    )
+    source = dict(facts.job_ids).get(first_job.number % PAGE_SIZE, f"{first_job.log_index}.{first_job.number}")
+    for page, first, count in pages_of(steps.number, steps.count):
+        if tx.job_pages.read(keys.job_key(keys.JOB_FACTS, target.number, steps.log_index, page), FactsRow).published_ms:
+            _facts(tx, target, steps.log_index, page).sources.append((_members(first, count), topic.name, source))
+
+
+def drop_notes(tx: Transaction, topic: TopicState, consumer: str, position: tuple[int, int]) -> None:
+    """Deletes the notes of a job whose history takes their place."""
+    for job in kept_at(tx, topic, (*position, 1)):
+        _write_notes(tx, topic, consumer, job, NO_NOTES)
+
+
+def kept_at(tx: Transaction, topic: TopicState, messages: Messages) -> Iterator[JobRun]:
+    """Yields each of these messages whose outcome is kept, as a run of its own. A purged one has ended already."""
+    for run, skipped, count in _runs(tx, topic, messages):
+        for index in range(skipped, skipped + count):
+            yield run.part(index, 1)
+
+
+def _runs(tx: Transaction, topic: TopicState, messages: Messages) -> Iterator[tuple[JobRun, int, int]]:
+    for run, skipped, count in runs_at(tx, topic, *messages) if tx.keeps_facts else ():
+        if not topic.partitions[run.partition].levels[run.level].is_trimmed(run.offset + skipped):
+            yield run, skipped, count
+
+
+def _pages(tx: Transaction, topic: TopicState, consumer: str, messages: Messages) -> Iterator[tuple[bytes, int]]:
+    """Yields the key of each `TriesRow` that these messages have, with their members in it."""
+    for run, skipped, count in _runs(tx, topic, messages):
+        for page, first, own_count in pages_of(run.number + skipped, count):
+            yield keys.job_key(keys.JOB_TRIES, topic.number, run.log_index, page, consumer), _members(first, own_count)
+
+
+def _members(first: int, count: int) -> int:
+    return (1 << count) - 1 << first % PAGE_SIZE
+
+
+def _facts(tx: Transaction, topic: TopicState, log_index: int, page: int) -> FactsRow:
+    return tx.job_pages.change(keys.job_key(keys.JOB_FACTS, topic.number, log_index, page), FactsRow, topic)
+
+
+def _notes(tx: Transaction, topic: TopicState, consumer: str, job: JobRun) -> NotesRow:
+    value = tx.key_store.rows.get(keys.job_key(keys.JOB_NOTES, topic.number, job.log_index, job.number, consumer))
+    return NO_NOTES if value is None else decode_row(value, NotesRow)
+
+
+def _write_notes(tx: Transaction, topic: TopicState, consumer: str, job: JobRun, notes: NotesRow) -> None:
+    if notes == _notes(tx, topic, consumer, job):
+        return
+    key = keys.job_key(keys.JOB_NOTES, topic.number, job.log_index, job.number, consumer)
+    tx.put_outcome(topic, key, None if notes == NO_NOTES else encode_row(notes))
+    page, member = (
+        keys.job_key(keys.JOB_TRIES, topic.number, job.log_index, job.number >> PAGE_BITS, consumer),
+        _members(job.number, 1),
+    )
+    if not tx.job_pages.read(page, TriesRow).noted & member:
+        row = tx.job_pages.change(page, TriesRow, topic)
+        row.noted |= member
+        if row.of(job.number) is None:  # It was delivered before cluster version 11.
+            row.tries.append(Try(member, 1, 0, b""))

@@ -1,0 +1,49 @@
+"""Marks the history of a job that has died when its consumer receives the same message again.
+
+Without a kept outcome, only a cursor shows an acknowledgement, and the next seek replaces that. The mark tells a lookup
+that the death is no longer the job's last word. Only messages from before a consumer's start or last seek are checked.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.delivery.queue import Taken
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import DeadRow
+from falconq_cluster.machine.format.records import read_batch_header
+from falconq_cluster.machine.format.rows import decode_row, encode_row
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+
+def note_replayed(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> None:
+    for found in (each for each in taken.joined_fresh() if each.offset < consumer.replays_below):
+        level = topic.partitions[found.partition].levels[found.level]
+        batch = level.batch_of(tx.reader, found.batch_offset, found.offset)
+        header = read_batch_header(tx.stored(keys.batch_key(level.prefix, batch)))
+        number = header.first_id + found.offset - batch.base
+        end = keys.job_key(keys.DEAD_JOB, topic.number, header.log_index, number + found.count)
+        while key := _next(tx, topic, keys.job_key(keys.DEAD_JOB, topic.number, header.log_index, number), end):
+            number = keys.read_job_key(key)[1]
+            _mark(tx, keys.job_key(keys.DEAD_JOB, topic.number, header.log_index, number, consumer.name))
+            number += 1
+
+
+def note_edited(tx: Transaction, topic: TopicState, log_index: int, number: int) -> None:
+    """An edit gives a message a later offset, at which no pull would check it. All consumers have yet to receive it."""
+    start, end = keys.job_range(keys.DEAD_JOB, topic.number, log_index, number)
+    while topic.history_count and (key := _next(tx, topic, start, end)):
+        _mark(tx, key)
+        start = key + b"\0"
+
+
+def _next(tx: Transaction, topic: TopicState, start: bytes, end: bytes) -> bytes | None:
+    """The scan has the same stop each time, so that successive calls share it."""
+    key = tx.key_store.rows.first_key(start, keys.topic_range(keys.DEAD_JOB, topic.number)[1])
+    return key if key is not None and key < end else None
+
+
+def _mark(tx: Transaction, key: bytes) -> None:
+    if (value := tx.key_store.rows.get(key)) is not None and (dead := decode_row(value, DeadRow)).is_counted:
+        tx.key_store.rows.put(key, encode_row(replace(dead, is_replayed=True)))
