@@ -323,7 +323,7 @@ def test_a_publish_needs_room_in_the_quota_for_its_outcomes(delay_ms):
     part = Part(0, 0, 20, pack_record(b"1") * 20, delay_ms=delay_ms)
     refusal = jobs.node.result(AppendManyKept(0, "t", [part], False, keeps_ms=[HOUR_MS]))
     assert refusal.code == "quota_exceeded"
-    assert f"the {jobs.topic.outcomes.size_bytes} bytes of kept outcomes" in refusal.detail
+    assert f"histories of jobs take {jobs.topic.outcomes.size_bytes} bytes" in refusal.detail
     assert jobs.topic.outcomes.size_bytes >= 30 * OUTCOME_BYTES
 
 
