@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench import compare, dashboard, fairness, growth, moves, outcomes, shards, timed, workers
+from bench import check, compare, dashboard, fairness, growth, moves, outcomes, shards, timed, workers
 from bench.cost import run as cost
 from bench.falconq import ROOT, FalconQ, export
 from bench.overload import run as overload
@@ -60,6 +60,12 @@ def instructions(options: argparse.Namespace) -> str:
     return report
 
 
+def cost_of_check(options: argparse.Namespace) -> str:
+    report, is_met = check.measure(options.rounds, options.seconds)
+    options.has_failed = not is_met
+    return report
+
+
 BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
     "cost": instructions,
@@ -73,6 +79,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "dashboard": lambda _: asyncio.run(dashboard.measure()),
     "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
     "stalls": longest_steps,
+    "check": cost_of_check,
 }
 
 

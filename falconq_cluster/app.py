@@ -2,7 +2,8 @@
 
 The data directory is locked, so only one process can use it. On SIGTERM or SIGINT the node transfers leadership,
 finishes its clients' requests, flushes, and exits with 0. A fatal error ends the process at once, with 70 for a bug or
-divergence and 74 for a disk failure. A start that can't work ends with 78 and an explanation.
+divergence and 74 for a disk failure. A start that can't work ends with 78 and an explanation. A node that
+finds its store damaged restarts itself in order to repair it.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.relay.lists import queue_names
 from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.node.activity import SAMPLED_EVENTS, Sampler
-from falconq_cluster.node.damage import DamageGuard
+from falconq_cluster.node.damage import RepairLimits, RestartProcess
+from falconq_cluster.node.data_check import CheckLimits
 from falconq_cluster.node.disk_space import space_of
 from falconq_cluster.node.garbage import GarbageCollection
 from falconq_cluster.node.gossip import Bulletins
@@ -77,6 +79,7 @@ from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
 from falconq_cluster.raft.frames import Hello
 from falconq_cluster.raft.ports import PeerEvents
+from falconq_cluster.raft.repair.notes import DamageNotes
 from falconq_cluster.raft.snapshots.legacy import is_legacy
 from falconq_cluster.raft.transport.connection import TransportLimits
 from falconq_cluster.raft.transport.transport import PeerTransport
@@ -146,15 +149,15 @@ class _Process:
         log.info("files_counted", was=open_files.was, limit=open_files.limit, connections_max=self._connections_max)
         peers = settings.peers if settings.is_cluster else {}
         self._raft_addresses = {name: str(address) for name, address in peers.items()}
-        self._damage = DamageGuard(RealFileSystem(), str(settings.data_dir), _end_process)
+        self._is_serving = False
+        self._stop_wanted = asyncio.Event()
 
     async def run(self) -> None:
         """Starts the node, serves until a signal arrives, and stops the node."""
         settings = self._settings
-        self._damage.check()
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(_loop_failed)
-        stop = asyncio.Event()
+        stop = self._stop_wanted
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
         self._clock = LoopClock(loop)
@@ -183,6 +186,7 @@ class _Process:
             workers=workers,
             clock=self._clock,
         )
+        self._bulletins.on_check_wanted = node.data_check.request
         self._shards = open_shards(
             settings,
             node,
@@ -199,7 +203,7 @@ class _Process:
         if settings.sqs_address is not None or settings.shard_address is not None:
             self._gateway.use_endpoint(self._new_sqs_endpoint())
         GarbageCollection(loop).start()
-        self._damage.is_serving = True
+        self._is_serving = True
         if self._transport is not None:
             await self._transport.start()
         self._node.start()
@@ -353,9 +357,20 @@ class _Process:
             log.info("leadership_moved", leader=self._node.raft.leader)
 
     async def _convert_legacy_data(self) -> None:
-        node, open_store = self._node_settings(), store_opener(self._settings, self._damage.met)
-        if is_legacy(RealFileSystem(), node.data_dir, open_store):
+        node, open_store = self._node_settings(), store_opener(self._settings, self._store_failed)
+        if DamageNotes(RealFileSystem(), node.data_dir).read() is None and is_legacy(
+            RealFileSystem(), node.data_dir, open_store
+        ):
             await convert_at_start(node, open_store, self._make_network())
+
+    def _store_failed(self, error: CorruptionError | OSError) -> None:
+        if self._is_serving:  # The start reports damage by itself.
+            self._node.store_failed(error)
+
+    def _end(self, reason: StopProcess) -> None:
+        if isinstance(reason, RestartProcess) and not self._stop_wanted.is_set():
+            _restart_process(reason)
+        _end_process(reason)
 
     def _node_settings(self) -> NodeSettings:
         settings = self._settings
@@ -366,6 +381,8 @@ class _Process:
             data_dir=str(settings.data_dir),
             times=RaftTimes(**_same_names(settings, RaftTimes)),
             broker=BrokerLimits(**_same_names(settings, BrokerLimits), capacity=capacity_from(settings)),
+            check=CheckLimits(**_same_names(settings, CheckLimits)),
+            repair=RepairLimits(**_same_names(settings, RepairLimits)),
             journal_segment_bytes=settings.journal_segment_bytes,
             journal_cache_bytes=settings.journal_cache_bytes,
             disk_low_bytes=settings.disk_low_bytes,
@@ -379,10 +396,10 @@ class _Process:
             files=RealFileSystem(),
             disk=self._disk,
             background=self._background,
-            open_store=store_opener(self._settings, self._damage.met),
+            open_store=store_opener(self._settings, self._store_failed),
             rng=random.SystemRandom(),
             make_network=refusing_legacy_peers(self._make_network()),
-            on_fatal=_end_process,
+            on_fatal=self._end,
             log=self._history.log,
             disk_space=partial(space_of, str(self._settings.data_dir)),
         )
@@ -442,6 +459,14 @@ def _loop_failed(_loop: asyncio.AbstractEventLoop, context: dict[str, object]) -
     if isinstance(error, StopProcess):
         _end_process(error)
     log.error("loop_failed", reason=str(context.get("message")), error=repr(error))
+
+
+def _restart_process(reason: RestartProcess) -> None:
+    """Replaces the process with a new run of its command, so that no supervisor is needed. Returns if that fails."""
+    log.error("process_restarting", reason=reason.reason)
+    sys.stderr.flush()
+    with suppress(OSError):
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 (our own program)  # nosec B606
 
 
 def _end_process(reason: StopProcess) -> None:

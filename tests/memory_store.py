@@ -116,6 +116,9 @@ class MemoryStore(_View):
     def is_nearly_behind(self) -> bool:
         return False
 
+    def check(self) -> Iterator[int]:
+        return iter(())
+
     def drop_history(self, bytes_min: int) -> None:
         """This store keeps no records of its work."""
 

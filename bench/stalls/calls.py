@@ -305,6 +305,7 @@ OF_THE_NODE = (
     *map(Call, ("getLiveness", "getReadiness", "getCluster", "getBackup", "getDashboard", "getOpenapi", "getDocs")),
     Call("getStart"),
     Call("resetClock"),
+    Call("checkData"),
     Call("getDashboardFile", variables={"file": "main.js"}),
     Call("getQuorumCritical", refusals=(503,)),
     Call("listClusterEvents", query="max=500"),

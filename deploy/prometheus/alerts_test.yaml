@@ -252,6 +252,44 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQDiskFillsSoon"}', value: 1}
 
+  - name: A store is repaired, and the alert ends an hour later
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x480
+      - series: falconq_store_is_repairing{job="falconq", instance="a", shard="shard-0"}
+        values: 0x20 1x19 0x440
+      - series: falconq_store_repaired_timestamp_seconds{job="falconq", instance="a", shard="shard-0"}
+        values: 0x40 600x440
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="FalconQStoreDamaged"}', value: 1}
+      - expr: *firing
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="FalconQStoreDamaged"}', value: 1}
+      - expr: *firing
+        eval_time: 75m
+
+  - name: A check is more than a day late
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x480
+      - series: falconq_store_check_overdue_seconds{job="falconq", instance="a", shard="shard-0"}
+        values: 86000+15x480
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+      - expr: *firing
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="FalconQStoreNotChecked"}', value: 1}
+
   - name: Log time is ahead of a node's clock
     interval: 15s
     input_series:

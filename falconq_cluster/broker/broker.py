@@ -446,6 +446,11 @@ class Broker:
         if not await self._waits.fresh():
             raise FalconQError("not_ready", "this node is catching up, and may not know the topic yet; ask another one")
 
+    def confirm_store(self) -> None:
+        """Keeps a node whose store is under repair from showing empty lists. Raises: not_ready."""
+        if self._engine.raft.is_repairing:
+            raise FalconQError("not_ready", "this node is repairing its store; ask another one")
+
     async def confirm_read(self, deadline_ms: int) -> None:
         """Returns once this node shows everything acknowledged anywhere before the call (P17).
 

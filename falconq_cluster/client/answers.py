@@ -339,6 +339,19 @@ class Schedule(Answer, frozen=True, dict=True):
         return msgspec.json.encode(self.message)
 
 
+class DataCheck(Answer, frozen=True):
+    """The background check of a member's store and journal, and the repair of its store."""
+
+    checked_at: str | None = None
+    """When the last whole pass ended, or None if there was none."""
+    percent: int | None = None
+    """The progress of the running pass, or None if none runs."""
+    repairing: bool = False
+    """Whether the store is damaged, and not replaced yet."""
+    repaired_at: str | None = None
+    """When the last repair ended, or None if there was none."""
+
+
 class MemberReport(Answer, frozen=True):
     """What a member reports about itself."""
 
@@ -348,6 +361,8 @@ class MemberReport(Answer, frozen=True):
     """The last entry in its log."""
     lags_ms: dict[str, int] = {}
     """Each member's replication lag. Only the leader reports it."""
+    check: DataCheck | None = None
+    """The check of its data, or None before release 0.5.0."""
 
 
 class Member(Answer, frozen=True):

@@ -219,6 +219,7 @@ class AsyncClient:
     add_member = _asks(of_cluster.add_member)
     remove_member = _asks(of_cluster.remove_member)
     reset_clock = _asks(of_cluster.reset_clock)
+    check_data = _asks(of_cluster.check_data)
     tokens = _asks(of_cluster.tokens)
     create_token = _asks(of_cluster.create_token)
     token_keys = _asks(of_cluster.token_keys)

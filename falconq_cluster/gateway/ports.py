@@ -135,6 +135,9 @@ class NodeStatus(Protocol):
     async def reset_clock(self, *, deadline_ms: int) -> None:
         """Returns once log time is not far ahead of the members' clocks. Raises: not_ready, precondition_failed."""
 
+    def check_data(self) -> None:
+        """Starts the check of store and journal on this member, and on those that it is connected to."""
+
     def live(self) -> bool:
         """Whether the process works; false requests a restart."""
 

@@ -1,53 +1,131 @@
-"""Damaged data: ends a node that finds its store damaged or unreadable, and keeps it from starting with the same data.
+"""Decides what a node does about damaged data: repair its store, or stop (P27).
 
 Rules:
 - The first thread that finds damage ends the process, so that clients move to nodes with intact data and another leader
   can be elected.
-- A note in the data directory refuses the next start: the node would serve until it reads the damaged part again, and
-  each crash leaves requests with an unknown outcome. Replacing the data removes the note.
+- A note in the data directory keeps the next start from using that data: the node would serve until it reads the
+  damaged part again, and each crash leaves requests with an unknown outcome.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
-from falconq_cluster.errors import EXIT_DISK, CorruptionError, StopProcess
-from falconq_cluster.storage.disk_errors import stop_for
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import EXIT_DISK, REPLACE_DATA, CorruptionError, StopProcess
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.raft.repair.checkpoints import Checkpoint, checkpoint_of
+from falconq_cluster.raft.repair.damaged_store import DamagedStore
+from falconq_cluster.raft.repair.notes import DamageNote, DamageNotes
+from falconq_cluster.raft.replica import read_pointer
 from falconq_cluster.storage.files import FileSystem
+from falconq_cluster.storage.store import StoreDamageError
 
-DAMAGE_FILE = "damaged"
+
+@dataclass(frozen=True, slots=True)
+class RepairLimits:
+    """See docs/reference/configuration.md."""
+
+    store_repair: bool = True
+    store_repair_interval_ms: int = 86_400_000
+
+
+class RestartProcess(StopProcess):
+    """The process must end, and its next start will repair the store."""
+
+
+def finding_of(error: BaseException) -> str:
+    """What is damaged, without the advice for people."""
+    return str(error).removesuffix(f"; {REPLACE_DATA}")
 
 
 class DamageGuard:
-    """The damage note of one data directory."""
+    """Handles the damage of one data directory."""
 
-    def __init__(self, files: FileSystem, data_dir: str, end: Callable[[StopProcess], None]) -> None:
+    def __init__(
+        self,
+        files: FileSystem,
+        data_dir: str,
+        node_id: str,
+        limits: RepairLimits,
+        clock: Clock,
+        end: Callable[[StopProcess], None],
+    ) -> None:
         self._files = files
-        self._file = f"{data_dir}/{DAMAGE_FILE}"
+        self._stores = f"{data_dir}/store"
+        self._node_id = node_id
+        self._limits = limits
+        self._clock = clock
         self._end = end
-        self.is_serving = False
-        """False during the start, which reports damage by itself."""
+        self.notes = DamageNotes(files, data_dir)
 
-    def check(self) -> None:
-        """Raises: CorruptionError when damage was found earlier in the same data."""
-        note = self._files.read_file(self._file)
-        if note is not None:
-            raise CorruptionError(
-                f"{note.decode(errors='replace').strip()} (found before the last stop; see {self._file})"
-            )
+    def read_note(self) -> str | None:
+        """Returns the damage that was found earlier in the current store, and ends a repair that has replaced it.
 
-    def met(self, error: CorruptionError | OSError) -> None:
-        """Ends the process and reports the error.
-
-        Only damage is noted: a disk that fails to read may work after the next start.
+        Raises: CorruptionError if other damage was found; OSError.
         """
-        if not self.is_serving:
-            return
-        if isinstance(error, OSError):
-            self._end(stop_for("the store could not be read", error))
-            return
+        note = self.notes.read()
+        if note is None:
+            return None
+        finding = f"{note.finding} (found before the last stop; see {self.notes.path})"
+        if note.generation is None:
+            raise CorruptionError(finding)
+        self._files.make_directory(self._stores)
+        self._files.sync_directory(self._stores)  # The pointer may be visible without being durable.
+        if note.generation >= (current := read_pointer(self._files, self._stores)):
+            self._files.make_directory(self.notes.store_path(current))  # Its deletion may be half done.
+            return note.finding
+        self.notes.finish(note.finding, note.generation, self._clock.wall_ms())
+        return None
+
+    def begin_repair(self, finding: str, checkpoint: Checkpoint | None) -> DamagedStore:
+        """Raises: CorruptionError if the store may not be repaired; OSError."""
+        obstacle = self._obstacle(checkpoint)
+        if obstacle or checkpoint is None:
+            if self._files.exists(self.notes.path):
+                finding += f" (found before the last stop; see {self.notes.path})"
+            raise CorruptionError(_refusal(finding, obstacle))
+        generation = read_pointer(self._files, self._stores)
+        self.notes.remove_set_aside()
+        return DamagedStore(self._files, self.notes, finding, generation, checkpoint, self._clock.wall_ms)
+
+    def store_damaged(self, error: StoreDamageError, machine: Machine) -> None:
+        """Ends the process, which restarts if it may repair the machine's store."""
+        failure = self._note(DamageNote(error.finding, int(error.path.rpartition("/")[2])))
+        obstacle = failure or self._obstacle(checkpoint_of(machine))
+        if obstacle:
+            self._end(StopProcess(_refusal(error.finding, obstacle), EXIT_DISK))
+        else:
+            self._end(RestartProcess(error.finding, EXIT_DISK))
+
+    def journal_damaged(self, error: BaseException) -> None:
+        """Ends the process. The note also keeps the next start from taking a damaged last group for a torn one."""
+        text = f"{finding_of(error)}; {REPLACE_DATA}"
+        failure = self._note(DamageNote(text))
+        self._end(StopProcess(f"{text}; {failure}" if failure else text, EXIT_DISK))
+
+    def _note(self, note: DamageNote) -> str:
+        """Returns why the note could not be written, or "" if it was."""
         try:
-            self._files.replace_file(self._file, f"{error}\n".encode())
-        except OSError as failed:
-            error.add_note(f"this could not be noted in {self._file}: {failed}")
-        self._end(StopProcess("; ".join([str(error), *getattr(error, "__notes__", [])]), EXIT_DISK))
+            self.notes.write(note)
+        except OSError as error:
+            return f"this could not be noted in {self.notes.path}: {error}"
+        return ""
+
+    def _obstacle(self, checkpoint: Checkpoint | None) -> str:
+        """Returns why the store may not be repaired, or "" if it may."""
+        last = self.notes.last_repair
+        if not self._limits.store_repair:
+            return "store_repair is off"
+        if checkpoint is None or not checkpoint.cluster.cluster_id:
+            return "the node has no record of its cluster's members outside the store"
+        if checkpoint.cluster.members.keys() <= {self._node_id}:
+            return "there is no other member"
+        if last is not None and abs(self._clock.wall_ms() - last.wall_ms) < self._limits.store_repair_interval_ms:
+            return "the last repair was less than store_repair_interval_ms ago, so the disk is probably failing"
+        return ""
+
+
+def _refusal(finding: str, obstacle: str) -> str:
+    return f"{finding}; it is not repaired, because {obstacle}; {REPLACE_DATA}"

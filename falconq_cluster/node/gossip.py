@@ -36,6 +36,8 @@ class _Content(msgspec.Struct, frozen=True):
     """Consumers whose workers pull from the sender."""
     workers: list[WorkerSighting] = []
     """The named ones among those workers."""
+    wants_check: bool = False
+    """Whether an operator has asked all members to check their data."""
 
 
 class Bulletins:
@@ -62,6 +64,7 @@ class Bulletins:
         self._commit_indexes: deque[int] = deque(maxlen=LAG_REPORTS + 1)
         """This node's commit index at each of its last periodic reports."""
         self._differing: set[str] = set()
+        self.on_check_wanted: Callable[[], None] = lambda: None
         self._is_due = False
         self._timer: Timer | None = None
 
@@ -97,6 +100,11 @@ class Bulletins:
             self._timer.cancel()
         self._write(self.own_report(), all_events_to=set())
 
+    def request_checks(self) -> None:
+        """Asks this member and the connected ones to check their data."""
+        self.on_check_wanted()
+        self._write(self.own_report(), all_events_to=set(), wants_check=True)
+
     def _report(self) -> None:
         self._timer = self._clock.call_later(until_tick_ms(self._clock, REPORT_MS), self._report)
         differing, self._differing = self._differing, set()
@@ -121,6 +129,8 @@ class Bulletins:
     def _read(self, member: str, data: bytes) -> None:
         content = msgspec.msgpack.decode(data, type=_Content)
         self._reports[member] = content.report, self._clock.monotonic_ms()
+        if content.wants_check:
+            self.on_check_wanted()
         self._workers.heard(content.pulling)
         self._workers.named.heard(member, content.workers)
         for event in content.events:
@@ -137,6 +147,7 @@ class Bulletins:
         all_events_to: set[str],
         pulling: Sequence[ConsumerName] = (),
         named: Sequence[WorkerSighting] = (),
+        wants_check: bool = False,
     ) -> None:
         events, new = self._history.events, list(self._history.unsent)
         self._history.unsent.clear()
@@ -144,5 +155,5 @@ class Bulletins:
         for member, takes_bulletins in self._mailbox.takers.items():
             if takes_bulletins:
                 sent = events.kept if member in all_events_to else new
-                content = _Content(report, digest, sent, list(pulling), list(named))
+                content = _Content(report, digest, sent, list(pulling), list(named), wants_check)
                 self._send(member, Bulletin(msgspec.msgpack.encode(content)))

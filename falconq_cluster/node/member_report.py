@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from falconq_cluster.clock import Clock
-from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
+from falconq_cluster.gateway.rendering.cluster_shapes import CheckAnswer, DiskAnswer, ReportAnswer
 from falconq_cluster.node.disk_space import space_of
 from falconq_cluster.node.node import Node
 from falconq_cluster.telemetry import Metrics
@@ -56,6 +56,16 @@ class Vitals:
             admin_address=self._admin_address,
             host_name=self._host_name,
             peers=[name for name in raft.members if name != raft.node_id and raft.is_connected(name)],
+            check=self._check(),
+        )
+
+    def _check(self) -> CheckAnswer:
+        check, repair = self._node.data_check, self._node.damage.notes.last_repair
+        return CheckAnswer(
+            checked_at=rfc3339(check.checked_ms) if check.checked_ms else None,
+            percent=check.percent,
+            repairing=self._node.raft.is_repairing,
+            repaired_at=None if repair is None else rfc3339(repair.wall_ms),
         )
 
 

@@ -108,6 +108,11 @@ class NodeMetrics:
         store = self._node.store
         metrics.intake_pauses.inc(self._grown("intake_pauses", self._node.driver.core.counters.intake_pauses))
         metrics.store_bytes.set(store.disk_bytes if isinstance(store, LevelStore) else 0)
+        check, repair = self._node.data_check, self._node.damage.notes.last_repair
+        metrics.store_checked.set(check.checked_ms / 1000)
+        metrics.store_check_overdue.set(check.overdue_ms / 1000)
+        metrics.store_is_repairing.set(self._node.raft.is_repairing)
+        metrics.store_repaired.set(0 if repair is None else repair.wall_ms / 1000)
         space = space_of(self._node.settings.data_dir)
         metrics.disk_free.set(space.free)
         metrics.disk_size.set(space.size)

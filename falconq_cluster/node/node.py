@@ -3,7 +3,8 @@
 Rules:
 - Start and stop have the same order in a process and in a simulation.
 - The journal and the store are aligned before the node takes part (P8): if the store is ahead, the journal restarts
-  there; if entries between the two are missing, the start is refused.
+  there; if entries between the two are missing, the store is damaged.
+- A node with a damaged store starts without it if it may repair it (P27), and is refused otherwise.
 - A clean stop flushes the store.
 """
 
@@ -11,18 +12,21 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.errors import REPLACE_DATA, ConfigurationError, CorruptionError, StopProcess
+from falconq_cluster.errors import EXIT_BUG, REPLACE_DATA, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.machine.events import Erased
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.compaction import Compaction
+from falconq_cluster.node.damage import DamageGuard, RepairLimits, finding_of
+from falconq_cluster.node.data_check import CheckLimits, DataCheck
 from falconq_cluster.node.disk_space import DiskWatch, Space
 from falconq_cluster.raft.core import Core, RaftTimes
 from falconq_cluster.raft.driver import RaftDriver
@@ -38,13 +42,16 @@ from falconq_cluster.raft.membership.membership import Membership
 from falconq_cluster.raft.membership.record import AppliedRecord
 from falconq_cluster.raft.membership.versions import Versions
 from falconq_cluster.raft.ports import DiskWorker, EventLog, Network, PeerEvents
+from falconq_cluster.raft.repair.checkpoints import Checkpoints, checkpoint_of
+from falconq_cluster.raft.repair.damaged_store import DamagedStore
 from falconq_cluster.raft.replica import Replica, refuse_gap
 from falconq_cluster.raft.snapshots.backup import refuse_unfinished
 from falconq_cluster.raft.snapshots.freeze import Freeze
 from falconq_cluster.raft.snapshots.offline import FLOOR_FILE, RESTORE_FILE
 from falconq_cluster.raft.view import NodeView
+from falconq_cluster.storage.disk_errors import stop_for
 from falconq_cluster.storage.files import FileSystem
-from falconq_cluster.storage.store import Reader, Store
+from falconq_cluster.storage.store import Reader, Store, StoreClosedError, StoreDamageError
 
 MakeNetwork = Callable[[Callable[[], PeerEvents], Callable[[], Hello], Callable[[Hello], str | None]], Network]
 
@@ -60,6 +67,8 @@ class NodeSettings:
     times: RaftTimes = field(default_factory=RaftTimes)
     broker: BrokerLimits = field(default_factory=BrokerLimits)
     machine: MachineLimits = field(default_factory=MachineLimits)
+    check: CheckLimits = field(default_factory=CheckLimits)
+    repair: RepairLimits = field(default_factory=RepairLimits)
     journal_segment_bytes: int = 16 * 1024 * 1024
     journal_cache_bytes: int = 64 * 1024 * 1024
     disk_low_bytes: int = 0
@@ -106,6 +115,8 @@ class Node:
         identity = load_or_create_identity(
             files, data_dir, node_id=settings.node_id, rng=parts.rng, shard=settings.shard
         )
+        self.damage = DamageGuard(files, data_dir, settings.node_id, settings.repair, parts.clock, parts.on_fatal)
+        noted = self.damage.read_note()
         self._logged_disks = LoggedDisks()
         self.journal = Journal.open(
             files,
@@ -118,19 +129,16 @@ class Node:
         )
         if self.journal.recovered is not None and self.journal.recovered.file is not None:
             parts.log("journal_tail_cut", detail=str(self.journal.recovered))
-        self.replica = Replica(
-            files=files,
-            directory=f"{data_dir}/store",
-            open_store=parts.open_store,
-            limits=settings.machine,
-            reads_version=settings.reads_version,
-        )
+        checkpoints = Checkpoints(files, data_dir)
+        self.replica = self._open_replica(checkpoints, noted)
         refuse_lost_journal(self.journal.last_index, self.replica.machine, identity.disk_id)
-        is_about_to_change = _check_members(self.replica.machine, self.journal, settings, identity.disk_id)
-        align_journal(self.journal, self.replica.machine)
-        _raise_floor(files, data_dir, self.journal, self.replica.machine)
+        is_about_to_change = _check_members(self.replica, self.journal, settings, identity.disk_id)
+        if self.replica.damaged is None:
+            checkpoints.reset(checkpoint_of(self.machine))
+            align_journal(self.journal, self.replica.machine)
+            _raise_floor(files, data_dir, self.journal, self.replica.machine)
         # After `node recover`, what the journal says about members up to here is of another cluster.
-        self._logged_disks.applied(self.replica.machine.applied_index)
+        self._logged_disks.applied(self.replica.base_index)
         self._restore_id = (files.read_file(f"{data_dir}/{RESTORE_FILE}") or b"").decode()
         core = self._make_core(identity.disk_id)
         core.freeze = Freeze.load(files, data_dir, parts.log)
@@ -139,7 +147,7 @@ class Node:
         core.membership.configuration.is_about_to_change = is_about_to_change
         if settings.is_listening_alone:
             core.membership.configuration.forms_from_ms = parts.clock.monotonic_ms() + ALONE_WAIT_MS
-        self.driver = RaftDriver(core, disk=parts.disk, background=parts.background, fatal=parts.on_fatal)
+        self.driver = RaftDriver(core, disk=parts.disk, background=parts.background, fatal=self._end)
         self.raft = NodeView(self.driver)
         self.why_unavailable: Callable[[], str | None] = lambda: None
         """Why the group does not serve as a shard, although its Raft may work."""
@@ -161,26 +169,73 @@ class Node:
             log=parts.log,
             changed=self._disk_space_changed,
         )
+        self.data_check = DataCheck(
+            self.replica,
+            self.journal,
+            store_damaged=self.store_failed,
+            journal_damaged=self.damage.journal_damaged,
+            files=files,
+            data_dir=data_dir,
+            background=parts.background,
+            clock=parts.clock,
+            limits=settings.check,
+            log=parts.log,
+        )
+        core.request_check = self.data_check.request
+        core.membership.is_repairing = lambda: self.raft.is_repairing
+
+    def _open_replica(self, checkpoints: Checkpoints, finding: str | None) -> Replica:
+        """Opens the store, unless `finding` says that it is damaged, or that shows now."""
+        settings, parts = self.settings, self._parts
+
+        def open_replica(damaged: DamagedStore | None) -> Replica:
+            return Replica(
+                files=parts.files,
+                directory=f"{settings.data_dir}/store",
+                open_store=parts.open_store,
+                limits=settings.machine,
+                reads_version=settings.reads_version,
+                checkpoints=checkpoints,
+                damaged=damaged,
+            )
+
+        if finding is None:
+            replica = None
+            try:
+                replica = open_replica(None)
+                refuse_gap(self.journal.first_index, replica.machine.applied_index)
+            except CorruptionError as error:
+                finding = finding_of(error)
+                if replica is not None:
+                    replica.store.discard()
+            else:
+                return replica
+        damaged = self.damage.begin_repair(finding, checkpoints.held_by(self.journal.term_at))
+        replica = open_replica(damaged)  # This also frees the room of an unfinished snapshot.
+        space = parts.disk_space()
+        damaged.measure(space.free - space.mark(settings.disk_low_bytes))
+        parts.log("store_repair_started", finding=finding)
+        return replica
 
     def _make_core(self, disk_id: str) -> Core:
         settings, parts, times = self.settings, self._parts, self.settings.times
         clock = parts.clock
-        own_record = AppliedRecord(lambda: self.replica.machine.cluster).read
+        own_record = AppliedRecord(lambda: self.replica.cluster).read
         membership = Membership(
             node_id=settings.node_id,
             configuration=Configuration(
                 settings.members,
                 own_record=own_record,
                 logged=self._logged_disks,
-                applied_index=lambda: self.machine.applied_index,
+                applied_index=lambda: self.replica.base_index,
             ),
             disk_id=disk_id,
-            restore_id=lambda: self.machine.cluster.origin if self.machine.cluster_id else self._restore_id,
+            restore_id=lambda: self.replica.cluster.origin if self.replica.cluster.cluster_id else self._restore_id,
             own_record=own_record,
             logged_disk=self._logged_disk,
             now_ms=clock.monotonic_ms,
             versions=Versions(
-                node_id=settings.node_id, reads=settings.reads_version, own=lambda: self.replica.machine.cluster.version
+                node_id=settings.node_id, reads=settings.reads_version, own=lambda: self.replica.cluster.version
             ),
             http_address=settings.http_address,
             started_ms=clock.wall_ms(),
@@ -215,12 +270,37 @@ class Node:
         self.driver.beat_timer.wake()
         if is_low:
             self.driver.guarded(lambda: self.driver.installing.flush(is_urgent=True))
+            self._parts.background.submit([self.damage.notes.remove_set_aside], self._set_aside_removed)
+
+    def _set_aside_removed(self, error: BaseException | None) -> None:
+        if error is not None:
+            self._end(stop_for("the damaged store could not be removed", error))
+
+    def store_failed(self, error: CorruptionError | OSError) -> None:
+        """Ends the process because a store is damaged or can't be read. It may be called in any thread."""
+        if isinstance(error, StoreDamageError) and error.path == self.replica.path:
+            self.damage.store_damaged(error, self.machine)
+        else:  # A failed read may work after the next start, and that start discards an incoming snapshot.
+            self._parts.on_fatal(stop_for("the store could not be read", error))
+
+    def _end(self, reason: StopProcess) -> None:
+        """A damaged store gives wrong results, which look like a bug. So it is checked first, at full speed (P26)."""
+        if reason.exit_code == EXIT_BUG:
+            self._parts.log("store_suspected", reason=reason.reason)
+            try:
+                with suppress(OSError, StoreClosedError):
+                    for _step in self.store.check():
+                        pass
+            except StoreDamageError as error:
+                self.store_failed(error)
+                return
+        self._parts.on_fatal(reason)
 
     def _stop(self, reason: StopProcess) -> None:
         self.driver.stop_with(reason)
 
     def _logged_disk(self, member: str, index: int) -> str | None:
-        return self._logged_disks.last_named(member, after=max(index, self.machine.applied_index))
+        return self._logged_disks.last_named(member, after=max(index, self.replica.base_index))
 
     @property
     def machine(self) -> Machine:
@@ -243,7 +323,7 @@ class Node:
 
     def readiness(self) -> list[str]:
         """Returns the reasons why clients should not use this node."""
-        reason = self.why_unavailable()
+        reason = None if self.raft.is_repairing else self.why_unavailable()
         return self.raft.readiness() + ([] if reason is None else [reason])
 
     def hello(self) -> Hello:
@@ -255,6 +335,7 @@ class Node:
     def start(self) -> None:
         """Joins the cluster and accepts operations."""
         self._disk_watch.start()
+        self.data_check.start()
         self.driver.start()
         self.engine.start()
 
@@ -263,21 +344,23 @@ class Node:
         self.raft.is_stopping = True
         self.engine.stop()
         self._disk_watch.stop()
+        self.data_check.stop()
         self._compaction.stop()
         self.driver.stop()
         self._parts.background.submit([self.replica.close_job()], done)
 
 
-def _check_members(machine: Machine, journal: Journal, settings: NodeSettings, disk_id: str) -> bool:
+def _check_members(replica: Replica, journal: Journal, settings: NodeSettings, disk_id: str) -> bool:
     """Whether the settings may name other members than the store, because a change of them is not applied yet."""
-    if disk_id in machine.cluster.retired:
-        advice = replaced_disk_advice if settings.node_id in machine.members else removed_node_advice
+    cluster = replica.cluster
+    if disk_id in cluster.retired:
+        advice = replaced_disk_advice if settings.node_id in cluster.members else removed_node_advice
         raise ConfigurationError(advice(settings.node_id, disk_id))
-    recorded = sorted(machine.members)
-    if machine.cluster_id and recorded != sorted(settings.members) and machine.cluster.changes is None:
-        entries = journal.entries(machine.applied_index + 1, journal.last_index)
+    recorded = sorted(cluster.members)
+    if cluster.cluster_id and recorded != sorted(settings.members) and cluster.changes is None:
+        entries = journal.entries(replica.base_index + 1, journal.last_index)
         # A new disk may have stopped while it caught up, before the entries that changed the members.
-        is_new = machine.members.get(settings.node_id) != disk_id
+        is_new = cluster.members.get(settings.node_id) != disk_id
         if is_new or any(asks_for_other_members(entry) for entry, _, _ in entries):
             return True
         message = (

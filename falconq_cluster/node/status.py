@@ -68,7 +68,7 @@ class NodeReport:
         raft = self._raft
         own = self._bulletins.own_report()
         return {
-            "clusterID": self._node.machine.cluster_id or None,
+            "clusterID": self._node.replica.cluster.cluster_id or None,
             "node": raft.node_id,
             "state": raft.state(),
             "leader": raft.leader,
@@ -77,7 +77,7 @@ class NodeReport:
             "appliedIndex": raft.applied_index,
             "nodes": [self._member(name, own) for name in raft.members],
             "version": __version__,
-            "clusterVersion": self._node.machine.cluster.version,
+            "clusterVersion": self._node.replica.cluster.version,
             "awaitedUpgrades": raft.awaited_upgrades(),
             "logTimeAheadMs": raft.log_time_ahead_ms(),
             "startedAt": own.started_at,
@@ -168,6 +168,9 @@ class NodeReport:
     async def _ask(self, operation: AddMember | RemoveMember | SetClockBack, deadline_ms: int) -> None:
         waiting = AsyncEngine(self._node.engine, asyncio.get_running_loop())
         accepted(await waiting.outcome(operation, deadline_ms), Done)
+
+    def check_data(self) -> None:
+        self._bulletins.request_checks()
 
     def backup(self) -> tuple[int, Generator[bytes]]:
         """Starts a backup of this node's state; returns (log index, parts), and the caller closes `parts`.

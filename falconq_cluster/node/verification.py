@@ -25,10 +25,10 @@ from falconq_cluster.machine.machine import NO_OP, Machine, read_version
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.state.references import References
 from falconq_cluster.machine.versions import require_readable
-from falconq_cluster.node.damage import DAMAGE_FILE
 from falconq_cluster.node.node import refuse_lost_journal
 from falconq_cluster.raft.journal.recovery import recover
 from falconq_cluster.raft.membership.disk_identity import FILE_NAME, read_identity
+from falconq_cluster.raft.repair.notes import DamageNotes
 from falconq_cluster.raft.replica import read_generations, refuse_gap
 from falconq_cluster.raft.snapshots.backup import refuse_unfinished
 from falconq_cluster.raft.snapshots.legacy import UNCONVERTED, UNFINISHED_FILE
@@ -36,7 +36,7 @@ from falconq_cluster.raft.snapshots.offline import RESTORE_FILE
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
 from falconq_cluster.storage.lock import DirectoryLock
 from falconq_cluster.storage.reading import ReadingFileSystem, open_for_reading
-from falconq_cluster.storage.store import Store
+from falconq_cluster.storage.store import Store, StoreDamageError
 
 PROBLEMS_SHOWN_MAX = 1000
 PROGRESS_BYTES = 1024 * 1024
@@ -102,10 +102,10 @@ class _Verification:
         return self._found
 
     def _check_notes(self) -> None:
-        """Files that refuse a start."""
-        note = self._files.read_file(f"{self._data_dir}/{DAMAGE_FILE}")
-        if note is not None:
-            self._found.add(f"{self._data_dir}/{DAMAGE_FILE}: {note.decode(errors='replace').strip()}")
+        """Files that refuse a start, or make it a repair."""
+        notes = DamageNotes(self._files, self._data_dir)
+        if (note := notes.read()) is not None:
+            self._found.add(f"{notes.path}: {note.finding}")
         try:
             refuse_unfinished(self._files, self._data_dir)
         except ConfigurationError as error:
@@ -153,6 +153,11 @@ class _Verification:
             pairs = _Pairs(store, path, self._found, self._progress)
             if not pairs.check():
                 return
+            try:
+                for _step in store.check():  # LevelDB ignores a damaged filter.
+                    pass
+            except StoreDamageError as error:
+                self._found.add(str(error).replace(error.path, path))
             try:
                 machine = Machine.load(store)
             except LookupError as error:

@@ -3,7 +3,7 @@
 Rules:
 - An entry is applied only once it is committed and synced here (P2).
 - The driver applies the rest in the next loop iterations, even during a sync.
-- Nothing is applied while a snapshot replaces the store.
+- Nothing is applied while a snapshot replaces the store, or while that is damaged (P27).
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ class Applying:
     @property
     def is_behind(self) -> bool:
         """Whether entries are ready to be applied."""
-        library = self._core.library
-        return library.last_applied < min(library.commit_index, self._core.journal.synced_index)
+        core, library = self._core, self._core.library
+        is_committed = library.last_applied < min(library.commit_index, core.journal.synced_index)
+        return is_committed and core.replica.damaged is None
 
     def apply_committed(self) -> None:
         """Apply the next entries, for `apply_ms_max` at most."""

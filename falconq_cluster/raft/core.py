@@ -94,6 +94,8 @@ class Core:
     request_step: Callable[[], None]
     on_change: Callable[[], None] = lambda: None
     """Called when leadership or a connection has changed."""
+    request_check: Callable[[], None] = lambda: None
+    """Called when there is a reason to check this node's data (P26)."""
     freeze: Freeze = field(default_factory=Freeze)
     counters: RaftCounters = field(default_factory=RaftCounters)
     promises: list[tuple[str, Frame]] = field(default_factory=list)

@@ -79,7 +79,7 @@ class RaftDriver:
             node_id=core.node_id,
             others=[name for name in core.membership.voters if name != core.node_id],
             journal=core.journal,
-            applied_index=core.replica.machine.applied_index,
+            applied_index=core.replica.base_index,
             heartbeat_ms=core.times.heartbeat_ms * 4,
             fallback_ms=core.times.leader_fallback_ms,
             frame_bytes=core.times.send_frame_bytes,

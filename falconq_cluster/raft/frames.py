@@ -179,6 +179,8 @@ class Status(Frame, frozen=True, tag=12):
     is_disk_low: bool = False
     """Whether the sender has no room for new messages."""
     changes: MemberChanges | None = None
+    is_repairing: bool = False
+    """Whether the sender's store is damaged (P27); left out unless it is."""
 
 
 class Forward(Frame, frozen=True, tag=13):
@@ -324,7 +326,9 @@ _decoder: msgspec.msgpack.Decoder[AnyFrame] = msgspec.msgpack.Decoder(AnyFrame)
 
 def encode_frame(frame: Frame) -> bytes:
     """The frame's bytes, without a length prefix."""
-    if isinstance(frame, Status) or (isinstance(frame, Hello) and frame.shard == FIRST_SHARD):
+    if (isinstance(frame, Status) and not frame.is_repairing) or (
+        isinstance(frame, Hello) and frame.shard == FIRST_SHARD
+    ):
         count = frame.__struct_fields__.index("changes") + (frame.changes is not None)
         if isinstance(frame, Hello) and frame.takes_bulletins:
             count = frame.__struct_fields__.index("shard")

@@ -106,6 +106,10 @@ class RaftView(Protocol):
         """Whether this node may take writes: its disk is on record, it has caught up and is not stopping (P9)."""
 
     @property
+    def is_repairing(self) -> bool:
+        """Whether this node's store is damaged, so that its state is empty until a snapshot arrives (P27)."""
+
+    @property
     def is_store_busy(self) -> bool:
         """Whether this node's store has so much to merge that further bulk writes would delay all commands."""
 

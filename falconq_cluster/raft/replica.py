@@ -4,19 +4,27 @@ Rules:
 - One write batch per entry carries all its changes and the applied index, so a replay skips applied entries (P1).
 - The journal is cut only up to an index that a finished flush covers.
 - A snapshot becomes the store by replacing one small file.
+- A damaged store is not opened: a placeholder stands in for it until a snapshot replaces it (P27).
 """
 
 from __future__ import annotations
 
 import collections
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from falconq_cluster.errors import REPLACE_DATA, CorruptionError
+from falconq_cluster.machine.format.rows import ClusterRow
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Applied, Machine, read_version
 from falconq_cluster.machine.versions import LATEST_VERSION, require_readable
+from falconq_cluster.raft.repair.checkpoints import Checkpoints, checkpoint_of
+from falconq_cluster.raft.repair.placeholder import PlaceholderStore
 from falconq_cluster.storage.files import FileSystem
 from falconq_cluster.storage.store import Store
+
+if TYPE_CHECKING:
+    from falconq_cluster.raft.repair.damaged_store import DamagedStore
 
 DIGESTS_KEPT = 8192
 """Number of recent rolling hashes kept for comparison with other nodes (P18)."""
@@ -34,9 +42,14 @@ class Replica:
         open_store: Callable[[str], Store],
         limits: MachineLimits,
         reads_version: int = LATEST_VERSION,
+        checkpoints: Checkpoints | None = None,
+        damaged: DamagedStore | None = None,
     ) -> None:
         """Raises: ConfigurationError (only a later release reads the store), CorruptionError."""
         self._files = files
+        self._checkpoints = checkpoints
+        self.damaged = damaged
+        """The store that is being repaired. Meanwhile the machine is empty."""
         self._directory = directory
         self._open_store = open_store
         self._limits = limits
@@ -50,12 +63,32 @@ class Replica:
             files.remove_tree(self._path(generation))
         # LevelDB creates its directory without syncing the name; a power loss could remove the whole store.
         files.make_directory(self._path(self._generation))
-        self.store = open_store(self._path(self._generation))
-        self.machine = self.load(self.store)
+        self.store: Store = open_store(self.path) if damaged is None else PlaceholderStore()
+        try:
+            self.machine = self.load(self.store)
+        except CorruptionError:
+            self.store.discard()
+            raise
+        require_readable(self.cluster.version, reads_version)
         self.flushed_index = self.machine.applied_index
         """Everything up to here survives a power loss."""
         self._digests: collections.OrderedDict[int, bytes] = collections.OrderedDict()
         self._remember_digest()
+
+    @property
+    def path(self) -> str:
+        """The directory of the current store."""
+        return self._path(self._generation)
+
+    @property
+    def cluster(self) -> ClusterRow:
+        """The record of the members: the applied one, or under repair the checkpoint's."""
+        return self.machine.cluster if self.damaged is None else self.damaged.checkpoint.cluster
+
+    @property
+    def base_index(self) -> int:
+        """The applied index, or under repair the checkpoint's. `cluster` is as of this entry."""
+        return self.machine.applied_index if self.damaged is None else self.damaged.checkpoint.index
 
     def apply(self, index: int, term: int, entry: bytes) -> Applied:
         """Apply one committed entry and write its changes."""
@@ -75,7 +108,18 @@ class Replica:
 
     def flush_job(self) -> tuple[int, Callable[[], None]]:
         """(index, blocking work): the work makes everything up to the index durable; then call `flushed`."""
-        return self.machine.applied_index, self.store.flush
+        store, save_checkpoint = self.store, self.checkpoint_job(self.machine)
+
+        def flush() -> None:
+            store.flush()
+            save_checkpoint()
+
+        return self.machine.applied_index, flush
+
+    def checkpoint_job(self, machine: Machine) -> Callable[[], None]:
+        """Blocking work for when the machine's present state is durable in the current store."""
+        checkpoints, checkpoint = self._checkpoints, checkpoint_of(machine)
+        return lambda: None if checkpoints is None else checkpoints.advance(checkpoint)
 
     def flushed(self, index: int) -> None:
         """Record that a flush which began at this applied index has finished."""
@@ -115,6 +159,7 @@ class Replica:
         old_store, old_path = self.store, self._path(self._generation)
         old_store.retire()
         self._generation += 1
+        self.damaged = None
         self.store = store
         self.machine = machine
         self.flushed_index = machine.applied_index
@@ -147,19 +192,24 @@ class Replica:
         return f"{self._directory}/{generation}"
 
 
+def read_pointer(files: FileSystem, directory: str) -> int:
+    """The number of the subdirectory with the current store. Raises: CorruptionError."""
+    pointer = f"{directory}/{POINTER}"
+    data = files.read_file(pointer)
+    if data is not None and not data.isdigit():
+        raise CorruptionError(f"{pointer} names no store ({data[:20]!r}); {REPLACE_DATA}")
+    return int(data or 0)
+
+
 def read_generations(files: FileSystem, directory: str) -> tuple[int, list[int]]:
     """The subdirectory with the current store, and those of unfinished snapshots and old stores.
 
     Raises: CorruptionError.
     """
-    pointer = f"{directory}/{POINTER}"
-    data = files.read_file(pointer)
-    if data is not None and not data.isdigit():
-        raise CorruptionError(f"{pointer} names no store ({data[:20]!r}); {REPLACE_DATA}")
-    current = int(data or 0)
+    pointer, current = f"{directory}/{POINTER}", read_pointer(files, directory)
     present = [int(name) for name in files.list_directory(directory) if name.isdigit()]
     if present and current not in present:
-        fault = "is missing" if data is None else f"names the missing store {current}"
+        fault = f"names the missing store {current}" if files.exists(pointer) else "is missing"
         raise CorruptionError(f"{pointer} {fault}, and there is store {present[0]}; {REPLACE_DATA}")
     return current, [generation for generation in present if generation != current]
 

@@ -335,8 +335,9 @@ class Replication:
         core = self._core
         core.library.disconnect(peer)
         self._offered_ms[peer] = core.clock.monotonic_ms()
-        core.network.open_bulk(peer)
-        core.network.send(peer, SnapshotOffer(core.library.term, core.replica.machine.applied_index))
+        if core.replica.damaged is None:
+            core.network.open_bulk(peer)
+            core.network.send(peer, SnapshotOffer(core.library.term, core.replica.machine.applied_index))
 
     def offer_again(self) -> None:
         """Repeat offers whose snapshot is not installed yet; a peer that is pulling ignores repeats."""

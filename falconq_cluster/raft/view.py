@@ -91,6 +91,10 @@ class NodeView:
         return self.applied_index >= self._catch_up_index and known - self.applied_index <= LAG_ENTRIES_MAX
 
     @property
+    def is_repairing(self) -> bool:
+        return self._core.replica.damaged is not None
+
+    @property
     def is_forming(self) -> bool:
         """Whether this node knows of no formed cluster and no leader, so that no write can depend on it."""
         return not self._core.membership.record().cluster_id and self.leader is None
@@ -147,7 +151,7 @@ class NodeView:
         """Why this node is not ready, each reason with what to do; empty when it is."""
         if self._driver.is_stopped or self.is_stopping or self.is_draining:
             return ["the node is stopping"]
-        reasons = explain(self._core.membership)
+        reasons = self._driver.installing.repair.explain() + explain(self._core.membership)
         # A stall of this process also keeps it from learning that a sync has ended.
         unseen_ms = self._core.clock.monotonic_ms() - self._driver.contact.awake_ms
         if self._core.disk_health.waited_ms() - unseen_ms >= self._core.times.sync_stall_ms:

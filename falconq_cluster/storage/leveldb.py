@@ -3,7 +3,8 @@
 Rules:
 - Writes are not synced. `open` removes LevelDB's own `*.log` files, which may have holes after a power loss: the
   remaining tables are a prefix of the writes, and the Raft journal replays the rest (P1).
-- Every block read from disk is checked: a flipped bit is an error, never another value.
+- A data block is checked whenever it is read from disk. A table's index and filter are checked only when LevelDB opens
+  it, so later damage there gives wrong results until `check` finds it (P26).
 - LevelDB maps its tables into memory. If one shrinks or its disk fails while it is mapped, a read ends the process
   with SIGBUS. `open` finds a table that has lost its end.
 - `flush` moves all earlier writes into tables, and raises when it cannot tell that it did.
@@ -17,6 +18,7 @@ import errno
 import os
 import re
 import threading
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
@@ -26,7 +28,8 @@ from weakref import WeakSet
 from falconq_cluster.errors import REPLACE_DATA, CorruptionError
 from falconq_cluster.storage.empty_ranges import EmptyRanges
 from falconq_cluster.storage.library import plyvel
-from falconq_cluster.storage.store import StoreClosedError
+from falconq_cluster.storage.store import StoreClosedError, StoreDamageError
+from falconq_cluster.storage.tables import STEP_BYTES, FileDamageError, check_manifest, check_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -52,6 +55,7 @@ _ERROR_NUMBERS = sorted(errno.errorcode)
 TABLE_SUFFIXES = (".ldb", ".sst")
 _LISTED_TABLE = re.compile(rb"^ (\d+):(\d+)\[", re.MULTILINE)
 """The number and size of a table in the property `leveldb.sstables`."""
+_MANIFEST_NAME = re.compile(rb"MANIFEST-\d+\n")
 _LOST_TABLE = tuple(
     f"{suffix}: {os.strerror(number)}" for suffix in TABLE_SUFFIXES for number in (errno.EINVAL, errno.ENOENT)
 )
@@ -158,10 +162,36 @@ class _LevelReader:
 class LevelSnapshot(_LevelReader):
     """Implements `StoreSnapshot`."""
 
-    def __init__(self, path: str, snapshot: Any, on_trouble: Callable[[Trouble], None]) -> None:
+    def __init__(
+        self, path: str, snapshot: Any, on_trouble: Callable[[Trouble], None], tables: Callable[[], dict[Path, int]]
+    ) -> None:
         super().__init__(path, snapshot, on_trouble)
         self._snapshot = snapshot
+        self._tables = tables
         self.is_open = True
+
+    def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        pairs = super().scan(start, stop, reverse=reverse)
+        return pairs if start or reverse else self._with_checked_indexes(pairs)
+
+    def _with_checked_indexes(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """A copy of the whole store must not end as if it were complete when a damaged index has hidden rows."""
+        steps, size = _check_tables(self._path, self._tables(), reads_data=False), 0
+        for pair in pairs:
+            yield pair
+            size += len(pair[0]) + len(pair[1])
+            if size >= STEP_BYTES:
+                size = 0
+                self._advance(steps)
+        while self._advance(steps):
+            pass
+
+    def _advance(self, steps: Iterator[int]) -> bool:
+        try:
+            return next(steps, None) is not None
+        except StoreDamageError as damage:
+            self._on_trouble(damage)
+            raise
 
     def close(self) -> None:
         self.retire()
@@ -284,13 +314,35 @@ class LevelStore(_LevelReader):
             raise StoreClosedError(f"{self._path} is closed")
 
     def snapshot(self) -> LevelSnapshot:
-        snapshot = LevelSnapshot(self._path, self._source.snapshot(), self._on_trouble)
+        snapshot = LevelSnapshot(self._path, self._source.snapshot(), self._on_trouble, self._tables)
         self._snapshots.add(snapshot)
         return snapshot
 
     @property
     def has_snapshots(self) -> bool:
         return any(snapshot.is_open for snapshot in self._snapshots)
+
+    def check(self) -> Iterator[int]:
+        with self._working, _reporting_damage(self._path, "CURRENT"):
+            self._check_open()
+            tables = self._tables()
+            pointer = Path(self._path, "CURRENT")
+            name = pointer.read_bytes() if pointer.exists() else b""
+            if not _MANIFEST_NAME.fullmatch(name) or not Path(self._path, name.decode().strip()).exists():
+                raise FileDamageError("it names no manifest")
+            manifest = Path(self._path, name.decode().strip()).read_bytes()
+        with _reporting_damage(self._path, name.decode().strip()):
+            yield from check_manifest(manifest)
+        yield from _check_tables(self._path, tables, reads_data=True)
+        missing = {table for table in tables if not table.exists()}
+        with self._working:
+            self._check_open()
+            # A merge takes a table off the list before it deletes the file.
+            if lost := missing.intersection(self._tables()):
+                raise StoreDamageError(self._path, f"{min(lost).name} is missing")
+
+    def _tables(self) -> dict[Path, int]:
+        return _listed_tables(self._path, self._database)
 
     def approximate_bytes(self, start: bytes, stop: bytes) -> int:
         if start >= stop:
@@ -387,18 +439,39 @@ def refuse_unnamed_tables(path: str) -> None:
 
 def _refuse_truncated_tables(path: str, database: Any) -> None:
     """Raises: CorruptionError if a table is shorter than the manifest says. LevelDB would notice only at a read."""
-    for number, size in _LISTED_TABLE.findall(database.get_property(b"leveldb.sstables")):
-        table = Path(path, f"{int(number):06d}.ldb")
+    for table, size in _listed_tables(path, database).items():
         try:
             found = table.stat().st_size
         except FileNotFoundError:  # A compaction has replaced it; LevelDB itself has looked for missing tables.
             continue
-        if found < int(size):
-            raise _damage(path, f"{table.name} has {found} of its {int(size)} bytes")
+        if found < size:
+            raise StoreDamageError(path, f"{table.name} has {found} of its {size} bytes")
 
 
-def _damage(path: str, what: str) -> CorruptionError:
-    return CorruptionError(f"{path}: the store is damaged ({what}); {REPLACE_DATA}")
+def _listed_tables(path: str, database: Any) -> dict[Path, int]:
+    """The tables in use, with their sizes."""
+    listed = _LISTED_TABLE.findall(database.get_property(b"leveldb.sstables"))
+    return {Path(path, f"{int(number):06d}.ldb"): int(size) for number, size in listed}
+
+
+def _check_tables(path: str, tables: dict[Path, int], *, reads_data: bool) -> Iterator[int]:
+    """Yields the bytes of each step, and skips tables that are gone. Raises: StoreDamageError, OSError."""
+    for table, size in tables.items():
+        with suppress(FileNotFoundError), _reporting_damage(path, table.name):
+            yield from check_table(table, size, reads_data=reads_data)
+
+
+@contextmanager
+def _reporting_damage(path: str, name: str) -> Iterator[None]:
+    """Raises: StoreDamageError if the file with this name is damaged, or if the disk can't read it."""
+    try:
+        yield
+    except FileDamageError as error:
+        raise StoreDamageError(path, f"{name}: {error}") from error
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        raise StoreDamageError(path, f"{name}: {error.strerror}") from error
 
 
 def trouble_of(path: str, error: Exception) -> Trouble:
@@ -406,7 +479,7 @@ def trouble_of(path: str, error: Exception) -> Trouble:
     reason = error.args[0] if error.args else b""
     text = reason.decode(errors="replace") if isinstance(reason, bytes) else str(reason)
     if isinstance(error, plyvel.CorruptionError) or text.endswith(_LOST_TABLE):
-        return _damage(path, text)
+        return StoreDamageError(path, text)
     # LevelDB gives no errno, only the C library's text for it.
     number = next((number for number in _ERROR_NUMBERS if text.endswith(os.strerror(number))), errno.EIO)
     return OSError(number, f"{os.strerror(number)} ({text})", path)

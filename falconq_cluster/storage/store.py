@@ -13,12 +13,23 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
+from falconq_cluster.errors import REPLACE_DATA, CorruptionError
+
 Change = tuple[bytes, bytes | None]
 """(key, value) puts, (key, None) deletes."""
 
 
 class StoreClosedError(RuntimeError):
     """A use of a retired or closed store or snapshot. Work that spans loop iterations must expect it."""
+
+
+class StoreDamageError(CorruptionError):
+    """The files of the store in `path` are damaged."""
+
+    def __init__(self, path: str, what: str) -> None:
+        self.path = path
+        self.finding = f"{path}: the store is damaged ({what})"
+        super().__init__(f"{self.finding}; {REPLACE_DATA}")
 
 
 class Reader(Protocol):
@@ -75,6 +86,12 @@ class Store(Reader, Protocol):
         """Block until deleted data of the range takes no space. May run in another thread during `write`.
 
         Raises: OSError, StoreClosedError.
+        """
+
+    def check(self) -> Iterator[int]:
+        """Verify all files, in blocking steps that each yield the bytes they read. May run in another thread.
+
+        Raises: StoreDamageError, OSError, StoreClosedError.
         """
 
     def drop_history(self, bytes_min: int) -> None:

@@ -351,6 +351,16 @@ class Metrics:
             "falconq_store_intake_pauses_total",
             "Times that the leader accepted no commands until its store had compacted.",
         )
+        self.store_checked = self._gauge(
+            "falconq_store_checked_timestamp_seconds", "End of the last whole check of store and journal; 0 if none."
+        )
+        self.store_check_overdue = self._gauge(
+            "falconq_store_check_overdue_seconds", "Time for which a periodic check has been due without one ending."
+        )
+        self.store_is_repairing = self._gauge("falconq_store_is_repairing", "1 while the store is damaged.")
+        self.store_repaired = self._gauge(
+            "falconq_store_repaired_timestamp_seconds", "End of the last repair of the store; 0 if none."
+        )
         self.disk_free = self._gauge("falconq_disk_free_bytes", "Free space in the file system of the data directory.")
         self.disk_size = self._gauge("falconq_disk_size_bytes", "Size of that file system.")
 

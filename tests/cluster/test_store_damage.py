@@ -16,14 +16,15 @@ import aiohttp
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK
-from falconq_cluster.node.damage import DAMAGE_FILE
+from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, FalconQError
 from falconq_cluster.node.verification import verify
+from falconq_cluster.raft.repair.notes import DAMAGE_FILE
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.table_damage import flip, flip_in
 
 MESSAGES = 400
 STEP_BYTES = 4_000
@@ -41,10 +42,10 @@ def damage(node: Node) -> None:
             table.write(bytes([byte[0] ^ 16]))
 
 
-async def test_a_node_that_meets_damage_while_it_serves_ends_at_once_and_the_others_serve_on(
+async def test_without_repairs_a_node_that_meets_damage_ends_at_once_and_the_others_serve_on(
     make_cluster: Callable[..., Cluster], http: Http
 ) -> None:
-    cluster = make_cluster()
+    cluster = make_cluster(store_repair=False)
     cluster.start()
     await cluster.wait_ready()
     nodes = list(cluster.nodes.values())
@@ -165,3 +166,28 @@ def test_a_table_that_is_truncated_under_a_running_node_leaves_a_line_and_refuse
     assert stopped.wait() == -signal.SIGBUS
     assert "Fatal Python error: Bus error" in stopped.log_tail()
     assert_start_is_refused(stopped, ".ldb has")
+
+
+def check_until_it_ends(node):
+    with suppress(FalconQError), Client(node.url, timeout_s=1) as client:
+        client.check_data()
+    assert node.wait() == EXIT_DISK
+
+
+def test_a_single_node_stops_for_damage_in_a_filter_which_an_offline_check_finds_too(stopped):
+    serve(stopped)
+    flip_in(stopped.store, "filter")
+    check_until_it_ends(stopped)
+    assert_start_is_refused(stopped, "there is no other member")
+    (stopped.data / DAMAGE_FILE).unlink()
+    assert "the filter has a wrong checksum" in "".join(verify(stopped.data, lambda *_: None).problems)
+
+
+def test_a_node_stops_for_damage_in_its_journal(stopped):
+    serve(stopped)
+    segment = max((stopped.data / "journal").glob("*.seg"), key=lambda path: path.stat().st_size)
+    flip(segment, segment.read_bytes().index(b"\xf0GRP", 100_000) + 10)
+    check_until_it_ends(stopped)
+    stopped.start()
+    assert stopped.wait() == EXIT_CONFIGURATION
+    assert segment.name in stopped.log_tail().splitlines()[-1]

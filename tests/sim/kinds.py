@@ -100,6 +100,10 @@ def _one_wrong_clock(profile: Profile, random: Random) -> Profile:
     return replace(profile, wrong_clock=random.choice(profile.nodes), chaos_ms=60_000)
 
 
+def _frequent_checks(profile: Profile, random: Random) -> Profile:
+    return replace(profile, check_interval_ms=random.choice((1000, 5000)))
+
+
 def _narrow_send_window(profile: Profile, _random: Random) -> Profile:
     return replace(profile, send_window_bytes=2048)
 
@@ -179,6 +183,9 @@ KINDS: dict[str, Kind] = {
     "full_disk": Kind(0.2, "a disk is full", interval_ms=USUAL),
     "wipe": Kind(0.3, "a disk is replaced by an empty one", interval_ms=(3000, 12_000)),
     "bit_flip": Kind(0.2, "a stored bit flips", interval_ms=USUAL),
+    "store_damage": Kind(
+        0.25, "stores are damaged, on any number of members", interval_ms=(3000, 12_000), adjust=_frequent_checks
+    ),
     "former_disk": Kind(0.13, "a replaced disk is put back", interval_ms=(3000, 5000), needs=("wipe",)),
     # Faults of clocks.
     "clock_skew": Kind(0.5, "wall clocks differ by up to two hours", is_setting=True),

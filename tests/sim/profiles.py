@@ -46,6 +46,10 @@ class Profile:
     send_window_bytes: int = RaftTimes().send_window_bytes
     old_version: int = LATEST_VERSION
     """The latest cluster version that the nodes' first release can read."""
+    repair_interval_ms: int = 0
+    """By default a store is repaired however often it is damaged."""
+    check_interval_ms: int = 0
+    """By default stores are checked only on request."""
 
     @property
     def machine_limits(self) -> MachineLimits:

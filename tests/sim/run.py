@@ -159,6 +159,8 @@ class Run:
         self.nemesis.heal()
         for workload in self.workloads.values():
             workload.heal()
+        if self.profile.has("store_damage"):
+            self._expect("all stores are repaired", self.nemesis.stores.are_intact, 2 * CONVERGED_WITHIN_US)
         damaged = {host.name for host in self.cluster.hosts.values() if host.is_damaged}
         if (
             self.profile.has("absent_member")

@@ -55,6 +55,7 @@ class Monitoring(Actor):
         for path in paths:
             await world.request("GET", path, "monitoring request", headers=world.admin)
             await asyncio.sleep(0.1)
+        await world.retry("POST", "/v1/cluster/data:check?shard=shard-0", "administrative request", headers=world.admin)
         # No clock is ahead, so this must change nothing that the other actors would notice.
         await world.retry(
             "POST",

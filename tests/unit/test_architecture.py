@@ -139,6 +139,7 @@ CLOCK_READERS = (
     "tasks",
     "celery",
     "cli/message_check",
+    "cli/commands/data_check",
     "cli/commands/publish",
     "cli/commands/shard_split",
     "supervisor",

@@ -153,6 +153,16 @@ MACHINE = [
         "bytes",
         alerts=("FalconQDiskLow",),
     ),
+    Panel(
+        "Time since the last check and repair",
+        {
+            "{{instance}} check": f"time() - ({this('falconq_store_checked_timestamp_seconds')} > 0)",
+            "{{instance}} repair": f"time() - ({this('falconq_store_repaired_timestamp_seconds')} > 0)",
+        },
+        "A node checks its store and journal once a day, and repairs a damaged store from the others.",
+        "s",
+        alerts=("FalconQStoreDamaged", "FalconQStoreNotChecked"),
+    ),
 ]
 BOARD = Board(
     "node",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from falconq_cluster.cli.commands import backups
+from falconq_cluster.cli.commands import backups, data_check
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, ShardName, Yes
@@ -20,7 +20,7 @@ from falconq_cluster.machine.versions import EXACT_DELAYS_VERSION
 if TYPE_CHECKING:
     from falconq_cluster.client.answers import Cluster
 
-app = App(help="Show the status, change members, or make a backup.")
+app = App(help="Show the status, change members, check data, or make a backup.")
 
 
 @app.command()
@@ -46,9 +46,19 @@ def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Conn
     if found.log_time_ahead_ms:
         echo(f"log time is {_ahead(found)} ahead of the members' clocks; see 'falconq cluster reset-clock --help'")
     rows = [
-        (each.id, each.state, each.version, each.http_address, each.match_index, each.lag_ms) for each in found.nodes
+        (
+            each.id,
+            each.state,
+            each.version,
+            each.http_address,
+            each.match_index,
+            each.lag_ms,
+            data_check.progress_of(each),
+        )
+        for each in found.nodes
     ]
-    table(("node", "state", "release", "address", "index", "lag ms"), rows)
+    table(("node", "state", "release", "address", "index", "lag ms", "checked"), rows)
+    data_check.tell_repairs(found)
 
 
 def _with_reports(cluster: Cluster) -> Cluster:
@@ -67,6 +77,7 @@ def _with_reports(cluster: Cluster) -> Cluster:
 
 
 app.command()(backups.backup)
+app.command()(data_check.check)
 
 
 @app.command()

@@ -38,6 +38,11 @@ def reset_clock(*, shard: str | None = None) -> Call[Cluster]:
     return Call("POST", path("v1", "cluster", "clock:reset", shard=shard), reads(Cluster))
 
 
+def check_data(*, shard: str | None = None) -> Call[Cluster]:
+    """Starts a background check of the stored data on each connected member. Their reports show its progress."""
+    return Call("POST", path("v1", "cluster", "data:check", shard=shard), reads(Cluster))
+
+
 def backup(*, shard: str | None = None) -> Call[None]:
     """Streams a backup of the cluster's data."""
     return Call("GET", path("v1", "cluster", "backup", consistency="linearizable", shard=shard), lambda _: None)

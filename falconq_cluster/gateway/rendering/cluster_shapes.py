@@ -19,6 +19,15 @@ class DiskAnswer(msgspec.Struct, frozen=True, rename="camel"):
     size_bytes: Annotated[int, describe("Size, in bytes.")]
 
 
+class CheckAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """The background check of a member's store and journal, and the repair of its store."""
+
+    checked_at: Annotated[str | None, describe("End of the last whole pass; null if none.", format="date-time")]
+    percent: Annotated[int | None, describe("Progress of the running pass; null if none runs.")]
+    repairing: Annotated[bool, describe("Whether the store is damaged, and not replaced yet.")]
+    repaired_at: Annotated[str | None, describe("End of the last repair; null if none.", format="date-time")]
+
+
 class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """The report that a member sends about itself once a second."""
 
@@ -39,3 +48,4 @@ class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
     admin_address: Annotated[str | None, describe("Its address for operators; null if it has none.")] = None
     host_name: Annotated[str | None, describe("The machine that it runs on; null unless `host_name` is set.")] = None
     peers: Annotated[list[str] | None, describe("Members that it is connected to; null before release 0.4.0.")] = None
+    check: Annotated[CheckAnswer | None, describe("The check of its data; null before release 0.5.0.")] = None

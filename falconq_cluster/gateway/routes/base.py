@@ -70,6 +70,8 @@ class Routes(ABC):
             check_token(request)
         elif request.topic:
             await self._service.confirm_absence(request.topic)
+        else:
+            self._service.confirm_store()
         if request.operation.has_large_responses:
             self._service.responses.check()
 

@@ -4,6 +4,7 @@ Rules:
 - The leader compares the hashes in all replies of its followers.
 - A follower that the leader reports as diverged asks the other members itself. It stops only when a majority wrote the
   same changes and this node others: no single member, not even the leader, can stop another.
+- Without a majority nobody stops, so each side checks its own data for damage (P26).
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ class DivergenceReaction:
         )
         """This node's own vote, after its leader reported a difference."""
         self._asked_ms = 0
+        self._checked_index = 0
+        """The last disputed index for which this node has requested a check."""
 
     def append_reply_received(self, peer: str, frame: AppendReply) -> None:
         """Compare the hash in a follower's reply to entries."""
@@ -39,6 +42,8 @@ class DivergenceReaction:
     def query_received(self, peer: str, frame: HashQuery) -> None:
         """Send this node's hash at the index, or an empty one when it is no longer kept."""
         self._core.network.send(peer, HashReply(frame.index, self._core.replica.digest_at(frame.index) or b""))
+        if peer == self._core.library.leader:
+            self._check_own_data(frame.index)
 
     def reply_received(self, peer: str, frame: HashReply) -> None:
         """Count a member's hash; stop this node when a majority confirms that it diverged."""
@@ -76,6 +81,12 @@ class DivergenceReaction:
         self._leading.check_digest(peer, index=index, digest=digest)
         if self._leading.self_diverged_index:
             _stop(self._leading.self_diverged_index)
+        self._check_own_data(self._leading.disputed_index)
+
+    def _check_own_data(self, disputed_index: int) -> None:
+        if disputed_index not in (0, self._checked_index):
+            self._checked_index = disputed_index
+            self._core.request_check()
 
 
 def _stop(index: int) -> None:

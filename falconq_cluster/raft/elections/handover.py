@@ -3,7 +3,7 @@
 Rules:
 - Only a connected member that counts and holds the whole log is offered leadership.
 - The leader takes no commands until the transfer succeeds or times out.
-- An offer that is not taken changes nothing.
+- An offer that is not taken changes nothing, except that a leader under repair steps down (P27).
 - Success means that the requested member leads, not that it was asked.
 """
 
@@ -76,12 +76,17 @@ class Handover:
         poll()
 
     def make_way(self) -> None:
-        """A leader that is to be removed lets a member that stays lead, which then removes it.
+        """A leader under repair hands over. So does one that is to be removed, to a member that then removes it.
 
         A transfer blocks commands. So only members that keep up are asked, in turns, with a pause between two.
         """
         core = self._core
-        if not core.library.leads or self._leading.is_handing_over or not must_hand_over(core.membership):
+        if not core.library.leads or self._leading.is_handing_over:
+            return
+        if core.replica.damaged is not None:
+            self.begin(self._give_up_leading)
+            return
+        if not must_hand_over(core.membership):
             return
         changes = core.membership.own_record().changes
         assert changes is not None  # It names this node.
@@ -93,6 +98,13 @@ class Handover:
             to = max(able, key=lambda peer: (-chosen_ms.get(peer, 0), core.library.match_index(peer)))
             chosen_ms[to] = now
             self.begin(lambda _moved: None, to=to)
+
+    def _give_up_leading(self, _is_moved: bool) -> None:  # noqa: FBT001  # the callback's type
+        core = self._core
+        if core.library.leads and not self._is_stopped():
+            core.log("leader_stepped_down", reason="its store is damaged", term=core.library.term)
+            core.library.step_down()
+            core.request_step()
 
     def move(self, to: str, done: Told) -> None:
         """Transfer leadership to `to`, from any leader; `done(leads)` as soon as it leads, or when the time is over."""
@@ -124,4 +136,4 @@ class Handover:
 
     def _may_take_over(self, peer: str) -> bool:
         core = self._core
-        return peer in core.others and core.membership.counts(peer) and core.network.is_connected(peer)
+        return peer in core.others and core.membership.is_intact(peer) and core.network.is_connected(peer)

@@ -5,6 +5,7 @@ Rules:
 - Two nodes that grant each other's pre-vote would split the vote, so the one with the greater id gives up its own.
 - No node votes while it hears a live leader, unless that leader transfers leadership.
 - Votes of members that do not count are ignored, and each voter counts once per term (S12).
+- A node under repair campaigns only to pass its entries on to an intact member that lacks them (P27).
 """
 
 from __future__ import annotations
@@ -13,6 +14,9 @@ from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.frames import PreVote, PreVoteReply, RequestVote, StaleTerm, TimeoutNow, Vote
 from falconq_cluster.raft.guards import VoteTally
 from falconq_cluster.raft.library import Message
+
+NEEDED_TIMEOUTS = 4
+"""A node under repair may campaign for this many election timeouts after it has refused a pre-vote."""
 
 
 class Voting:
@@ -24,15 +28,28 @@ class Voting:
         self._offer: tuple[str, int] | None = None
         """The leader that offered its place during this step, and its term."""
         self._campaigns_for_transfer = False
+        self._needed_until_ms = 0
 
     # Asking.
+
+    def _may_campaign(self) -> bool:
+        core = self._core
+        is_useful = core.replica.damaged is None or core.clock.monotonic_ms() < self._needed_until_ms
+        return is_useful and core.membership.may_campaign()
+
+    def _note_lagging_candidate(self, peer: str, frame: PreVote) -> None:
+        """An intact member may be unable to win without the entries that only this node's journal has."""
+        core = self._core
+        is_behind = not self._is_up_to_date(frame.last_index, frame.last_term)
+        if is_behind and frame.last_index >= core.journal.first_index and core.membership.is_intact(peer):
+            self._needed_until_ms = core.clock.monotonic_ms() + NEEDED_TIMEOUTS * core.times.election_timeout_max_ms
 
     def consider(self, *, is_installing: bool) -> None:
         """Start a pre-vote when the timeout has passed, unless a snapshot, the disk or membership forbids it."""
         core = self._core
         if core.library.leads or not core.election.is_due():
             return
-        if is_installing or core.disk_health.is_suspect or not core.membership.may_campaign():
+        if is_installing or core.disk_health.is_suspect or not self._may_campaign():
             core.election.postpone()
             return
         term = core.library.term + 1
@@ -57,7 +74,7 @@ class Voting:
     def _granted(self, voter: str, round_number: int, term: int) -> bool:
         core = self._core
         count = core.election.grant_received(voter=voter, round_number=round_number, term=term)
-        if count < core.membership.grants_needed() or not core.membership.may_campaign():
+        if count < core.membership.grants_needed() or not self._may_campaign():
             return False
         core.election.round_is_over()
         core.counters.campaigns += 1
@@ -98,6 +115,7 @@ class Voting:
             and core.membership.may_vote_for(peer)
             and self._is_up_to_date(frame.last_index, frame.last_term)
         )
+        self._note_lagging_candidate(peer, frame)
         if granted and peer < core.node_id:
             core.election.give_way()
         term = frame.term if granted else core.library.term
@@ -165,7 +183,7 @@ class Voting:
         offer, self._offer = self._offer, None
         if offer is None or offer != (core.library.leader, core.library.term):
             return
-        if core.disk_health.is_suspect or not core.membership.may_campaign():
+        if core.disk_health.is_suspect or not self._may_campaign():
             return
         self._campaigns_for_transfer = True
         core.log("leadership_transferred", leader=core.library.leader, to=core.node_id, term=core.library.term + 1)

@@ -5,7 +5,7 @@ Rules:
 - At most one sync runs at a time; later changes wait for the next (P3).
 - `synced_index` never covers an entry that could be lost.
 - After a failed step the object is unusable, and the process must stop.
-- Only `SyncJob.steps` and `SyncJob.cleanup` run off the loop.
+- Only `SyncJob.steps`, `SyncJob.cleanup` and the steps of `checks` run off the loop.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import overload
 from pysyncobj.journal import Journal as JournalInterface
 
 from falconq_cluster.raft.journal import segments as fmt
-from falconq_cluster.raft.journal.recovery import Recovered, Recovery, corruption, recover
+from falconq_cluster.raft.journal.recovery import Recovered, Recovery, check_segment, corruption, recover
 from falconq_cluster.raft.journal.segments import JournalWriter, Step, segment_path
 from falconq_cluster.raft.journal.table import EntryTable, LogWatch
 from falconq_cluster.storage.files import File, FileSystem
@@ -56,6 +56,7 @@ class Journal(JournalInterface):
         self._job: SyncJob | None = None
         self._written = (self._term, self._vote, self._table.first_index)
         """Term, vote and first index after all groups written so far."""
+        self._synced_end = writer.end
         self._first: Entry | None = None
         self._readers: dict[int, File] = {}
         """Segment number -> file, least recently used first; the worker has its own, so no file is shared."""
@@ -196,8 +197,25 @@ class Journal(JournalInterface):
         """Mark the job's entries as durable, once all its steps have succeeded."""
         assert job is self._job, "not the sync that is running"
         self._job = None
+        self._synced_end = self._writer.end
         self._synced_index = max(self._synced_index, job.last_index)
         self._table.evict(self._synced_index)
+
+    def checks(self) -> dict[int, Iterator[int]]:
+        """For each segment, the blocking steps that verify what is synced now. They may run in another thread.
+
+        An error of a step means something only if `has_segment` is still true afterwards.
+        """
+        (last, end), writer = self._synced_end, self._writer
+        names = {"node_id": writer.node_id, "disk_id": writer.disk_id}
+        return {
+            number: check_segment(self._files, self._directory, number, end if number == last else None, **names)
+            for number in range(writer.numbers.start, last + 1)
+        }
+
+    def has_segment(self, number: int) -> bool:
+        """Whether the segment belongs to the log. Others are deleted or overwritten."""
+        return number in self._writer.numbers
 
     # The interface that PySyncObj calls.
 

@@ -10,7 +10,8 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -83,14 +84,23 @@ class SegmentReader:
         self._window = b""
         self._window_start = 0
 
-    def read(self, start: int, sequence: int, end: int | None, visit: Callable[[fmt.JournalRecord, int], None]) -> Tail:
+    def read(
+        self,
+        start: int,
+        sequence: int,
+        end: int | None,
+        visit: Callable[[fmt.JournalRecord, int], None],
+        *,
+        bytes_max: int = sys.maxsize,
+    ) -> Tail:
         """Visit each whole record with its position, from the group `sequence` at `start` up to `end`.
 
-        `end` is None for the last segment, whose end is unknown. Raises: CorruptionError.
+        `end` is None for the last segment, whose end is unknown. No group is begun after `bytes_max`.
+        Raises: CorruptionError.
         """
         position = start
         last_group: int | None = None
-        while position != end:
+        while position != end and position - start < bytes_max:
             header = fmt.decode_group_header(self._bytes(position, fmt.GROUP_HEADER_BYTES), position, self._seed)
             if header is None or header.sequence != sequence:
                 return self._damaged(Tail(position, sequence, last_group), position, end)
@@ -132,7 +142,7 @@ class SegmentReader:
     def _damaged(self, tail: Tail, position: int, end: int | None) -> Tail:
         """The torn tail; raises CorruptionError when later data shows that the damaged group had been synced."""
         if end is not None:
-            raise corruption(self._path, position, "a group is damaged and a later segment exists")
+            raise corruption(self._path, position, "a group that was synced is damaged")
         later = self._find_group(position)
         if later is not None:
             raise corruption(self._path, position, f"a group is damaged and a later one is whole, at byte {later}")
@@ -226,6 +236,28 @@ def recover(
     _check_whole(replay, segments)
     replay.table.cut(replay.required_index)
     return Recovery(replay, segments, tail, leftovers)
+
+
+def check_segment(
+    files: FileSystem, directory: str, number: int, end: int | None, *, node_id: str, disk_id: str
+) -> Iterator[int]:
+    """Verify a segment of a running node up to `end`, or up to where the next segment says that it ends (P26).
+
+    Each step blocks, and yields the bytes that it has read. Raises: CorruptionError, ConfigurationError, OSError.
+    """
+    header, position = _read_header(files, directory, number, node_id=node_id, disk_id=disk_id)
+    if end is None:
+        end = _read_header(files, directory, number + 1, node_id=node_id, disk_id=disk_id)[0].previous_end
+    path, sequence = segment_path(directory, number), header.first_sequence
+    while position != end:
+        file = files.open_file(path)
+        try:
+            reader = SegmentReader(file, path, fmt.segment_seed(number, node_id, disk_id))
+            tail = reader.read(position, sequence, end, lambda _record, _at: None, bytes_max=_READ_BYTES // 2)
+        finally:
+            file.close()
+        yield tail.position - position
+        position, sequence = tail.position, tail.next_sequence
 
 
 def _segments_of_the_log(files: FileSystem, directory: str) -> tuple[list[int], list[str]]:

@@ -279,8 +279,8 @@ class JournalWriter:
     ) -> None:
         self._files = files
         self._directory = directory
-        self._node_id = node_id
-        self._disk_id = disk_id
+        self.node_id = node_id
+        self.disk_id = disk_id
         self._segment_bytes = segment_bytes
         self._segments = segments
         self._position = tail.position
@@ -292,9 +292,19 @@ class JournalWriter:
     def bytes_on_disk(self) -> int:
         return sum(segment.bytes for segment in self._segments) + self._spare_bytes
 
+    @property
+    def numbers(self) -> range:
+        """The segments of the log, including one that a running sync creates."""
+        return range(self._segments[0].number, self._segments[-1].number + 1) if self._segments else range(0)
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """The segment and the position after the last group."""
+        return self.numbers.stop - 1, self._position
+
     def seed(self, number: int) -> int:
         """The start value of all checksums in the segment."""
-        return segment_seed(number, self._node_id, self._disk_id)
+        return segment_seed(number, self.node_id, self.disk_id)
 
     def append(
         self, records: Sequence[JournalRecord], *, term: int, vote: str, first_index: int
@@ -352,8 +362,8 @@ class JournalWriter:
     def _begin_segment(self, *, term: int, vote: str, first_index: int) -> list[Step]:
         header = SegmentHeader(
             number=self._segments[-1].number + 1 if self._segments else 1,
-            node_id=self._node_id,
-            disk_id=self._disk_id,
+            node_id=self.node_id,
+            disk_id=self.disk_id,
             term=term,
             vote=vote,
             first_index=first_index,

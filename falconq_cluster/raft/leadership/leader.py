@@ -288,11 +288,11 @@ class LeaderDuties:
     # Leadership transfer.
 
     def best_follower(self, only: str | None = None) -> str | None:
-        """A connected member that counts and holds the whole log, or None; `only` limits the choice to one member."""
+        """A connected, intact member that holds the whole log, or None; `only` limits the choice to one member."""
         core = self._core
         for peer in core.others if only is None else (only,):
             is_whole = core.library.match_index(peer) == core.journal.last_index
-            if is_whole and core.membership.counts(peer) and core.network.is_connected(peer):
+            if is_whole and core.membership.is_intact(peer) and core.network.is_connected(peer):
                 return peer
         return None
 
@@ -301,6 +301,11 @@ class LeaderDuties:
         return self._replication.behind_ms(peer) <= self._core.times.leader_fallback_ms
 
     # Divergence.
+
+    @property
+    def disputed_index(self) -> int:
+        """The entry at which hashes differ without a majority; 0 if there is none."""
+        return self._divergence.disputed_index
 
     def check_digest(self, peer: str, *, index: int, digest: bytes) -> None:
         """Compare a member's rolling hash with this node's; the minority is told to stop."""

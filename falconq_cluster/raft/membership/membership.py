@@ -37,6 +37,7 @@ class _Peer:
     wall_ms: int
     heard_all: bool
     is_disk_low: bool
+    is_repairing: bool
 
 
 @dataclass(slots=True)
@@ -94,6 +95,8 @@ class Membership:
         self.obstacles = Obstacles(now_ms)
         self.is_disk_low = False
         """Whether this node has no room for new messages."""
+        self.is_repairing: Callable[[], bool] = lambda: False
+        """Whether this node's store is damaged (P27)."""
         self._peers: dict[str, _Peer] = {}
         self._known: _Roster | None = None
         """None after a report or a proposal."""
@@ -179,6 +182,7 @@ class Membership:
             wall_ms=report.wall_ms,
             heard_all=heard_all,
             is_disk_low=isinstance(report, Status) and report.is_disk_low,
+            is_repairing=isinstance(report, Status) and report.is_repairing,
         )
 
     def lost(self, peer: str) -> None:
@@ -193,6 +197,14 @@ class Membership:
             return self.is_disk_low
         peer = self._peers.get(member)
         return None if peer is None else peer.is_disk_low
+
+    def is_intact(self, peer: str) -> bool:
+        """Whether the peer counts, and has not said that its store is damaged."""
+        return self.counts(peer) and not self._peers[peer].is_repairing
+
+    def repairing_peers(self) -> list[str]:
+        """The connected members that have said that their stores are damaged."""
+        return sorted(name for name, peer in self._peers.items() if peer.is_repairing)
 
     def disks_low(self) -> list[str]:
         """Members without room for new messages, if those that are known to have room are no majority.
@@ -353,6 +365,7 @@ class Membership:
             is_disk_low=self.is_disk_low,
             retired=own.retired,
             changes=own.changes,
+            is_repairing=self.is_repairing(),
         )
 
     def hello(self, wall_ms: int, log_time_ms: int = 0, elapsed_ms: int = 0, elapsed_term: int = 0) -> Hello:

@@ -22,8 +22,12 @@ from falconq_cluster.storage.store import Change, Store
 class IncomingStore:
     """An empty store next to the one in use."""
 
-    def __init__(self, replica: Replica, background: DiskWorker, fatal: Callable[[StopProcess], None]) -> None:
+    def __init__(
+        self, replica: Replica, background: DiskWorker, fatal: Callable[[StopProcess], None], *, is_trial: bool = False
+    ) -> None:
         """Request its opening; `fatal` gets errors for as long as the store is wanted."""
+        self.is_trial = is_trial
+        """Whether nothing is stored, because the pull only has to show that the source can read its data (P27)."""
         self._replica = replica
         self._background = background
         self._fatal = fatal
@@ -75,7 +79,7 @@ class IncomingStore:
 
     def _do(self, work: Callable[[], None], then: Callable[[], None]) -> None:
         def step() -> None:
-            if self._is_wanted:
+            if self._is_wanted and not self.is_trial:
                 work()
 
         def done(error: BaseException | None) -> None:

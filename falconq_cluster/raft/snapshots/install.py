@@ -25,6 +25,7 @@ from falconq_cluster.raft.frames import (
     SnapshotOffer,
 )
 from falconq_cluster.raft.ports import DiskWorker
+from falconq_cluster.raft.repair.repair import StoreRepair
 from falconq_cluster.raft.snapshots.incoming import IncomingStore
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END, Frozen, SnapshotPull, SnapshotPuller, SnapshotServer
 from falconq_cluster.raft.snapshots.witnesses import Witnesses
@@ -81,11 +82,14 @@ class SnapshotInstall:
             chunk_bytes=core.times.snapshot_chunk_bytes,
         )
         self.puller = SnapshotPuller(
-            incoming_store=lambda: IncomingStore(core.replica, _Guarded(background, guarded), fatal),
+            incoming_store=lambda: IncomingStore(
+                core.replica, _Guarded(background, guarded), fatal, is_trial=self.repair.needs_room
+            ),
             send_bulk=core.network.send_bulk,
             now_ms=core.clock.monotonic_ms,
-            whole=lambda pull: pull.store.finish(lambda: self._ask_witnesses(pull)),
+            whole=self._received,
         )
+        self.repair = StoreRepair(core, self.puller, _Guarded(background, guarded))
 
     @property
     def is_installing(self) -> bool:
@@ -113,6 +117,8 @@ class SnapshotInstall:
             self.server.close()
         self.server.close_idle()
         self.puller.check_idle()
+        if self._switching is None:
+            self.repair.beat()
         self._cut_large_journal()
 
     def _cut_large_journal(self) -> None:
@@ -148,7 +154,7 @@ class SnapshotInstall:
     def _freeze(self) -> Frozen | None:
         """The current state; None unless this node leads, since a follower's snapshot would not be installed."""
         replica = self._core.replica
-        if not self._core.library.leads:
+        if not self._core.library.leads or replica.damaged is not None:
             return None
         self._core.counters.snapshots_served += 1
         return Frozen(
@@ -176,6 +182,12 @@ class SnapshotInstall:
         if self.puller.pull is None:
             core.log("snapshot_pull_started", source=peer, term=frame.term, index=frame.index)
         self.puller.start(source=peer, term=frame.term)
+
+    def _received(self, pull: SnapshotPull) -> None:
+        if pull.store.is_trial:
+            self.repair.trial_received(pull)
+        else:
+            pull.store.finish(lambda: self._ask_witnesses(pull))
 
     def _ask_witnesses(self, pull: SnapshotPull) -> None:
         core = self._core
@@ -215,24 +227,30 @@ class SnapshotInstall:
         self._exclusive(self._switch_work(pull), lambda: self._switched(pull))
 
     def _switch_work(self, pull: SnapshotPull) -> Callable[[], None]:
-        job = self._core.replica.switch_job()
+        replica = self._core.replica
+        steps = [replica.switch_job(), replica.checkpoint_job(pull.store.machine)]
+        if replica.damaged is not None:
+            steps = replica.damaged.replacing(steps)
         self._is_pointer_moved = False
 
         def work() -> None:
             if self.may_install(pull):
                 self._is_pointer_moved = True
-                job()
+                for step in steps:
+                    step()
 
         return work
 
     def may_install(self, pull: SnapshotPull) -> bool:
         """Whether the snapshot is newer than the applied state, and its term and leader are still current.
 
-        Otherwise it could erase entries that were acknowledged meanwhile (S22).
+        Otherwise it could erase entries that were acknowledged meanwhile (S22). Under repair, the journal holds the
+        checkpoint's entry and all later ones, so a snapshot of exactly that entry is enough (P27).
         """
         core = self._core
         is_same_leader = core.library.term == pull.term and core.library.leader in (None, pull.source)
-        return pull.index > core.library.last_applied and is_same_leader and not core.library.leads
+        index_min = core.library.last_applied + (core.replica.damaged is None)
+        return pull.index >= index_min and is_same_leader and not core.library.leads
 
     def _switched(self, pull: SnapshotPull) -> None:
         core = self._core
@@ -243,6 +261,7 @@ class SnapshotInstall:
             return
         self.puller.pull = None
         self.server.close()  # It serves the old store.
+        damaged = core.replica.damaged
         remove_old = core.replica.switched(pull.store.store, pull.store.machine)
         if core.journal.term_at(pull.index) == pull.last_term:
             core.journal.cut_front(pull.index)
@@ -253,6 +272,9 @@ class SnapshotInstall:
         core.log("snapshot_installed", source=pull.source, index=pull.index, term=pull.last_term)
         core.promise(pull.source, SnapshotInstalled(pull.term, pull.index))
         self._submit(remove_old, self._old_removed)
+        if damaged is not None:
+            core.log("store_repaired", source=pull.source, finding=damaged.finding)
+            core.request_check()
         self._installed()
 
     def _old_removed(self, error: BaseException | None) -> None:

@@ -21,6 +21,7 @@ from falconq_cluster.machine.versions import LATEST_VERSION, require_readable
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import FILE_NAME, DiskIdentity, read_identity
 from falconq_cluster.raft.membership.logged_disks import changes_record
+from falconq_cluster.raft.repair.checkpoints import Checkpoints
 from falconq_cluster.raft.replica import Replica, refuse_gap
 from falconq_cluster.storage.files import FileSystem
 from falconq_cluster.storage.store import Store
@@ -73,6 +74,7 @@ class OfflineNode(msgspec.Struct, frozen=True):
 
     def write_cluster(self, row: ClusterRow) -> None:
         """Durably replace the record of the members."""
+        Checkpoints(self.files, self.data_dir).remove()  # A repair must not bring the old members back.
         self.replica.store.write([(keys.CLUSTER, encode_row(row))])
         self.replica.store.flush()
 

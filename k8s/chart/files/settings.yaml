@@ -46,6 +46,10 @@ flush_entries: {"expected": "a whole number of at least 1", "min": 1, "pattern":
 journal_bytes_max: {"expected": "a whole number of at least 1048576, or a size with a unit", "min": 1048576, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}
 store_compression: {"expected": "true or false", "pattern": "true|false|yes|no|on|off|[tfyn01]"}
 store_open_tables_max: {"expected": "a whole number from 64 to 990", "min": 64, "max": 990, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
+store_check_interval_ms: {"expected": "a whole number of at least 0, or a duration with a unit", "min": 0, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
+store_check_bytes_per_s: {"expected": "a whole number of at least 65536, or a size with a unit", "min": 65536, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}
+store_repair: {"expected": "true or false", "pattern": "true|false|yes|no|on|off|[tfyn01]"}
+store_repair_interval_ms: {"expected": "a whole number of at least 0, or a duration with a unit", "min": 0, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 disk_low_bytes: {"expected": "a whole number of at least 0, or a size with a unit", "min": 0, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}
 leader_fallback_ms: {"expected": "a whole number of at least 200, or a duration with a unit", "min": 200, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 snapshot_chunk_bytes: {"expected": "a whole number from 4096 to 4194304, or a size with a unit", "min": 4096, "max": 4194304, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}

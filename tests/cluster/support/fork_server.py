@@ -97,6 +97,7 @@ def main() -> None:
     os.environ.clear()
     os.environ.update(environment)
     sys.argv[1:] = arguments
+    sys.orig_argv[1:] = ["-m", "falconq_cluster", *arguments]  # A node restarts itself with these.
     entry.main()
 
 

@@ -23,6 +23,7 @@ from tests.sim.ablations import (
     ordering,
     relay,
     releases,
+    repair,
     retention,
     schedules,
     snapshots,
@@ -94,6 +95,84 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "P1": Ablation("the journal is compacted before the store is flushed", disk.compacts_before_flushing, 5),
     "P2": Ablation("entries count as synced while their sync still runs", disk.counts_a_running_sync, 20),
+    "P26": Ablation(
+        "nothing looks for damage in unread data", repair.never_checks, 0, "a_store_is_damaged_twice_in_a_day"
+    ),
+    "P26-bug": Ablation(
+        "a diverged node does not check its store", repair.blames_a_bug_at_once, 0, "damage_makes_a_replica_diverge"
+    ),
+    "P26-dispute": Ablation(
+        "members whose hashes differ without a majority wait for ever",
+        repair.checks_nothing_in_a_dispute,
+        0,
+        "damage_makes_a_replica_diverge",
+    ),
+    "P27-checkpoint": Ablation(
+        "the checkpoint falls behind the journal", repair.writes_no_checkpoint, 0, "a_store_is_damaged_twice_in_a_day"
+    ),
+    "P27-note": Ablation(
+        "a start opens a store that is known to be damaged",
+        repair.ignores_the_note,
+        0,
+        "a_store_is_damaged_twice_in_a_day",
+    ),
+    "P27-again": Ablation(
+        "a failing disk is repaired without end", repair.repairs_again_and_again, 0, "a_store_is_damaged_twice_in_a_day"
+    ),
+    "P27-apply": Ablation(
+        "a node applies entries without its store",
+        repair.applies_without_a_store,
+        0,
+        "a_store_is_damaged_twice_in_a_day",
+    ),
+    "P27-source": Ablation(
+        "a leader without a store counts as a source of snapshots",
+        repair.serves_a_snapshot_without_a_store,
+        0,
+        "a_damaged_leader_serves_no_snapshot",
+    ),
+    "P27-older": Ablation(
+        "a repair installs a snapshot from before the journal",
+        repair.installs_an_older_snapshot,
+        0,
+        "a_repair_refuses_an_older_snapshot",
+    ),
+    "P27-lead": Ablation(
+        "a damaged member keeps its entries to itself",
+        repair.never_passes_entries_on,
+        0,
+        "a_damaged_leader_and_an_empty_disk",
+    ),
+    "P27-need": Ablation(
+        "a damaged member campaigns although nobody can take over",
+        repair.campaigns_without_need,
+        0,
+        "all_stores_are_damaged",
+    ),
+    "P27-handover": Ablation(
+        "a damaged member goes on leading", repair.keeps_leading, 0, "a_damaged_leader_and_an_empty_disk"
+    ),
+    "P27-keep": Ablation(
+        "a damaged store is deleted before it is replaced", repair.deletes_at_the_start, 0, "all_stores_are_damaged"
+    ),
+    "P27-majority": Ablation(
+        "a damaged store is deleted while another member is down",
+        repair.deletes_without_a_majority,
+        0,
+        "a_damaged_store_without_room",
+    ),
+    "P27-trial": Ablation(
+        "a damaged store is deleted before the leader has read its own",
+        repair.deletes_without_a_trial,
+        0,
+        "a_damaged_store_without_room",
+    ),
+    "P26-removed": Ablation(
+        "a segment that was reused during its check counts as damaged",
+        repair.trusts_verdicts_on_removed_segments,
+        10,
+        kinds=("store_damage",),
+    ),
     "P4": Ablation(
         "acknowledgements of an unregistered disk count",
         members.counts_acknowledgements_of_learners,

@@ -14,6 +14,7 @@ from tests.sim.faults.clocks import AllClocks
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.mistakes import OperatorMistakes
 from tests.sim.faults.releases import Releases
+from tests.sim.faults.stores import StoreFaults
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.time import US_PER_MS, US_PER_S
 
@@ -44,6 +45,7 @@ class Nemesis:
         self._is_over = False
         self._mistakes = OperatorMistakes(cluster, self._may_lose, self._any)
         self._releases = Releases(cluster)
+        self.stores = StoreFaults(cluster, leader)
 
     def start(self) -> None:
         """Schedules the first fault of each kind. A wrong clock is wrong from the beginning."""
@@ -98,7 +100,7 @@ class Nemesis:
 
     def inject(self, fault: str) -> None:
         """Injects one fault of this kind now, if that is possible."""
-        places = (self._mistakes, self._releases, self.member_changes, self._all_clocks)
+        places = (self._mistakes, self._releases, self.member_changes, self._all_clocks, self.stores)
         action: Callable[[], object] = getattr(self, f"_{fault}", None) or next(
             getattr(place, fault) for place in places if hasattr(place, fault)
         )

@@ -17,6 +17,7 @@ from typing import Protocol
 
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION
+from falconq_cluster.node.damage import RestartProcess
 from falconq_cluster.storage.store import StoreClosedError
 from tests.sim.profiles import Profile
 from tests.sim.world.disk import SimDisk, SimFileSystem
@@ -52,6 +53,10 @@ class Host:
     """While this is set, the node is not restarted. The fault that set it also clears it."""
     is_damaged: bool = False
     """Bits on the disk were flipped. The node may refuse to start, and its disk is then wiped."""
+    has_store_damage: bool = False
+    """A store on this host has been damaged. The node may restart itself in order to repair it."""
+    may_refuse_repair: bool = False
+    """The rules forbid a repair, so the node may exit, and then stays down."""
     disk_trouble_until_us: int = 0
     """Until this time, the node may exit because of disk errors."""
     is_lossy: bool = False
@@ -258,6 +263,10 @@ class SimCluster:
             self._remove_process(host, process, is_power_loss=False)
             self.wipe(host)
             return
+        if isinstance(error, CorruptionError) and host.may_refuse_repair:
+            self.counts.refusals_to_start += 1
+            self._remove_process(host, process, is_power_loss=False)
+            return
         if isinstance(error, OSError) and self._has_disk_trouble(host):
             self._stopped_for_disk(host, process)
             return
@@ -266,6 +275,10 @@ class SimCluster:
 
     def _handle_exit(self, host: Host, process: Process, reason: StopProcess) -> None:
         self.world.note(host.name, "stops itself", reason.reason)
+        if host.has_store_damage and (isinstance(reason, RestartProcess) or host.may_refuse_repair):
+            self._remove_process(host, process, is_power_loss=False)
+            self.restart_later(host, self.world.random.randrange(US_PER_S))
+            return
         if reason.exit_code == EXIT_DISK and self._has_disk_trouble(host):
             self._stopped_for_disk(host, process)
             return

@@ -29,12 +29,22 @@ class FileNode:
         """The markers that were synced while the file had no durable directory entry."""
 
 
+@dataclass(frozen=True, slots=True)
+class StoreDamage:
+    """A damaged place in a store. The background check finds every kind."""
+
+    key: bytes | None = None
+    """The reads that reach this key fail."""
+    is_at_open: bool = False
+
+
 class StoreImage:
     """A key-value store on the disk: its visible state, and an undo log of the unflushed batches."""
 
-    __slots__ = ("data", "flushed_markers", "keys", "undo")
+    __slots__ = ("damage", "data", "flushed_markers", "keys", "undo")
 
     def __init__(self) -> None:
+        self.damage: StoreDamage | None = None
         self.data: dict[bytes, bytes] = {}
         self.keys: list[bytes] = []
         """The keys of `data`, sorted."""

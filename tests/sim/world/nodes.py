@@ -19,10 +19,13 @@ from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
 from falconq_cluster.broker.upkeep.retention import RetentionSweep
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.operations import topics
+from falconq_cluster.node.damage import RepairLimits
+from falconq_cluster.node.data_check import CheckLimits
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.ports import PeerEvents
+from falconq_cluster.storage.store import StoreDamageError
 from tests.costs import STEP_COST_MAX
 from tests.sim.models.invariants import Position
 from tests.sim.profiles import Profile
@@ -129,6 +132,10 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
             fields["traceback"] = traceback.format_exc()
         world.note(host.name, event, " ".join(f"{name}={value}" for name, value in fields.items()))
 
+    def store_failed(error: StoreDamageError) -> None:
+        if isinstance(host.node, RunningNode):  # The start reports damage by itself.
+            host.node.node.store_failed(error)
+
     node = Node(
         NodeSettings(
             node_id=host.name,
@@ -145,6 +152,8 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
             ),
             broker=BrokerLimits(capacity=_capacity(profile, host)),
             machine=profile.machine_limits,
+            check=CheckLimits(profile.check_interval_ms),
+            repair=RepairLimits(store_repair_interval_ms=profile.repair_interval_ms),
             journal_segment_bytes=profile.segment_bytes,
             journal_cache_bytes=JOURNAL_CACHE_BYTES,
             reads_version=host.reads_version,
@@ -154,7 +163,7 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
             files=files,
             disk=SimDiskWorker(world, process, host.speed),
             background=SimDiskWorker(world, process, host.speed),
-            open_store=lambda path: SimStore(process, host.disk, files, path),
+            open_store=lambda path: SimStore(process, host.disk, files, path, store_failed),
             rng=Random(world.random.getrandbits(64)),
             make_network=make_network,
             on_fatal=cluster.fatal(host, process),

@@ -2,16 +2,16 @@
 
 Batches are atomic. A crash keeps a prefix of them that includes every flushed batch (rule P1 of
 docs/internals/protocol.md). A snapshot is a full copy, because simulated states are small. Using a retired or closed
-store raises an error.
+store raises an error, and so does a read of its process that reaches a damaged key.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from falconq_cluster.storage.store import Change, StoreClosedError
+from falconq_cluster.storage.store import Change, StoreClosedError, StoreDamageError
 from tests.sim.world.disk import MARKER_DELIMITER, SimDisk, SimFileSystem, markers_in
 from tests.sim.world.disk_tree import StoreImage
 from tests.sim.world.time import Process
@@ -20,11 +20,16 @@ from tests.sim.world.time import Process
 class _Reads:
     """The read methods that a store and its snapshots share."""
 
+    _image: StoreImage
     _data: dict[bytes, bytes]
     _keys: list[bytes]
     is_retired = False
     read_count = 0
     """The rows that were read, and the seeks."""
+
+    def meet(self, key: bytes) -> None:
+        """Raises StoreDamageError if the key is damaged."""
+        raise NotImplementedError
 
     def check_open(self) -> None:
         """Raises StoreClosedError if the store or snapshot is retired."""
@@ -34,6 +39,8 @@ class _Reads:
     def get(self, key: bytes) -> bytes | None:
         self.check_open()
         self.read_count += 1
+        if self._image.damage is not None:
+            self.meet(key)
         return self._data.get(key)
 
     def scan_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
@@ -52,18 +59,23 @@ class _Reads:
         self.read_count += 1
         for each in found:
             self.read_count += 1
+            if self._image.damage is not None:
+                self.meet(each[0] if isinstance(each, tuple) else each)
             yield each
 
 
 class SimSnapshot(_Reads):
-    def __init__(self, data: dict[bytes, bytes], keys: list[bytes]) -> None:
-        self._data = data
-        self._keys = keys
+    def __init__(self, image: StoreImage, meet: Callable[[bytes], None]) -> None:
+        self._image = image
+        self._data = dict(image.data)
+        self._keys = list(image.keys)
+        self.meet = meet
 
     def _steps(self, found: list[Any]) -> Iterator[Any]:
         """Checks at every step, because a scan of a snapshot spans many events and may outlive the store."""
         for each in found:
             self.check_open()
+            self.meet(each[0] if isinstance(each, tuple) else each)
             yield each
 
     def close(self) -> None:
@@ -73,7 +85,14 @@ class SimSnapshot(_Reads):
 class SimStore(_Reads):
     """One process's handle on a store."""
 
-    def __init__(self, process: Process, disk: SimDisk, files: SimFileSystem, path: str) -> None:
+    def __init__(
+        self,
+        process: Process,
+        disk: SimDisk,
+        files: SimFileSystem,
+        path: str,
+        on_trouble: Callable[[StoreDamageError], None] = lambda _error: None,
+    ) -> None:
         directory = files.directory(path)
         if directory.store is None:
             directory.store = StoreImage()
@@ -84,6 +103,26 @@ class SimStore(_Reads):
         self._disk = disk
         self._is_closed = False
         self._snapshots: list[SimSnapshot] = []
+        self._path = path
+        self._on_trouble = on_trouble
+        if self._image.damage is not None and self._image.damage.is_at_open:
+            raise StoreDamageError(path, "it can't be opened")
+
+    def meet(self, key: bytes) -> None:
+        damage, process = self._image.damage, self._process
+        if damage is not None and damage.key == key and process.world.current is process:
+            error = StoreDamageError(self._path, "a row can't be read")
+            self._on_trouble(error)
+            process.touch("read of damage")
+            raise error
+
+    def check(self) -> Iterator[int]:
+        for _ in range(2):
+            self._process.touch("store check")
+            self._check_not_closed()
+            yield 100_000
+        if self._image.damage is not None:
+            raise StoreDamageError(self._path, "the check has found it")
 
     def _check_not_closed(self) -> None:
         if self._is_closed:
@@ -127,11 +166,14 @@ class SimStore(_Reads):
         self._process.touch("store snapshot")
         self.check_open()
         self._snapshots = [each for each in self._snapshots if not each.is_retired]
-        self._snapshots.append(SimSnapshot(dict(self._data), list(self._keys)))
+        self._snapshots.append(SimSnapshot(self._image, self.meet))
         return self._snapshots[-1]
 
     def approximate_bytes(self, start: bytes, stop: bytes) -> int:
-        return sum(len(key) + len(self._data[key]) for key in self.scan_keys(start, stop))
+        self.check_open()
+        keys = self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, stop)]
+        self.read_count += 1 + len(keys)
+        return sum(len(key) + len(self._data[key]) for key in keys)
 
     @property
     def has_snapshots(self) -> bool:

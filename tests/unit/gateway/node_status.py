@@ -90,6 +90,9 @@ class SetStatus:
         del deadline_ms
         self.asked_for.append((name, address, replaced))
 
+    def check_data(self) -> None:
+        """This node has no data."""
+
     async def reset_clock(self, *, deadline_ms: int) -> None:
         del deadline_ms
 

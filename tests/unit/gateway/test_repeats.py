@@ -53,6 +53,7 @@ REPEATS = [
     (Sent("POST", f"{TOPIC}/consumers/c/ack", {"ack": ["LEASE"]}), "lease_lost"),
     (Sent("POST", "/v1/cluster/leader", {"to": "n3"}), SAME),
     (Sent("POST", "/v1/cluster/clock:reset"), SAME),
+    (Sent("POST", "/v1/cluster/data:check"), SAME),
     (Sent("POST", "/v1/cluster/members", {"id": "n4", "address": "10.0.0.4:7000"}), SAME),
     (Sent("DELETE", "/v1/cluster/members/n3"), SAME),
     (Sent("POST", "/v1/tokens", {"name": "a", "roles": ["publish"]}), "already_exists"),

@@ -68,27 +68,27 @@ class HandStore(MemoryStore):
     def is_behind(self) -> bool:
         return self.merges_wait
 
-    def check(self, *, is_over: bool) -> None:
+    def _refuse(self, *, is_over: bool) -> None:
         if is_over:
             raise StoreClosedError("this store is retired or closed")
 
     def get(self, key: bytes) -> bytes | None:
-        self.check(is_over=self.is_retired)
+        self._refuse(is_over=self.is_retired)
         return super().get(key)
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        self.check(is_over=self.is_retired)
+        self._refuse(is_over=self.is_retired)
         return super().scan(start, stop, reverse=reverse)
 
     def write(self, changes: Sequence[Change]) -> None:
-        self.check(is_over=self.is_retired)
+        self._refuse(is_over=self.is_retired)
         super().write(changes)
 
     def flush(self) -> None:
-        self.check(is_over=self.is_closed)
+        self._refuse(is_over=self.is_closed)
 
     def compact(self, start: bytes, stop: bytes) -> None:
-        self.check(is_over=self.is_closed)
+        self._refuse(is_over=self.is_closed)
 
     def retire(self) -> None:
         self.is_retired = True

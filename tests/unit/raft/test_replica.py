@@ -105,8 +105,11 @@ def test_a_pointer_that_names_no_store_refuses_to_start():
 
 
 @pytest.mark.rule("S7")
-def test_a_store_that_is_not_readable_refuses_to_start(bench: Bench):
+def test_a_store_that_is_not_readable_is_repaired_or_without_a_checkpoint_refuses_to_start(bench: Bench):
     bench.files.stores[f"{STORE}/0"].write([(keys.META, b"\x01not a row")])
+    bench.restart()
+    assert bench.node.raft.is_repairing
+    bench.files.remove_file(f"{DATA_DIR}/checkpoint")
     with pytest.raises(CorruptionError):
         bench.restart()
 

@@ -8,7 +8,7 @@ import { href } from "./route.js";
 import { store } from "./store.js";
 import { badge, card, columns, empty, facts, link, muted, nameLink, pageTitle, table, tile, tiles, time } from "./widgets.js";
 
-const BAD_EVENT = /_(lost|low|given_up|differ|begun|stepped_down)$/;
+const BAD_EVENT = /_(lost|low|given_up|differ|begun|stepped_down|repair_started)$/;
 const EVENTS_SHOWN = 50;
 const ELECTIONS_SHOWN = 20;
 const LOG_SPAN_MIN = 2000; // Reports are up to a second apart, which must not look like lag.
@@ -25,6 +25,7 @@ export function problems() {
     !cluster.leader && "There is no leader. Writes are refused until one is elected.",
     gone.length && `${cluster.node} can't reach ${gone.join(" and ")}.${isLastMajority ? " One more failure may stop all writes." : ""}`,
     ...cluster.nodes.map((node) => node.diskLow && `The disk of ${node.id} is low. Publishing stops unless a majority of the nodes has room.`),
+    ...cluster.nodes.map((node) => currentReport(node)?.check?.repairing && `The store of ${node.id} is damaged, and is being repaired from the other nodes.`),
     ...cluster.reasons.map((reason) => `${cluster.node} is not ready: ${reason}.`),
   ].filter(Boolean);
 }
@@ -151,6 +152,12 @@ export const nodePage = {
   },
 };
 
+function lastCheck(check) {
+  if (!check) return "–";
+  const last = check.checkedAt ? dateTime(check.checkedAt) : "Never";
+  return check.percent === null ? last : `${last}; the next one is at ${check.percent}%`;
+}
+
 function nodeReport(member) {
   const { report } = member;
   const notes = member.connected
@@ -170,6 +177,8 @@ function nodeReport(member) {
     ["Applied", exact(report.appliedIndex)],
     ["Journal", bytes(report.journalBytes)],
     ["Disk", `${bytes(report.disk.freeBytes)} free of ${bytes(report.disk.sizeBytes)}`],
+    ["Last check", lastCheck(report.check)],
+    ["Last repair", report.check?.repairedAt ? dateTime(report.check.repairedAt) : "–"],
   ];
   return [
     notes.map((text) => make("p", { class: "notice warn" }, text)),

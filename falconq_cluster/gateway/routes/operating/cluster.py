@@ -1,4 +1,4 @@
-"""Operator routes: probes, cluster status, change of leader, reset of the clock, metrics and backup.
+"""Operator routes: probes, cluster status, change of leader, reset of the clock, check of the data, metrics and backup.
 
 Status and probes respond at once from what the node knows, even if it is overloaded or has no leader. A change of
 leader responds when it has happened or timed out.
@@ -194,6 +194,19 @@ RESET_CLOCK = HttpOperation(
     replies=(HttpReply(text="Log time is not ahead; the cluster as seen by this node.", body=ClusterAnswer),),
     problems=("precondition_failed", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
 )
+CHECK = HttpOperation(
+    id="checkData",
+    scope=Scope.SHARD,
+    summary="Start a check of the members' stored data",
+    tag="Operations",
+    role=Role.ADMIN,
+    text=(
+        "Each connected member reads its store and journal in the background, and repairs a damaged store. "
+        "`report.check` of each member in `/v1/cluster` shows the progress. Releases before 0.5.0 don't take part."
+    ),
+    replies=(HttpReply(text="The checks are starting; the cluster as seen by this node.", body=ClusterAnswer),),
+    problems=("bad_request", "request_timeout", "body_too_large"),
+)
 OPEN_METRICS = "application/openmetrics-text"
 ACCEPT_METRICS = Text(name="Accept", text=f"`{OPEN_METRICS}` for the format that has exemplars.")
 METRICS = HttpOperation(
@@ -227,6 +240,7 @@ class ClusterRoutes(Routes):
             Route(READ, "/v1/cluster", self.cluster, CLUSTER),
             Route(("POST",), "/v1/cluster/leader", self.move_leader, MOVE),
             Route(("POST",), "/v1/cluster/clock:reset", self.reset_clock, RESET_CLOCK),
+            Route(("POST",), "/v1/cluster/data:check", self.check_data, CHECK),
             Route(READ, "/metrics", self.scrape, METRICS),
         ]
 
@@ -264,6 +278,12 @@ class ClusterRoutes(Routes):
         await refuse_body(request)
         await self._confirm_token(request)
         await self._node.reset_clock(deadline_ms=request.deadline_ms)
+        return Response(encode(self._node.status()))
+
+    async def check_data(self, request: Request) -> Response:
+        await refuse_body(request)
+        await self._confirm_token(request)
+        self._node.check_data()
         return Response(encode(self._node.status()))
 
     async def scrape(self, request: Request) -> Response:

@@ -99,6 +99,23 @@ spec:
             summary: At this pace the disk of {{ $labels.instance }} is full within four hours.
             description: Free space is below 40 % and shrinks by the hour.
             runbook: Act now as for FalconQDiskLow, and slow down publishers if you can.
+        - alert: FalconQStoreDamaged
+          expr: falconq_store_is_repairing == 1 or time() - falconq_store_repaired_timestamp_seconds < 3600 and falconq_store_repaired_timestamp_seconds > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.instance }} has found its store damaged."
+            description: It is repairing the store from the other members, or has done so within the last hour. If damage comes back within a day, the node stops.
+            runbook: Look at the kernel's log and the disk's health, and plan to replace the disk. If the node is not ready, its /readyz says what the repair waits for; keep its data until then.
+        - alert: FalconQStoreNotChecked
+          expr: falconq_store_check_overdue_seconds > 86400
+          for: 1h
+          labels:
+            severity: warning
+          annotations:
+            summary: The check of the data of {{ $labels.instance }} is more than a day late.
+            description: Damage in data that nobody reads stays unnoticed, so there may be fewer intact copies than members.
+            runbook: See its progress in falconq cluster status. Raise store_check_bytes_per_s if a pass takes too long; a restart begins it again. Look for store_check_failed in the log.
         - alert: FalconQLogTimeDiffers
           expr: abs(falconq_raft_log_time_skew_seconds) > 5
           for: 2m

@@ -1,0 +1,1 @@
+"""The repair of a damaged store from the other members (P27)."""

@@ -1,0 +1,51 @@
+"""The files of a store that is being repaired, which may be the last copy of something until that is done (P27)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+
+from falconq_cluster.raft.repair.checkpoints import Checkpoint
+from falconq_cluster.raft.repair.notes import DamageNote, DamageNotes
+from falconq_cluster.storage.files import FileSystem
+
+Step = Callable[[], None]
+
+
+@dataclass(slots=True)
+class DamagedStore:
+    """Its methods and their steps block, and may raise OSError."""
+
+    files: FileSystem
+    notes: DamageNotes
+    finding: str
+    generation: int
+    checkpoint: Checkpoint
+    wall_ms: Callable[[], int]
+    has_room: bool = True
+    """Whether the disk can hold a snapshot beside it."""
+
+    def measure(self, spare_bytes: int) -> None:
+        """Decides `has_room`, assuming that the snapshot will be as large as this store."""
+        path, size = self.notes.store_path(self.generation), 0
+        for name in self.files.list_directory(path):
+            with closing(self.files.open_file(f"{path}/{name}")) as file:
+                size += file.size()
+        self.has_room = size <= max(0, spare_bytes)
+
+    def replacing(self, switch: Sequence[Step]) -> list[Step]:
+        """The steps that make a snapshot the current store, with those that end the repair."""
+        return [self._note, *switch, lambda: self.notes.finish(self.finding, self.generation, self.wall_ms())]
+
+    def delete(self) -> None:
+        """Empties the store's directory."""
+        path = self.notes.store_path(self.generation)
+        self._note()
+        self.files.remove_tree(path)
+        self.files.make_directory(path)
+
+    def _note(self) -> None:
+        """Damage that a start finds has no note so far: if its cause goes away, the next start can use the store."""
+        if self.notes.read() != (note := DamageNote(self.finding, self.generation)):
+            self.notes.write(note)

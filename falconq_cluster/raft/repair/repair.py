@@ -1,0 +1,73 @@
+"""Fetches the snapshot that replaces a damaged store (P27).
+
+A leader serves its snapshot to any member that asks, so this also works under a leader of an earlier release. The node
+goes on taking entries meanwhile, because the leader may need it for a majority.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.raft.core import Core
+from falconq_cluster.raft.ports import DiskWorker
+from falconq_cluster.raft.snapshots.transfer import SnapshotPull, SnapshotPuller
+from falconq_cluster.storage.disk_errors import stop_for
+
+RETRY_MS = 1000
+
+
+class StoreRepair:
+    """Starts the pulls of a node under repair; `SnapshotInstall` installs them like any other."""
+
+    def __init__(self, core: Core, puller: SnapshotPuller, background: DiskWorker) -> None:
+        self._core = core
+        self._puller = puller
+        self._background = background
+        self._next_ms = 0
+
+    @property
+    def needs_room(self) -> bool:
+        """Whether the damaged store has to be deleted before a snapshot can be stored."""
+        damaged = self._core.replica.damaged
+        return damaged is not None and not damaged.has_room
+
+    def explain(self) -> list[str]:
+        """Why the repair keeps this node from serving, and what it waits for."""
+        if self._core.replica.damaged is None:
+            return []
+        if self._puller.pull is not None:
+            return ["its store is damaged, and is being copied from the leader"]
+        if self.needs_room and not self._are_others_enough():
+            return ["its store is damaged, and the disk has no room for two: enlarge it, or start the other members"]
+        return ["its store is damaged, and the repair waits for a leader with an intact one"]
+
+    def beat(self) -> None:
+        """Starts a pull if one is needed, and as a leader opens the way for those of others."""
+        core = self._core
+        if core.library.leads:
+            for peer in core.membership.repairing_peers():
+                core.network.open_bulk(peer)  # The peer may be unable to dial this node.
+        leader, now = core.library.leader, core.clock.monotonic_ms()
+        if core.replica.damaged is None or leader is None or now < self._next_ms:
+            return
+        if not core.membership.is_intact(leader) or not core.election.hears_live_leader():
+            return
+        if self.needs_room and not self._are_others_enough():
+            return
+        self._next_ms = now + RETRY_MS
+        self._puller.start(source=leader, term=core.library.term)
+
+    def trial_received(self, pull: SnapshotPull) -> None:
+        """The source has read its whole store. So the damaged one may go, if that snapshot could have replaced it."""
+        core, damaged = self._core, self._core.replica.damaged
+        self._puller.give_up()
+        if damaged is not None and pull.index >= damaged.checkpoint.index and self._are_others_enough():
+            damaged.has_room = True  # The next pull waits for the same worker.
+            self._background.submit([damaged.delete], self._deleted)
+            core.log("damaged_store_deleted", source=pull.source)
+
+    def _deleted(self, error: BaseException | None) -> None:
+        if error is not None:
+            raise stop_for("the damaged store could not be deleted", error)
+
+    def _are_others_enough(self) -> bool:
+        membership = self._core.membership
+        return 2 * sum(map(membership.is_intact, membership.others)) > len(membership.voters)

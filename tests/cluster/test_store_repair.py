@@ -1,0 +1,132 @@
+"""Real members find damage in their stores and repair it from each other, without a supervisor or a person.
+
+The bits are flipped in old messages that no client reads, so that no test depends on how soon the check comes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import pytest
+
+from falconq_cluster.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
+from tests.cluster.support.harness import Cluster
+from tests.cluster.support.operated_shards import invoke, sharded
+from tests.cluster.support.processes import Node
+from tests.cluster.support.releases import earlier_release
+from tests.cluster.support.shard_load import SETTINGS, judged
+from tests.cluster.support.waiting import until
+from tests.history import RELEASE_0_4_0
+from tests.table_damage import PARTS, flip_in
+
+pytestmark = pytest.mark.slow
+
+FAST = {"store_check_bytes_per_s": 1 << 30}
+MESSAGES = 400
+
+
+async def store_old_messages(cluster: Cluster, *names: str) -> None:
+    """These members restart, which puts the messages into a table."""
+    messages = [{"message": os.urandom(3_000).hex()} for _ in range(MESSAGES // 4)]
+    for _ in range(4):
+        url = f"{cluster['n1'].url}/v1/topics/f0.old/messages:batch"
+        assert (await cluster.http.call("POST", url, json=messages)).status == 200
+    await cluster.converge()
+    for name in names:
+        assert await asyncio.to_thread(cluster[name].terminate) == 0
+        cluster.start(name)
+        await cluster.wait_ready()
+
+
+async def check_of(cluster: Cluster, node: Node) -> dict | None:
+    view = await cluster.view(node)
+    return view and next(each["report"]["check"] for each in view["nodes"] if each["id"] == node.name)
+
+
+async def wait_repaired(cluster: Cluster, node: Node, before: str | None = None) -> None:
+    async def is_repaired() -> bool:
+        assert node.is_running, node.log_tail()
+        check = await check_of(cluster, node)
+        return check is not None and check["repairedAt"] != before and check["percent"] is None
+
+    await until(f"{node.name} has repaired its store", is_repaired)
+    await cluster.wait_ready()
+
+
+async def test_each_member_repairs_its_data_index_and_filter_under_load(tmp_path, http):
+    with sharded(tmp_path, http, store_repair_interval_ms=0, **FAST, **SETTINGS) as shards:
+        await shards.form(3, 1)
+        cluster = shards["shard-0"]
+        await shards.place(f0="shard-0")
+        await store_old_messages(cluster, *cluster.members)
+        identities = [(node.data / "identity").read_bytes() for node in cluster.running]
+        async with judged(shards, {"f0": "shard-0"}) as load:
+            for turn, part in enumerate(PARTS):
+                for number, node in enumerate(cluster.running):
+                    if number == turn:
+                        await shards.insist("POST", "/v1/cluster/leader?shard=shard-0", {"to": node.name})
+                    await load.progress()
+                    before = (await check_of(cluster, node))["repairedAt"]
+                    with load.fault(f"a bit flips in the {part} of {node.name}"):
+                        table = flip_in(node.store, part)
+                        await shards.insist("POST", "/v1/cluster/data:check?shard=shard-0")
+                        await wait_repaired(cluster, node, before)
+                    assert (node.data / SET_ASIDE / table.name).exists()
+                    await load.progress()
+        assert [(node.data / "identity").read_bytes() for node in cluster.running] == identities
+        await cluster.compare_stores()
+
+
+@pytest.mark.rule("P27")
+async def test_a_damaged_leader_and_a_replaced_disk_heal_and_a_second_damage_stops_the_member(make_cluster):
+    cluster = make_cluster(journal_keep_entries=1, **FAST)
+    cluster.start()
+    await cluster.wait_ready()
+    await store_old_messages(cluster, *cluster.members)
+    damaged, (wiped, intact) = await cluster.leader(), await cluster.followers()
+    flip_in(damaged.store, "data")
+    wiped.kill()
+    wiped.wipe()
+    wiped.start()
+    await wait_repaired(cluster, damaged)  # The snapshot for the empty disk was the first reader.
+
+    flip_in(intact.store, "filter")
+    done = await invoke(["cluster", "check", "--url", wiped.url], 0)
+    assert f"{intact.name}: its store was damaged, and has been repaired" in done.stdout
+    assert f"{damaged.name}: intact" in done.stdout
+    status = (await invoke(["cluster", "status", "--url", wiped.url], 0)).stdout
+    assert f"{damaged.name} last repaired its store at" in status
+    assert "never" not in status
+    assert await cluster.metric(damaged, "falconq_store_repaired_timestamp_seconds") > 0
+    assert await cluster.metric(intact, "falconq_store_checked_timestamp_seconds") > 0
+    await cluster.wait_ready()
+    assert len(await cluster.read_all(damaged, "f0.old")) == MESSAGES
+
+    flip_in(damaged.store, "index")
+    await invoke(["cluster", "check", "--no-wait", "--url", intact.url], 0)
+    assert await asyncio.to_thread(damaged.wait) == 74
+    assert "the last repair was less than store_repair_interval_ms ago" in damaged.log_tail()
+    assert (damaged.data / DAMAGE_FILE).exists()
+
+
+async def test_a_member_that_lost_a_table_waits_for_a_leader_and_repairs_from_release_0_4_0(make_cluster, tmp_path):
+    cluster, old = make_cluster(), earlier_release(RELEASE_0_4_0, tmp_path)
+    node, others = cluster["n1"], [cluster["n2"], cluster["n3"]]
+    node.start()
+    for other in others:
+        other.start(**old.environment)
+    await cluster.wait_ready()
+    await store_old_messages(cluster)
+    await cluster.terminate_all()
+    max(node.store.glob("*.ldb"), key=lambda path: path.stat().st_size).unlink()
+    node.start()
+    assert "its store is damaged" in (await cluster.readiness(node)).body["reasons"][0]
+    for path in ("/v1/topics/f0.old", "/v1/topics"):
+        assert (await cluster.http.get(node, path)).status == 503
+    others[0].start(**old.environment)  # It needs the damaged member's vote.
+    await wait_repaired(cluster, node)
+    await cluster.converge()
+    assert len(await cluster.read_all(node, "f0.old")) == MESSAGES
+    refused = await invoke(["cluster", "check", "--no-wait", "--url", node.url], 69)
+    assert all(f"{other.name} was not checked" in refused.stderr for other in others)

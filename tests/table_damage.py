@@ -1,0 +1,34 @@
+"""Flips bits in the parts of LevelDB's tables."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from falconq_cluster.storage import tables
+
+PARTS = ("data", "index", "filter")
+
+
+def span_of(table: Path, part: str) -> range:
+    with table.open("rb") as file:
+        opened = tables._Table(file.fileno(), table.stat().st_size)
+        metaindex, index = opened.footer()
+        (filter_block,) = tables._handles(opened.contents(metaindex, "the metaindex"))
+    return range(*{"data": (0, filter_block[0]), "index": index, "filter": filter_block}[part])
+
+
+def flip(file: Path, position: int, bit: int = 4) -> None:
+    """Changes the file in place, so that a process that has mapped it sees the change."""
+    with file.open("r+b") as opened:
+        opened.seek(position)
+        byte = opened.read(1)[0]
+        opened.seek(position)
+        opened.write(bytes([byte ^ 1 << bit]))
+
+
+def flip_in(store: Path, part: str, share: float = 0.37) -> Path:
+    """Flips a bit this far into a part of the store's largest table, and returns the table."""
+    table = max(store.glob("*.ldb"), key=lambda path: path.stat().st_size)
+    span = span_of(table, part)
+    flip(table, span[int(share * len(span))])
+    return table
