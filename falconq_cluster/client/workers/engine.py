@@ -522,8 +522,8 @@ class Engine:
             del self._unfinished[lease_id]
             if job.ordering is not None:
                 following += self._following(job, is_done=error is None and lease_id in self._leases_of(job))
-            self.done_count += error is None
             if job.keeps_outcome and error is None and (completion := state.get("completion")) is not None:
+                self.done_count += 1
                 if completion.result_error is not None:
                     log.warning("Message %s of topic %s has succeeded, but %s", job.id, topic, completion.result_error)
                 self._leases_of(job).finish_with(completion)
@@ -535,6 +535,7 @@ class Engine:
         for name, lease_ids in acks.items():
             source = self._source if name is None else self._source._replace(topic=name)
             self._leases[source].acknowledge(source, lease_ids)
+            self.done_count += len(lease_ids)
         self._begin(following)
         self._gather()
 

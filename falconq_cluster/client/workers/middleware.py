@@ -100,42 +100,33 @@ class _Chain:
     def __init__(self, handler: Handle, middleware: Sequence[Around], *, takes_results: bool) -> None:
         self._handler, self._middleware, self._takes_results = handler, middleware, takes_results
 
-    def handle(self, message: Job) -> None:
-        results: list[object] = []
-        self._call(results, 0, message)
-        if results:
-            _check_started(
-                results,
-                "an async handler needs async decorators and middleware, and none may yield or return a generator",
-            )
-        if self._takes_results and message.keeps_outcome:
-            _keep_result(message, results)
-
-    async def handle_async(self, message: Job) -> None:
-        results: list[object] = []
-        await self._await(results, 0, message)
-        if results:
-            if any(map(_is_unstarted, results)):
-                await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
-            advice = "middleware must await handle(job), and no handler may yield or return a generator"
-            _check_started(results, advice)
-        if self._takes_results and message.keeps_outcome:
-            _keep_result(message, results)
-
-    def _call(self, results: list[object], layer: int, message: Job) -> Any:
+    def handle(self, message: Job, results: list[object] | None = None, layer: int = 0) -> Any:
+        """Calls a layer. The worker passes only the message, and that call checks the results of all layers."""
+        if results is None:
+            results = []
         try:
             if layer == len(self._middleware):
                 result = self._handler(message)
             else:
-                result = self._middleware[layer](message, partial(self._call, results, layer + 1))
+                result = self._middleware[layer](message, partial(self.handle, results=results, layer=layer + 1))
             if result is not None:
                 _add_result(results, result)
         except BaseException:
             _keep_context(message)
             raise
-        return result
+        if layer:
+            return result
+        if results:
+            advice = "an async handler needs async decorators and middleware, and none may yield or return a generator"
+            _check_started(results, advice)
+        if self._takes_results and message.keeps_outcome:
+            _keep_result(message, results)
+        return None
 
-    async def _await(self, results: list[object], layer: int, message: Job) -> Any:
+    async def handle_async(self, message: Job, results: list[object] | None = None, layer: int = 0) -> Any:
+        """Works like `handle`."""
+        if results is None:
+            results = []
         try:
             if layer == len(self._middleware):
                 result = await self._handler(message)
@@ -148,10 +139,19 @@ class _Chain:
         except Exception:
             _keep_context(message)
             raise
-        return result
+        if layer:
+            return result
+        if results:
+            if any(map(_is_unstarted, results)):
+                await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
+            advice = "middleware must await handle(job), and no handler may yield or return a generator"
+            _check_started(results, advice)
+        if self._takes_results and message.keeps_outcome:
+            _keep_result(message, results)
+        return None
 
     def _coroutine(self, results: list[object], layer: int, message: Job) -> Coroutine[Any, Any, Any]:
-        coroutine = self._await(results, layer, message)
+        coroutine = self.handle_async(message, results, layer)
         results.append(coroutine)
         return coroutine
 

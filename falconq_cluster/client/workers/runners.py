@@ -356,7 +356,7 @@ class Tasks(Runner):
 
     def _start_task(self) -> None:
         place: list[asyncio.Task[None]] = []
-        task = self._create_task(self._run(place), context=self._context.copy())
+        task = self._create_task(self._run(place), name="falconq-handler", context=self._context.copy())
         place.append(task)
         self._tasks.add(task)
 
