@@ -16,7 +16,7 @@ from falconq_cluster.client.answers import (
 )
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls.messages import NewMessage
-from falconq_cluster.client.calls.queues import Completion, Extend, Nack, Postponement, Reject
+from falconq_cluster.client.calls.queues import Completion, Extend, Nack, Postponement, Progress, Reject
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.errors import ProblemError, ProxyError, UnknownOutcome, Unreachable
 from falconq_cluster.client.job_info import (
@@ -24,6 +24,8 @@ from falconq_cluster.client.job_info import (
     JobError,
     JobFailed,
     JobInfo,
+    JobStep,
+    JobSteps,
     JobUnknown,
     ListedJob,
     NoResult,
@@ -58,6 +60,8 @@ __all__ = (
     "JobError",
     "JobFailed",
     "JobInfo",
+    "JobStep",
+    "JobSteps",
     "JobUnknown",
     "KeyBacklog",
     "Keys",
@@ -73,6 +77,7 @@ __all__ = (
     "Postponement",
     "ProblemError",
     "Producer",
+    "Progress",
     "ProxyError",
     "Published",
     "Reject",

@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Any, overload
 
 import msgspec
+from msgspec.structs import force_setattr
 
 
 class Answer(msgspec.Struct, frozen=True, rename="camel"):
@@ -105,6 +106,13 @@ class Message(_WithBody, frozen=True):
     """This is `key` or `partition` if an ordered consumer has leased the message."""
     keeps_outcome: bool = False
     """Whether it was published with `keep_outcome_ms`, so that its acknowledgement can store a result."""
+    progress: Any = None
+    """The last progress that an earlier delivery has reported, or None."""
+
+    @property
+    def job_id(self) -> str:
+        """The id that its publish has returned. It differs from `id` for a dead letter and after a redrive."""
+        return self.header("falconq-job-id", self.id)
 
 
 class Page(Answer, frozen=True):
@@ -155,6 +163,8 @@ class Settled(Answer, frozen=True):
     """The number of leases that were settled or extended."""
     failed: list[FailedLease] = []
     """The leases that were not, each with the reason."""
+    cancelled: list[str] = []
+    """The leases in `progress` and `extend` whose jobs were cancelled. Stop their work, and release them."""
 
 
 class Topic(Answer, frozen=True):
@@ -178,10 +188,12 @@ class Topic(Answer, frozen=True):
     """Messages that are not due yet. `stored_count` leaves them out."""
     sqs_queue: dict[str, Any] | None = None
     """If the topic is an SQS queue, the settings that apply to its clients, by their names in the HTTP API."""
+    outcome_bytes: int = 0
+    """The size of its jobs' results and histories. `stored_bytes` leaves them out."""
 
 
 class KeyBacklog(Answer, frozen=True):
-    """The messages of one key that a consumer has not received yet."""
+    """The messages of one key that wait for a consumer's first or next try."""
 
     partition_key: str | None
     """None for messages without a key, and if the consumer orders by partition."""
@@ -192,9 +204,11 @@ class KeyBacklog(Answer, frozen=True):
     in_flight: int | None
     """None unless the key is ordered or has a limit."""
     waits_for: str
-    """`turn`, `key_limit`, `key_order` or `key_rate`."""
+    """`turn`, `key_limit`, `key_order`, `key_rate` or `retry`."""
     oldest_at: str
     """When its oldest undelivered message was published."""
+    retrying: int = 0
+    """The number of its messages that have failed, and wait for their next try."""
 
 
 class Keys(Answer, frozen=True):
@@ -332,6 +346,8 @@ class Schedule(Answer, frozen=True, dict=True):
     """The name of the token that set it, whose quotas its runs count toward."""
     warnings: list[str] = []
     """What in `cron` is valid, but hardly means what was wanted."""
+    keep_outcome_ms: int | None = None
+    """For how long the outcome of each run is kept, or None if it is not."""
 
     @cached_property
     def raw(self) -> bytes:
@@ -463,6 +479,12 @@ class DeadLetter(_WithBody, frozen=True):
     """The dead-letter topic or SQS dead-letter queue that holds it."""
     error: str | None = None
     """The error that a worker last reported for the message, if one did."""
+    job_id: str = ""
+    """The id that the job's publish has returned. It stays the same through redrives."""
+
+    def __post_init__(self) -> None:
+        if not self.job_id:  # Nodes before 0.5.0 don't send it.
+            force_setattr(self, "job_id", (self.origin and self.origin.id) or self.id)
 
 
 class FailedJob(Answer, frozen=True):

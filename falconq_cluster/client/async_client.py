@@ -35,14 +35,14 @@ from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.declaring import DeclarationSource, apply_declaration
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
-from falconq_cluster.client.job_info import JobInfo, ListedJob, Result
+from falconq_cluster.client.job_info import JobInfo, JobSteps, ListedJob, Result
 from falconq_cluster.client.leased import AsyncLeasedMessage, leased
 from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
 from falconq_cluster.client.values import Duration, Key, milliseconds, seconds
-from falconq_cluster.client.waiting import Connections, Waiting
+from falconq_cluster.client.waiting import Connections, Waiting, WaitingForSteps
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
@@ -177,8 +177,10 @@ class AsyncClient:
     cancel_message = _asks(of_messages.cancel_message)
 
     job = _asks(of_jobs.job)
+    steps = _asks(of_jobs.steps)
     retry_jobs = _changes(of_jobs.retry_jobs)
     give_up_jobs = _changes(of_jobs.give_up_jobs)
+    cancel_jobs = _changes(of_jobs.cancel_jobs)
     workers = _asks(of_jobs.workers)
 
     pull = _pulls(of_queues.pull)
@@ -191,6 +193,7 @@ class AsyncClient:
     put_topic = _asks(of_topics.put_topic)
     delete_topic = _asks(of_topics.delete_topic)
     purge_topic = _asks(of_topics.purge_topic)
+    delete_outcomes = _asks(of_topics.delete_outcomes)
 
     dead_letters = _asks(of_dead_letters.dead_letters)
     redrive = _asks(of_dead_letters.redrive)
@@ -274,15 +277,37 @@ class AsyncClient:
 
         Publish the job with `keep_outcome_ms`. The wait goes on through retries of the job and outages of the cluster,
         for `timeout_s`, which is the client's by default and may be `math.inf`. Without a `consumer`, it waits for
-        all of them.
+        all of them. It does not wait for the steps that the job forwards, as `wait_for_steps` does.
 
         Raises: JobFailed, WaitTimeout, JobUnknown, and ProblemError for a refusal such as a missing role.
         """
         timeout_s = self._timeout_s if timeout_s is None else seconds(timeout_s)
         waiting = Waiting(topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s)
+        job: JobInfo[Result] = await self._wait(waiting)
+        return job
+
+    async def wait_for_steps(
+        self,
+        topic: str,
+        job_id: str,
+        *,
+        timeout_s: Duration | None = None,
+        consumer: str | None = None,
+        result_type: type[Result] | UnionType | None = None,
+    ) -> JobSteps[Result]:
+        """Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps.
+
+        In each topic that has the `consumer`, only that one counts. It raises once all steps have ended, if one has
+        failed, and the exception's `job` is that step.
+        """
+        timeout_s = self._timeout_s if timeout_s is None else seconds(timeout_s)
+        waiting = WaitingForSteps(topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s)
+        steps: JobSteps[Result] = await self._wait(waiting)
+        return steps
+
+    async def _wait(self, waiting: Waiting) -> Any:
         while True:
             await asyncio.sleep(waiting.pause_s)
-            response: JobInfo | ProblemError
             with self._wait_connections.take() as is_long:
                 if (poll := waiting.next_poll(self._timeout_s, is_long=is_long)) is None:
                     continue
@@ -296,9 +321,10 @@ class AsyncClient:
     async def jobs(
         self, topic: str, consumer: str, status: str, *, key: Key | None = None, error: str | None = None
     ) -> AsyncGenerator[ListedJob, None]:
-        """Yields a consumer's jobs that are `running`, `retrying`, `waiting`, `delayed` or `dead`, page by page.
+        """Yields a consumer's jobs that are `running`, `retrying`, `waiting`, `delayed`, `dead` or `acked`.
 
-        `key` selects those of one partition key, and `error` those whose error contains this text.
+        `key` selects those of one partition key, and `error` those whose error contains this text. Only jobs with
+        `keep_outcome_ms` are listed as `acked`, the last published first.
         """
         after = None
         while True:

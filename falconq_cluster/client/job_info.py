@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from falconq_cluster.client.answers import Answer
 from falconq_cluster.client.reading import reader
@@ -33,7 +34,7 @@ class JobError(Exception):
     """The base of the exceptions that say why a job has no result to give."""
 
     job: JobInfo | None
-    """The job as it was last seen, or None if it was not."""
+    """The job as it was last seen, or None if it was not. After `wait_for_steps`, it is the step at fault."""
 
     def __init__(self, message: str, job: JobInfo | None = None) -> None:
         super().__init__(message)
@@ -119,7 +120,25 @@ class DeadLetterId(Answer, frozen=True):
     """The id of the dead letter in that topic."""
 
 
-class _Progress(Answer, frozen=True, dict=True, kw_only=True):
+class JobAddress(Answer, frozen=True):
+    """Names a job."""
+
+    topic: str
+    """The name of its topic."""
+    id: str
+    """Its id in that topic."""
+
+
+class Forwarded(Answer, frozen=True):
+    """The jobs that a job has forwarded, which are its next steps."""
+
+    topic: str
+    """The name of their topic."""
+    ids: list[str]
+    """Their ids in that topic."""
+
+
+class _State(Answer, frozen=True, dict=True, kw_only=True):
     status: str
     """`delayed`, `waiting`, `running` or `retrying`; or, once it has ended, `acked`, `dead`, `expired`, `cancelled`,
     `purged`, `dropped`, `skipped` or `unknown`."""
@@ -132,20 +151,31 @@ class _Progress(Answer, frozen=True, dict=True, kw_only=True):
     next_try_at: str | None = None
     """When a delayed or retrying job is due."""
     started_at: str | None = None
-    """When the running delivery began."""
+    """When the running delivery began, or the last one of a kept job."""
     running_ms: int | None = None
-    """For how long that delivery has run."""
+    """For how long a running job has run."""
     worker: WorkerName | None = None
-    """The worker that runs it, if that is known."""
+    """The worker of that delivery, if that is known."""
     dead_letter: DeadLetterId | None = None
     """The dead letter of a dead job, while that is retained."""
-
-
-class _Outcome(_Progress, frozen=True, kw_only=True):
-    ended: bool = False
-    """Whether the status is final. Only a redrive, a seek or a new consumer changes it then."""
     ended_at: str | None = None
     """When it ended, if that is known."""
+    duration_ms: int | None = None
+    """How long the delivery took that has succeeded."""
+    cancel_requested: bool = False
+    """Whether it was cancelled, and is still running."""
+    raw_progress: msgspec.Raw = msgspec.field(name="progress", default=_ABSENT)
+    """The JSON text of `progress`. It is empty without one."""
+
+    @cached_property
+    def progress(self) -> Any:
+        """The last progress that a worker has reported, or None."""
+        return _read_value(bytes(self.raw_progress)) if self.raw_progress else None
+
+
+class _Outcome(_State, frozen=True, kw_only=True):
+    ended: bool = False
+    """Whether the status is final. Only a redrive, a seek or a new consumer changes it then."""
     traceback: str | None = None
     """Where `error` was raised, or without one the rejection, in up to 1,000 bytes."""
     lease_expired: bool | None = None
@@ -154,6 +184,12 @@ class _Outcome(_Progress, frozen=True, kw_only=True):
     """How often it was redriven."""
     current_id: str | None = None
     """The id of its latest message, which is another one after a redrive."""
+    earlier_error: str | None = None
+    """The last error of a job that has succeeded since."""
+    abandoned: bool = False
+    """Whether it is `skipped` because a seek or a deletion took its consumer past it. That is no success."""
+    forwarded: Forwarded | None = None
+    """The jobs that a kept job has forwarded, or None."""
     result_error: str | None = None
     """Why no result is stored, although the handler has returned one."""
     raw_result: msgspec.Raw = msgspec.field(name="result", default=_ABSENT)
@@ -177,21 +213,28 @@ class ConsumerJob(_Outcome, frozen=True, kw_only=True):
         return _result(self, f"the job of consumer {self.consumer}", None)
 
 
-class ListedJob(_Progress, frozen=True, kw_only=True):
+class ListedJob(_State, frozen=True, kw_only=True):
     """A job in a consumer's list. `Client.job` has its traceback too."""
 
     id: str
     """The id that the publish has returned, or the job's `current_id` after a redrive."""
+    job_id: str = ""
+    """The id that the job's publish has returned, also for a dead letter or a redriven message."""
+    has_message: bool = True
+    """Whether `message` and `headers` are known. They are not once the message is gone, or to a publisher."""
     priority: str | None = None
-    """The name of its priority, or None if the message is gone."""
+    """The name of its priority."""
     partition_key: str | None = None
-    """Its partition key, or None if it has none or the message is gone."""
+    """Its partition key, or None if it has none."""
     headers: dict[str, str] | None = None
     """Its headers, or None if it has none or the message is gone."""
     published_at: str | None = None
     """When its message entered the topic."""
     raw: msgspec.Raw = msgspec.field(name="message", default=_ABSENT)
     """The JSON text of `message`."""
+
+    def __post_init__(self) -> None:
+        _complete_older(self)
 
     @cached_property
     def message(self) -> Any:
@@ -203,11 +246,19 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     """What has become of a job, for the consumer that was named or else for all of them together."""
 
     id: str
-    """The id that the publish has returned."""
+    """The id that was looked up."""
+    job_id: str = ""
+    """The id that the job's publish has returned, also for a dead letter or a redriven message."""
+    has_message: bool = True
+    """Whether `message` and `headers` are known. They are not once the message is gone, or to a publisher."""
     priority: str | None = None
-    """The name of its priority, or None if the message is gone."""
+    """The name of its priority."""
     partition_key: str | None = None
-    """Its partition key, or None if it has none or the message is gone."""
+    """Its partition key, or None if it has none. A kept outcome keeps it when the message is gone."""
+    published_at: str | None = None
+    """When it was published, if that is known."""
+    forwarded_by: JobAddress | None = None
+    """The job of which this kept one is a step, or None."""
     headers: dict[str, str] | None = None
     """Its headers, or None if it has none or the message is gone."""
     raw: msgspec.Raw = msgspec.field(name="message", default=_ABSENT)
@@ -215,9 +266,12 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     keep_outcome_ms: int | None = None
     """For how long its outcome is kept after its end, or None if it is not."""
     result_count: int | None = None
-    """The number of consumers that have a result."""
+    """The number of consumers that have a result. A result of None counts only if it is alone."""
     consumers: list[ConsumerJob] = msgspec.field(default_factory=list)
     """Its state for each consumer."""
+
+    def __post_init__(self) -> None:
+        _complete_older(self)
 
     @cached_property
     def message(self) -> Any:
@@ -229,6 +283,47 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
         """What the handler has returned, as JSON or as the `result_type`. Raises: NoResult."""
         value: Result = _result(self, f"job {self.id}", self)
         return value
+
+
+class JobStep(JobInfo[Result], Generic[Result], frozen=True, kw_only=True):
+    """One step of a job, for all its consumers together. `Client.job` has its message and each consumer's state."""
+
+    topic: str
+    """The name of its topic."""
+    parent: int | None = None
+    """The position in `steps` of the step that has forwarded it, or None for the first."""
+    last: bool = True
+    """Whether it has forwarded nothing."""
+    consumer: str | None = None
+    """The consumer whose status is shown, or None."""
+
+
+class JobSteps(Answer, Generic[Result], frozen=True, kw_only=True):
+    """A job with all the steps that it has forwarded, directly or through other steps."""
+
+    status: str
+    """The status of a step that has not ended, or else of one that has failed. It is `acked` only if all steps are."""
+    ended: bool
+    """Whether all steps have ended."""
+    truncated: bool = False
+    """Whether it has more steps than the nodes' `job_steps_max`, so that the others are unknown."""
+    steps: list[JobStep[Result]]
+    """The job itself, then the steps that it has forwarded, and so on."""
+
+    @property
+    def results(self) -> list[Result]:
+        """The results of the last steps. Raises: NoResult unless all steps have succeeded, and those have one."""
+        if self.status != "acked":
+            first = self.steps[0]
+            raise NoResult(f"job {first.id} has no results, because the status of its steps is {self.status}", first)
+        return [step.result for step in self.steps if step.last]
+
+
+def _complete_older(job: ListedJob | JobInfo) -> None:
+    """Nodes before 0.5.0 send no `jobId`, and don't tell an absent message from null."""
+    if not job.job_id:
+        force_setattr(job, "job_id", job.id)
+        force_setattr(job, "has_message", bytes(job.raw) not in (b"", b"null"))
 
 
 def result_decoder(result_type: Any) -> Decode:
@@ -248,13 +343,19 @@ def with_result_type(job: JobInfo, result_type: Any) -> JobInfo:
 def why_no_result(job: _Outcome) -> str:
     """Returns the end of a sentence that begins with the job's name."""
     if isinstance(job, JobInfo) and (job.result_count or 0) > 1:
-        names = ", ".join(each.consumer for each in job.consumers if each.has_result)
+        names = ", ".join(
+            each.consumer for each in job.consumers if each.has_result and bytes(each.raw_result) != b"null"
+        )
         return f"has a result for each of {job.result_count} consumers; name one of them: {names}"
     if job.status != "acked":
         return f"has no result, because its status is {job.status}"
+    if forwarded := next((each.forwarded for each in (job, *getattr(job, "consumers", ())) if each.forwarded), None):
+        return f"has no result, because it has forwarded its work to topic {forwarded.topic}; wait for its steps"
     errors = [each.result_error for each in (job, *getattr(job, "consumers", ())) if each.result_error]
     if errors:
         return f"has succeeded, but has no result: {errors[0]}"
+    if isinstance(job, JobStep):
+        return f"of topic {job.topic} has succeeded, but its worker sent no result, or several consumers have one"
     if isinstance(job, JobInfo) and not job.keep_outcome_ms:
         return "has succeeded, but has no result, because its publish did not ask to keep the outcome"
     return "has succeeded, but its worker sent no result"

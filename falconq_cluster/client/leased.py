@@ -10,13 +10,23 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, force_setattr
 
 from falconq_cluster.client.answers import Lease, Message
-from falconq_cluster.client.calls.queues import Completion, Extend, Nack, Postponement, Reject, settle_one
+from falconq_cluster.client.calls.queues import (
+    Completion,
+    Extend,
+    Nack,
+    Postponement,
+    Progress,
+    Reject,
+    keep_one,
+    settle_one,
+)
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.values import Duration
 
@@ -29,13 +39,18 @@ class _Leased(Message, frozen=True):
     if TYPE_CHECKING:
         lease: Lease = msgspec.field(default=Lease("", ""))
 
-    def _settle(self, action: str, entry: Callable[[str], object]) -> Any:
-        ask: Callable[[Call[None]], Any] | None = vars(self).get("ask")
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether `extend` or `set_progress` has learned that the job was cancelled. Then stop, and `release` it."""
+        return bool(vars(self).get("is_cancelled"))
+
+    def _settle(self, action: str, entry: Callable[[str], object], build: Callable[..., Call[Any]] = settle_one) -> Any:
+        ask: Callable[[Call[Any]], Any] | None = vars(self).get("ask")
         if ask is None:
             raise TypeError(f"message {self.id} is a copy, which has no client; pass its lease id to Client.settle")
         assert self.topic is not None
         assert self.consumer is not None
-        return ask(settle_one(self.topic, self.consumer, action, entry(self.lease.id)))
+        return ask(build(self.topic, self.consumer, action, entry(self.lease.id)))
 
     def _ack(self, result: Any) -> Any:
         if result is msgspec.UNSET or not self.keeps_outcome:
@@ -83,7 +98,12 @@ class LeasedMessage(_Leased, frozen=True):
 
     def extend(self, lease_ms: Duration | None = None) -> None:
         """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""
-        self._settle("extend", lambda lease_id: self._extension(lease_id, lease_ms))
+        vars(self)["is_cancelled"] = self._settle("extend", partial(self._extension, lease_ms=lease_ms), keep_one)
+
+    def set_progress(self, value: Any) -> None:
+        """Stores how far the job is, for its lookups and its next delivery. This does not extend the lease."""
+        vars(self)["is_cancelled"] = self._settle("progress", partial(Progress, progress=value), keep_one)
+        force_setattr(self, "progress", value)
 
 
 class AsyncLeasedMessage(_Leased, frozen=True):
@@ -120,7 +140,12 @@ class AsyncLeasedMessage(_Leased, frozen=True):
 
     async def extend(self, lease_ms: Duration | None = None) -> None:
         """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""
-        await self._settle("extend", lambda lease_id: self._extension(lease_id, lease_ms))
+        vars(self)["is_cancelled"] = await self._settle("extend", partial(self._extension, lease_ms=lease_ms), keep_one)
+
+    async def set_progress(self, value: Any) -> None:
+        """Stores how far the job is, for its lookups and its next delivery. This does not extend the lease."""
+        vars(self)["is_cancelled"] = await self._settle("progress", partial(Progress, progress=value), keep_one)
+        force_setattr(self, "progress", value)
 
 
 Leased = TypeVar("Leased", bound=_Leased)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -25,7 +25,7 @@ from falconq_cluster.client.errors import (
     TopicNotFound,
     UnknownField,
 )
-from falconq_cluster.client.job_info import JobFailed, JobInfo, JobUnknown, WaitTimeout
+from falconq_cluster.client.job_info import JobFailed, JobInfo, JobStep, JobSteps, JobUnknown, WaitTimeout
 
 log = logging.getLogger("falconq.client")
 
@@ -39,13 +39,16 @@ LONG_POLLS_MAX, LOOKUPS_MAX = 100, 10
 """So many waits of a client have a long poll, and so many others a lookup that returns at once."""
 CROWDED_INTERVAL_S, TURN_S = 1.0, 0.05
 """The time between the lookups of a wait without a long poll, and after which it tries again to get a connection."""
+NAMES_MAX = 5
+"""An error names this many consumers."""
+ONE_CONSUMER = "to wait for one alone, pass consumer="
 _UNKNOWN = "it was published without keeping its outcome, that time is over, or the id is wrong"
 
 
 class Poll(NamedTuple):
     """Tells the client to send the call with this timeout."""
 
-    call: Call[JobInfo]
+    call: Call[Any]
     timeout_s: float
 
 
@@ -74,6 +77,8 @@ class Connections:
 class Waiting:
     """One wait. The client pauses, sends the `next_poll`, and passes its result to `take`, until that has the job."""
 
+    _look_up: Callable[..., Call[Any]] = staticmethod(jobs.job)
+
     def __init__(self, topic: str, job_id: str, *, consumer: str | None, result_type: Any, timeout_s: float) -> None:
         if not timeout_s >= 0:
             raise ValueError(f"timeout_s must be at least 0, or math.inf for no limit, not {timeout_s}")
@@ -100,26 +105,32 @@ class Waiting:
         self._next_at = min(now + (INTERVAL_S if is_long else CROWDED_INTERVAL_S), self._deadline)
         left_s = max(self._deadline - now, 0.0)
         wait_ms = min(left_s * 1000, self._poll_ms if is_long else 0)
-        call = jobs.job(self._topic, self._id, consumer=self._consumer, result_type=self._result_type, wait_ms=wait_ms)
+        call = self._look_up(
+            self._topic, self._id, consumer=self._consumer, result_type=self._result_type, wait_ms=wait_ms
+        )
         return Poll(call, min(left_s - wait_ms / 1000, request_timeout_s) + GRACE_S)
 
-    def take(self, response: JobInfo | ProblemError) -> JobInfo | None:
+    def take(self, response: Any) -> Any:
         """Returns the job if it has succeeded, and None if the wait goes on. Raises: JobError, ProblemError."""
         if isinstance(response, ProblemError):
             self._refused(response)
             return None
-        self._last = job = response
-        if job.status == "acked":
-            return job
+        if response.status == "acked":
+            return response
+        name, job = self._at_fault(response)
+        self._last = job
         if job.status == "unknown":
-            raise JobUnknown(f"it is not known how {self._name} has ended; {_UNKNOWN}", job)
+            raise JobUnknown(f"it is not known how {name} has ended; {_UNKNOWN}", job)
         if job.ended:
-            raise JobFailed(f"{self._name} {_fate(job)}", job)
+            raise JobFailed(f"{name} {_fate(job)}", job)
         if time.monotonic() >= self._deadline:
-            raise WaitTimeout(
-                f"{self._name} is still {job.status} after {self._timeout_s:g} s{_last_failure(job)}", job
-            )
+            text = f"{name} is still {job.status} after {self._timeout_s:g} s{_last_failure(job)}{_awaited(job)}"
+            raise WaitTimeout(text, job)
         return None
+
+    def _at_fault(self, response: Any) -> tuple[str, JobInfo]:
+        """Returns the name and the state of the job that keeps this response from being a success."""
+        return self._name, response
 
     def _refused(self, error: ProblemError) -> None:
         if isinstance(error, MessageNotFound) and error.details.get("jobStatus") == "expired":
@@ -142,6 +153,36 @@ class Waiting:
             log.warning("The lookup of %s failed, and will be retried: %s", self._name, error)
 
 
+class WaitingForSteps(Waiting):
+    """One wait for a job with all its steps."""
+
+    _look_up = staticmethod(jobs.steps)
+
+    def _at_fault(self, response: JobSteps) -> tuple[str, JobInfo]:
+        first = response.steps[0]
+        step = next((each for each in response.steps if each.status == response.status), None)
+        if step is None:
+            text = f"it is not known how {self._name} has ended, because it has more steps than job_steps_max"
+            raise JobUnknown(text, first)
+        return self._name if step is first else f"step {step.id} in topic {step.topic} of {self._name}", step
+
+
+def _consumers(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return f"{'consumer' if len(names) == 1 else 'consumers'} {', '.join(names[:NAMES_MAX])}{more}"
+
+
+def _awaited(job: JobInfo) -> str:
+    """A forgotten consumer keeps a job from ending although its real worker has finished it."""
+    if isinstance(job, JobStep):
+        return f"; it waits for consumer {job.consumer}" if job.consumer else ""
+    pending = [each.consumer for each in job.consumers if not each.ended]
+    text = f"; it waits for {_consumers(pending)}" if pending else ""
+    if finished := [each.consumer for each in job.consumers if each.status == "acked"]:
+        text += f", and has succeeded for {_consumers(finished)}; {ONE_CONSUMER}{finished[0]!r}"
+    return text
+
+
 def _last_failure(job: JobInfo) -> str:
     """A worker that crashes reports nothing, so the job's error is then that of an earlier try."""
     if job.lease_expired:
@@ -150,8 +191,12 @@ def _last_failure(job: JobInfo) -> str:
 
 
 def _fate(job: JobInfo) -> str:
+    if job.abandoned:
+        names = [name for each in (job, *job.consumers) if each.abandoned and (name := getattr(each, "consumer", ""))]
+        by = _consumers(names) if names else "its consumer"
+        return f"was abandoned by {by}, which was moved past it or deleted before it succeeded{_last_failure(job)}"
     if job.status != "dead":
-        return "has expired" if job.status == "expired" else f"was {job.status}"
+        return ("has expired" if job.status == "expired" else f"was {job.status}") + _last_failure(job)
     if job.reason == "maxDeliveries":
         tries = "its only try" if job.tries == 1 else f"{job.tries or 'all its'} tries"
         return f"is dead after {tries}{_last_failure(job)}"

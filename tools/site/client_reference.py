@@ -75,7 +75,7 @@ with client.producer("labels") as producer:
 SUBJECTS = {
     ("Publishing", "guides/publishing.md"): "publish publish_batch publish_bytes producer spread_producer",
     ("Receiving", "guides/queues.md"): "worker pull pull_topics settle forward events consume",
-    ("Following a job", "guides/results.md"): "wait job",
+    ("Following a job", "guides/results.md"): "wait job wait_for_steps steps cancel_jobs delete_outcomes",
     ("Finding messages", "guides/messages.md"): "message change_message cancel_message peek replay",
     ("Failed jobs", "guides/retries.md"): (
         "jobs retry_jobs give_up_jobs workers dead_letters redrive delete_dead_letters purge_dead_letters"

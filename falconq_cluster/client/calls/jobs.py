@@ -1,4 +1,4 @@
-"""Calls that look up, list, retry and give up jobs, and that list the workers."""
+"""Calls that look up, list, retry, give up and cancel jobs, and that list the workers."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from types import UnionType
 import msgspec
 
 from falconq_cluster.client.answers import Answer, Changed
-from falconq_cluster.client.calls.building import JSON, body, listed, path, reads
+from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, since_release
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.job_info import (
     ConnectedWorker,
     JobInfo,
+    JobSteps,
     ListedJob,
     Result,
     result_decoder,
@@ -41,7 +42,7 @@ class _Status(Answer, frozen=True):
     status: str | None = None
 
 
-_read_job, _read_status = reads(JobInfo), reads(_Status)
+_read_job, _read_status, _read_steps = reads(JobInfo), reads(_Status), reads(JobSteps)
 _read_page, _read_workers, _read_changed = reads(JobPage), reads(_Workers), reads(Changed)
 
 
@@ -71,6 +72,31 @@ def job(
     return Call("GET", path("v1", "topics", topic, "messages", job_id, **query), read, wait_s=wait_ms / 1000)
 
 
+def steps(
+    topic: str,
+    job_id: str,
+    *,
+    consumer: str | None = None,
+    result_type: type[Result] | UnionType | None = None,
+    wait_ms: Duration = 0,
+) -> Call[JobSteps[Result]]:
+    """Returns a kept job with all the steps that it has forwarded. With `wait_ms`, it first waits for their end.
+
+    In each topic that has the `consumer`, only that one counts. Raises: MessageNotFound if the outcome is not kept.
+    """
+    result_decoder(result_type)
+    wait_ms = milliseconds(wait_ms)
+
+    def read(reply: Reply) -> JobSteps[Result]:
+        found = _read_steps(reply)
+        for step in found.steps:
+            with_result_type(step, result_type if step.last else None)
+        return found
+
+    target = path("v1", "topics", topic, "messages", job_id, "steps", consumer=consumer, waitMs=wait_ms or None)
+    return since_release("0.5.0", "follow steps", Call("GET", target, read, wait_s=wait_ms / 1000))
+
+
 def job_page(
     topic: str, consumer: str, status: str, *, key: Key | None, error: str | None, after: str | None
 ) -> Call[JobPage]:
@@ -97,6 +123,16 @@ def give_up_jobs(
     """
     target = path("v1", "topics", topic, "consumers", consumer, "jobs", "give-up")
     return changes(target, ids, reason=reason, status=status)
+
+
+def cancel_jobs(topic: str, consumer: str, ids: Iterable[str], *, status: str | None = None) -> list[Call[Changed]]:
+    """Ends jobs as `cancelled` for this consumer, without a retry or a dead letter.
+
+    The worker of a running job is told to stop, and the job still succeeds if it finishes first. With the `status` by
+    which the jobs were listed, those that have another by now are left as they are.
+    """
+    target = path("v1", "topics", topic, "consumers", consumer, "jobs", "cancel")
+    return [since_release("0.5.0", "cancel jobs", call) for call in changes(target, ids, status=status)]
 
 
 def workers(topic: str, consumer: str) -> Call[list[ConnectedWorker]]:

@@ -15,6 +15,7 @@ from falconq_cluster.client.connections.exchange import Call, Division, Reply
 from falconq_cluster.client.errors import CLASSES, BadRequest, BodyTooLarge, ProblemError
 from falconq_cluster.client.results import encode_result
 from falconq_cluster.client.tracebacks import TRACEBACK_BYTES_MAX, describe, traceback_of
+from falconq_cluster.client.typed.encoding import checked, encode_json
 from falconq_cluster.client.values import Duration, milliseconds
 
 OK = 200
@@ -25,7 +26,7 @@ _PULL_RETRY = {"Pull-Retry": "true"}
 """It asks for the leases of a try whose response was lost. Nodes before 0.3.0 ignore it."""
 ERROR_BYTES_MAX = 500
 """Nodes keep this much of an error."""
-_ENTRY_FIELD = re.compile(r"(ack|nack|reject|extend|release|postpone|complete)\[")
+_ENTRY_FIELD = re.compile(r"(ack|nack|reject|extend|release|postpone|complete|progress)\[")
 """A refusal that names such a field is about a mistake in an entry. Those of results name no entry."""
 Groups = Mapping[str, Sequence[Any]]
 """The entries of a settlement, by their action."""
@@ -119,6 +120,18 @@ class Extend(msgspec.Struct, frozen=True, rename="camel"):
 
     def __post_init__(self) -> None:
         force_setattr(self, "lease_ms", milliseconds(self.lease_ms))
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """How far a running job is. Lookups show it, and the job's next delivery has it as its `progress`."""
+
+    id: str
+    """The id of the lease, from the message's `lease.id`."""
+    progress: Any
+    """Whatever can be published, except bytes, in up to 1 KiB (the nodes' `progress_bytes_max`)."""
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "progress", msgspec.Raw(encode_json(checked(self.progress, is_message=True))))
 
 
 class _Deliveries(Answer, frozen=True):
@@ -238,8 +251,11 @@ def settle(
     release: Iterable[str] = (),
     postpone: Iterable[Postponement] = (),
     complete: Iterable[Completion] = (),
+    progress: Iterable[Progress] = (),
 ) -> Call[Settled]:
     """Settles or extends up to 400 leases. `complete` acknowledges messages with their results.
+
+    `progress` extends no lease. Like `extend`, it lists the leases of cancelled jobs in the result's `cancelled`.
 
     Each lease succeeds or fails alone. Those that failed are unchanged, and are listed in the result's `failed`.
     Results that don't fit into one request are sent in several, and one that is refused becomes a `result_error`.
@@ -252,6 +268,7 @@ def settle(
         "release": listed(release, "release"),
         "postpone": listed(postpone, "postpone"),
         "complete": listed(complete, "complete"),
+        "progress": listed(progress, "progress"),
     }
     return _settlement(topic, consumer, groups)
 
@@ -280,7 +297,7 @@ def after_refusal(groups: Groups, refusal: Exception) -> list[Groups]:
     """
     if not isinstance(refusal, BodyTooLarge | BadRequest) or _ENTRY_FIELD.match(str(refusal.details.get("field"))):
         return []
-    names = sorted(groups, key=lambda name: name != "complete")  # A node processes these first.
+    names = sorted(groups, key=lambda name: (name != "progress", name != "complete"))  # A node processes these first.
     entries = [(name, each) for name in names for each in groups[name]]
     has_details = any(getattr(each, "size", 0) or getattr(each, "traceback", None) for _, each in entries)
     if not has_details or len(entries) > LEASES_MAX:
@@ -295,7 +312,8 @@ def after_refusal(groups: Groups, refusal: Exception) -> list[Groups]:
 
 
 def _joined(parts: Sequence[Settled]) -> Settled:
-    return Settled(sum(part.ok for part in parts), [each for part in parts for each in part.failed])
+    failed = [each for part in parts for each in part.failed]
+    return Settled(sum(part.ok for part in parts), failed, [each for part in parts for each in part.cancelled])
 
 
 def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[None]:
@@ -320,6 +338,17 @@ def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[No
         older_body=_older_body({action: [entry]}),
         divide=divide,
     )
+
+
+def keep_one(topic: str, consumer: str, action: str, entry: Extend | Progress) -> Call[bool]:
+    """Extends one lease or reports its progress, and raises if that fails. Returns whether the job was cancelled."""
+
+    def read(reply: Reply) -> bool:
+        _raise_failed(reply)
+        return bool(_settled(reply).cancelled)
+
+    target = path("v1", "topics", topic, "consumers", consumer, "ack")
+    return Call("POST", target, read, body(**{action: [entry]}), JSON, result_codes=LEASE_LOST)
 
 
 def _encode_groups(groups: Groups) -> bytes:

@@ -60,10 +60,17 @@ def put_schedule(
     headers: dict[str, str] | None = None,
     ttl_ms: Duration | None = None,
     partition: int | None = None,
+    keep_outcome_ms: Duration | None = None,
 ) -> Call[Schedule]:
     """Creates or replaces a schedule, which runs by `cron` or `every_ms`. Repeating the call changes nothing."""
     new = new_message(
-        message, priority=priority, partition_key=partition_key, headers=headers, ttl_ms=ttl_ms, partition=partition
+        message,
+        priority=priority,
+        partition_key=partition_key,
+        headers=headers,
+        ttl_ms=ttl_ms,
+        partition=partition,
+        keep_outcome_ms=keep_outcome_ms,
     )
     timing = body(
         cron=cron, timeZone=time_zone, everyMs=milliseconds(every_ms), missed=missed, skipIfUnsettled=skip_if_unsettled

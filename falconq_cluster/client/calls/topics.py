@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from falconq_cluster.client.answers import Answer, Topic
-from falconq_cluster.client.calls.building import JSON, nothing, path, reads
+from falconq_cluster.client.calls.building import JSON, nothing, path, reads, since_release
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import setting
 
@@ -49,6 +49,11 @@ def purge_topic(name: str, *, delayed: bool = False) -> Call[int]:
     return Call("POST", path("v1", "topics", name, "purge", delayed=delayed or None), _count, is_repeatable=False)
 
 
+def delete_outcomes(topic: str) -> Call[None]:
+    """Begins to delete the outcomes of the topic's jobs that have ended. Their ids can become unknown."""
+    return since_release("0.5.0", "delete outcomes", Call("DELETE", path("v1", "topics", topic, "outcomes"), nothing))
+
+
 class _Purged(Answer, frozen=True):
     count: int
 
@@ -77,4 +82,5 @@ def _topic(shown: dict[str, Any]) -> Topic:
         stored_bytes=stored.get("bytes", 0),
         delayed_count=stored.get("delayed", 0),
         sqs_queue=shown.get("sqsQueue"),
+        outcome_bytes=stored.get("outcomeBytes", 0),
     )
