@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
 import typer
 
 from falconq_cluster.cli.output import EXIT_REFUSED, echo, stop, warn
@@ -37,6 +38,16 @@ def worker_text(worker: WorkerName | None) -> str | None:
         return None
     place = " ".join(filter(None, (worker.host, f"pid {worker.pid}" if worker.pid else None))) or worker.id
     return f"{worker.name} ({place})" if worker.name else place
+
+
+def status_text(status: str, *, abandoned: bool = False, cancel_requested: bool = False) -> str:
+    """Returns a status with what it does not say by itself."""
+    return status + (" (abandoned)" if abandoned else " (cancel requested)" if cancel_requested else "")
+
+
+def json_text(raw: msgspec.Raw) -> str | None:
+    """Returns stored JSON on one line, or None if it is absent."""
+    return msgspec.json.format(bytes(raw), indent=-1).decode() if raw else None
 
 
 def print_traceback(traceback: str | None, *, err: bool = False) -> None:

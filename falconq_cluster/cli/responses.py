@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import DeadLetter, JobInfo, ListedJob, Message, Schedule
+    from falconq_cluster.client import DeadLetter, JobInfo, JobSteps, ListedJob, Message, Schedule
     from falconq_cluster.client.connections.exchange import Call
     from falconq_cluster.client.job_info import ConsumerJob
 
@@ -29,13 +29,30 @@ def on_one_line(raw: msgspec.Raw) -> msgspec.Raw:
 
 
 def job_fields(job: ListedJob | JobInfo | ConsumerJob) -> dict[str, Any]:
-    """Returns a job as a node sends it: with the stored JSON, and without the field `result` if there is none."""
+    """Returns a job as a node sends it: with the stored JSON, and without a `result` or `progress` that it lacks."""
     found = dict(zip(job.__struct_encode_fields__, msgspec.structs.astuple(job), strict=True))
     if "consumers" in found:
         found["consumers"] = list(map(job_fields, found["consumers"]))
-    if not found.get("result"):
-        found.pop("result", None)
+    for name in ("result", "progress"):
+        if not found.get(name):
+            found.pop(name, None)
     return {name: on_one_line(value) if isinstance(value, msgspec.Raw) else value for name, value in found.items()}
+
+
+def steps_fields(found: JobSteps) -> dict[str, Any]:
+    """Returns a job's steps as `job_fields` does, without the fields that only the lookup of one job has."""
+    absent = {
+        "hasMessage",
+        "message",
+        "headers",
+        "priority",
+        "keepOutcomeMs",
+        "resultCount",
+        "consumers",
+        "forwardedBy",
+    }
+    steps = [{name: value for name, value in job_fields(each).items() if name not in absent} for each in found.steps]
+    return {"status": found.status, "ended": found.ended, "truncated": found.truncated, "steps": steps}
 
 
 def with_stored_message(call: Call[Any]) -> Call[dict[str, Any]]:
@@ -47,6 +64,7 @@ def with_stored_message(call: Call[Any]) -> Call[dict[str, Any]]:
     readers: dict[str, Callable[[msgspec.Raw], Any]] = {
         "message": on_one_line,
         "result": on_one_line,
+        "progress": on_one_line,
         "consumers": lambda raw: list(map(decoded, msgspec.json.decode(raw, type=list[dict[str, msgspec.Raw]]))),
     }
 

@@ -35,6 +35,8 @@ class JobError(Exception):
 
     job: JobInfo | None
     """The job as it was last seen, or None if it was not. After `wait_for_steps`, it is the step at fault."""
+    steps: JobSteps | None = None
+    """All steps as `wait_for_steps` has last seen them, or None."""
 
     def __init__(self, message: str, job: JobInfo | None = None) -> None:
         super().__init__(message)

@@ -25,7 +25,7 @@ from falconq_cluster.client.errors import (
     TopicNotFound,
     UnknownField,
 )
-from falconq_cluster.client.job_info import JobFailed, JobInfo, JobStep, JobSteps, JobUnknown, WaitTimeout
+from falconq_cluster.client.job_info import JobError, JobFailed, JobInfo, JobStep, JobSteps, JobUnknown, WaitTimeout
 
 log = logging.getLogger("falconq.client")
 
@@ -157,9 +157,17 @@ class WaitingForSteps(Waiting):
     """One wait for a job with all its steps."""
 
     _look_up = staticmethod(jobs.steps)
+    _steps: JobSteps | None = None
+
+    def take(self, response: Any) -> Any:
+        try:
+            return super().take(response)
+        except JobError as error:
+            error.steps = self._steps
+            raise
 
     def _at_fault(self, response: JobSteps) -> tuple[str, JobInfo]:
-        first = response.steps[0]
+        self._steps, first = response, response.steps[0]
         step = next((each for each in response.steps if each.status == response.status), None)
         if step is None:
             text = f"it is not known how {self._name} has ended, because it has more steps than job_steps_max"

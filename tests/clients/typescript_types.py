@@ -15,7 +15,7 @@ from tests.unit.gateway.rig import document_text
 TYPES = SOURCE / "src/api.ts"
 USED = ("PublishBody", "BatchResultsAnswer", "PullBody", "DeliveriesAnswer", "AckBody", "SettledAnswer")
 USED += ("ExplainedMessageAnswer", "ListedJobAnswer", "ConnectedWorkerAnswer", "ActionAnswer")
-USED += ("DeadLetterAnswer", "RedriveBody", "ScheduleBody", "ScheduleAnswer")
+USED += ("DeadLetterAnswer", "RedriveBody", "ScheduleBody", "ScheduleAnswer", "StepsAnswer")
 """The client needs these schemas and those that they refer to. All types of the document would take a megabyte."""
 REFERENCE = re.compile(r'"#/components/schemas/(\w+)"')
 

@@ -951,6 +951,104 @@ export interface components {
             cancelled?: string[];
         };
         /**
+         * StepAnswer
+         * @description One step, for all its consumers together.
+         */
+        StepAnswer: {
+            /** @description Topic name. */
+            topic: string;
+            /** @description The step's id in that topic. */
+            id: string;
+            /** @description Position in `steps` of the step that forwarded it; null for the first. */
+            parent: number | null;
+            /** @description Whether it has forwarded nothing. The results of these steps are the job's. */
+            last: boolean;
+            /** @description The consumer whose status is shown, if the topic has one. */
+            consumer: string | null;
+            /** @description Key of its message. */
+            partitionKey: string | null;
+            /**
+             * Format: date-time
+             * @description When it was published or forwarded.
+             */
+            publishedAt: string | null;
+            /**
+             * @description The job's status. Overall, it is the first of this list that any consumer has.
+             * @enum {string}
+             */
+            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
+            /** @description Whether the job has ended. Only a redrive, a seek or a new consumer revives it. */
+            ended: boolean;
+            /**
+             * Format: date-time
+             * @description When it ended, if that is known.
+             */
+            endedAt: string | null;
+            /** @description Number of tries since the publish or last redrive, if it is known. */
+            tries: number | null;
+            /**
+             * Format: date-time
+             * @description When a `delayed` or `retrying` job can be delivered.
+             */
+            nextTryAt: string | null;
+            /** @description The last error that a worker has reported. */
+            error: string | null;
+            /** @description The end of that error's traceback. */
+            traceback: string | null;
+            /** @description Why the job is `dead`. */
+            reason: string | null;
+            /** @description Whether it is `retrying` or `dead` because its lease ran out. */
+            leaseExpired: boolean;
+            /**
+             * Format: date-time
+             * @description When its `running` or last delivery began, if that is known.
+             */
+            startedAt: string | null;
+            /** @description For how long it has been `running`, in ms. */
+            runningMs: number | null;
+            /** @description The worker of that delivery, if it has named itself. */
+            worker: components["schemas"]["WorkerAnswer"] | null;
+            /** @description How long the delivery that has `acked` it took, in ms. */
+            durationMs: number | null;
+            /** @description The last error of a job that is `acked` since. */
+            earlierError: string | null;
+            /** @description Whether it is `running`, and was cancelled. */
+            cancelRequested: boolean;
+            /** @description Whether it is `skipped` because its consumer was moved past it or deleted. That is no success. */
+            abandoned: boolean;
+            /** @description The jobs that an `acked` job has forwarded, if it is kept. */
+            forwarded: components["schemas"]["ForwardedAnswer"] | null;
+            /** @description How often the job was redriven. */
+            redrives: number;
+            /** @description Id of the job's latest message. A redrive makes a new one. */
+            currentId: string;
+            /** @description The dead letter of a `dead` job, while it is retained. */
+            deadLetter: components["schemas"]["JobDeadLetterAnswer"] | null;
+            /** @description Why an `acked` job has no result, although its worker had one. */
+            resultError: string | null;
+            /** @description The job's result: any JSON, null included. It is absent without one. */
+            result?: unknown;
+            /** @description The last progress that a worker has reported. It is absent without one. */
+            progress?: unknown;
+        };
+        /**
+         * StepsAnswer
+         * @description A job with all its later steps.
+         */
+        StepsAnswer: {
+            /**
+             * @description The first of this list that any step has. It is `acked` only if all are.
+             * @enum {string}
+             */
+            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
+            /** @description Whether all steps have ended. */
+            ended: boolean;
+            /** @description Whether it has more than `job_steps_max` steps. The others are `unknown`. */
+            truncated: boolean;
+            /** @description The job itself, then the steps that it forwarded, and so on. */
+            steps: components["schemas"]["StepAnswer"][];
+        };
+        /**
          * StoredDeadLetterAnswer
          * @description Where a job's dead letter is.
          */

@@ -3,7 +3,7 @@
 import type { components } from "./api.js";
 import { jobId, query, segment } from "./encoding.js";
 import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";
-import { jobName, lookUp, type ReadJob, waitFor } from "./jobs.js";
+import { jobName, lookUp, lookUpSteps, type ReadJob, waitFor } from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
 import { isProblem } from "./responses.js";
 import { settleInParts } from "./settling.js";
@@ -20,6 +20,7 @@ import type {
   JobFilter,
   JobInfo,
   JobOptions,
+  JobSteps,
   ListedJob,
   NewMessage,
   Published,
@@ -116,6 +117,7 @@ export class Client {
    * Settles or extends up to 400 leases. Each succeeds or fails alone, and those that failed are in `failed`.
    *
    * If a response is lost, its retry reports `lease_lost` for the leases that the first request has settled.
+   * With `progress` or `extend`, `cancelled` lists the leases whose jobs were cancelled. Stop and release those.
    * Results that don't fit into one request are sent in several, and one that is refused becomes a `resultError`.
    */
   async settle(topic: string, consumer: string, settlement: Settlement, options: CallOptions = {}): Promise<Settled> {
@@ -164,7 +166,20 @@ export class Client {
    */
   async wait<R = unknown>(topic: string, id: string, options: JobOptions = {}): Promise<JobInfo<R>> {
     const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = options;
-    return await waitFor(this.#jobReader(topic, id, consumer), jobName(topic, id), timeoutMs, signal);
+    const read = this.#jobReader(topic, id, consumer);
+    return await waitFor((waitMs, call) => lookUp<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
+  }
+
+  /** Returns a kept job with all the steps that it has forwarded. In each topic with the `consumer`, only it counts. */
+  async steps<R = unknown>(topic: string, id: string, { consumer, ...call }: JobOptions = {}): Promise<JobSteps<R>> {
+    return await lookUpSteps(this.#stepsReader(topic, id, consumer), undefined, call);
+  }
+
+  /** Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps. */
+  async waitForSteps<R = unknown>(topic: string, id: string, options: JobOptions = {}): Promise<JobSteps<R>> {
+    const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = options;
+    const read = this.#stepsReader(topic, id, consumer);
+    return await waitFor((waitMs, call) => lookUpSteps<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
   }
 
   /** Yields the consumer's jobs that have a status. `timeoutMs` applies to each page. */
@@ -190,6 +205,24 @@ export class Client {
     options: GiveUpOptions = {},
   ): Promise<Changed> {
     return await this.#change(`${consumerPath(topic, consumer)}/jobs/give-up`, ids, options);
+  }
+
+  /** Ends jobs without a retry or a dead letter. A running job is told to stop, and still succeeds if it finishes. */
+  async cancelJobs(
+    topic: string,
+    consumer: string,
+    ids: readonly string[],
+    options: RetryOptions = {},
+  ): Promise<Changed> {
+    return await this.#change(`${consumerPath(topic, consumer)}/jobs/cancel`, ids, options).catch(
+      tooOld("cancel jobs"),
+    );
+  }
+
+  /** Begins to delete the outcomes of the topic's jobs that have ended. Their ids can become unknown. */
+  async deleteOutcomes(topic: string, options: CallOptions = {}): Promise<void> {
+    const path = `${topicPath(topic)}/outcomes`;
+    await this.#transport.ask({ ...options, method: "DELETE", path }).catch(tooOld("delete outcomes"));
   }
 
   /** Returns the consumer's connected workers, each with its oldest job. */
@@ -275,6 +308,12 @@ export class Client {
     return (waitMs, call) => this.#read(topic, { ...call, waitMs, path: path + query({ consumer, waitMs, ...FRESH }) });
   }
 
+  #stepsReader(topic: string, id: string, consumer: string | undefined): ReadJob {
+    const path = `${topicPath(topic)}/messages/${jobId(id)}/steps`;
+    return (waitMs, call) =>
+      this.#read(topic, { ...call, waitMs, path: path + query({ consumer, waitMs }) }).catch(tooOld("follow steps"));
+  }
+
   /** Yields the items in this field of each page. A page can be empty although more follow. */
   async *#list<T>(topic: string, path: string, field: string, options: CallOptions): AsyncGenerator<T> {
     const { timeoutMs, signal, ...filter } = options;
@@ -348,6 +387,15 @@ export class Client {
     }
     return this.#keepsIntegers ? withExactIntegers(body, text) : body;
   }
+}
+
+/** Returns a handler of errors that says what to do if a node lacks a route of release 0.5.0. */
+function tooOld(action: string): (cause: unknown) => never {
+  return (cause) => {
+    if (!(cause instanceof FalconQError) || cause.code !== "route_not_found") throw cause;
+    const message = `the node is older than release 0.5.0, and can't ${action}; upgrade the cluster`;
+    throw new FalconQError(cause.code, message, { status: cause.status, cause });
+  };
 }
 
 function topicPath(topic: string): string {

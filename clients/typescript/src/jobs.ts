@@ -4,7 +4,7 @@
  */
 
 import { FalconQError, isTransient } from "./errors.js";
-import type { CallOptions, JobInfo, JobStatus } from "./types.js";
+import type { CallOptions, JobInfo, JobStatus, JobStep, JobSteps } from "./types.js";
 import { inRange, sleep, timeoutAt } from "./waiting.js";
 
 /** A node that has stopped responding is left only after the wait of its request, so that is kept short. */
@@ -13,19 +13,27 @@ const WAIT_MS_MAX = 10_000;
 const LAST_RESPONSE_MS = 1000;
 /** The pause after a request that has ended early without an outcome. */
 const PAUSE_MS = 250;
+/** An error names this many consumers. */
+const NAMES_MAX = 5;
 const WHY_UNKNOWN = "it was published without keepOutcomeMs, that time is over, or the id is wrong";
+
+type Seen = JobInfo | JobSteps;
 
 /** The base class of the errors that tell of a job. Those of a request are a `FalconQError`. */
 export class JobError extends Error {
   override name = "JobError";
   /** The job as it was last seen, or null if it was not. */
   readonly job: JobInfo | null;
+  /** All steps as `steps` or `waitForSteps` has last seen them, or null. `job` is then null. */
+  readonly steps: JobSteps | null;
 
-  constructor(message: string, job: JobInfo | null, cause?: unknown) {
+  constructor(message: string, seen: Seen | null, cause?: unknown) {
     super(message, cause === undefined ? undefined : { cause });
-    this.job = job;
+    this.job = seen && "consumers" in seen ? seen : null;
+    this.steps = seen && "steps" in seen ? seen : null;
     // An error is logged with its enumerable fields, and a log should not get the job's message.
     Object.defineProperty(this, "job", { enumerable: false });
+    Object.defineProperty(this, "steps", { enumerable: false });
   }
 }
 
@@ -41,10 +49,11 @@ export class JobFailed extends JobError {
   /** Where that error or else the rejection was thrown. */
   readonly traceback: string | null;
 
-  constructor(name: string, status: JobStatus, job: JobInfo | null) {
+  constructor(name: string, status: JobStatus, seen: Seen | null) {
+    const job = atFault(seen);
     const { reason = null, error = null, traceback = null } = job ?? {};
-    const why = `${reason ? `; reason: ${reason}` : ""}${job ? lastFailure(job) : ""}`;
-    super(`${name} did not succeed; its status is ${status}${why}`, job);
+    const why = `${reason ? `; reason: ${reason}` : ""}${lastFailure(job)}`;
+    super(`${name} did not succeed; its status is ${status}${inStep(seen)}${abandonment(job)}${why}`, seen);
     this.status = status;
     this.reason = reason;
     this.error = error;
@@ -81,8 +90,33 @@ export async function lookUp<R>(read: ReadJob, waitMs: number | undefined, optio
   return job;
 }
 
-/** Returns the job once it is acknowledged. It goes on through every failure of the cluster until its timeout. */
-export async function waitFor<R>(read: ReadJob, name: string, timeoutMs: number, signal?: AbortSignal) {
+/** Returns the job with its steps. */
+export async function lookUpSteps<R>(read: ReadJob, waitMs: number | undefined, options: CallOptions) {
+  const found = (await read(waitMs, options)) as JobSteps<R>;
+  for (const step of found.steps) {
+    step.hasResult = "result" in step;
+    if (step.hasResult) continue;
+    const usual = step.forwarded ? "it has forwarded its work" : "none was sent, or several consumers have one";
+    const why = step.resultError ?? (step.status === "acked" ? usual : `its status is ${step.status}`);
+    const get = () => {
+      throw new NoResult(`${jobName(step.topic, step.id)} has no result: ${why}`, found);
+    };
+    Object.defineProperty(step, "result", { get });
+  }
+  const get = () => {
+    if (found.status !== "acked") throw new NoResult(`there are no results: the status is ${found.status}`, found);
+    return found.steps.filter((step) => step.last).map((step) => step.result);
+  };
+  return Object.defineProperty(found, "results", { get });
+}
+
+/** Returns what `look` finds once that is acknowledged. It outlasts every failure of the cluster until its timeout. */
+export async function waitFor<S extends Seen>(
+  look: (waitMs: number | undefined, options: CallOptions) => Promise<S>,
+  name: string,
+  timeoutMs: number,
+  signal?: AbortSignal,
+): Promise<S> {
   const hasLimit = timeoutMs !== Number.POSITIVE_INFINITY;
   const deadline = performance.now() + (hasLimit ? inRange("timeoutMs", timeoutMs, 0) : timeoutMs);
   const ended = new AbortController();
@@ -90,7 +124,7 @@ export async function waitFor<R>(read: ReadJob, name: string, timeoutMs: number,
   const cancel = hasLimit ? timeoutAt(deadline + LAST_RESPONSE_MS, end) : undefined;
   signal?.addEventListener("abort", end);
   let waitMsMax = WAIT_MS_MAX;
-  let job: JobInfo<R> | null = null;
+  let job: S | null = null;
   let trouble: FalconQError | undefined;
   try {
     do {
@@ -100,7 +134,7 @@ export async function waitFor<R>(read: ReadJob, name: string, timeoutMs: number,
       const waitMs = Math.min(leftMs, waitMsMax);
       try {
         const call = { timeoutMs: Math.min(leftMs + LAST_RESPONSE_MS, WAIT_MS_MAX), signal: ended.signal };
-        job = await lookUp<R>(read, waitMs || undefined, call);
+        job = await look(waitMs || undefined, call);
         trouble = undefined;
       } catch (error) {
         if (ended.signal.aborted) break;
@@ -122,25 +156,66 @@ export async function waitFor<R>(read: ReadJob, name: string, timeoutMs: number,
     signal?.removeEventListener("abort", end);
   }
   signal?.throwIfAborted();
-  const seen = job ? `its status was ${job.status}${lastFailure(job)}` : "no node has told its status";
+  const seen = job
+    ? `its status was ${job.status}${inStep(job)}${lastFailure(atFault(job))}${awaited(atFault(job))}`
+    : "no node has told its status";
   const message = `${name} was not seen to end within ${timeoutMs} ms; ${seen}`;
   throw new WaitTimeout(trouble ? `${message}; the last request failed: ${trouble.message}` : message, job, trouble);
 }
 
+/** Returns the job or the step whose status is that of the whole. */
+function atFault(seen: Seen | null): JobInfo | JobStep | null {
+  return seen && "steps" in seen ? (seen.steps.find((step) => step.status === seen.status) ?? null) : seen;
+}
+
+function inStep(seen: Seen | null): string {
+  const step = atFault(seen);
+  return step && step !== seen ? ` in step ${step.id} of topic ${step.topic}` : "";
+}
+
+/** Names the consumers of a job whose states pass the test, or returns an empty string. */
+function consumers(
+  job: JobInfo | JobStep | null,
+  test: (state: Pick<JobStep, "status" | "ended" | "abandoned">) => boolean,
+): string {
+  const states = job === null ? [] : "consumers" in job ? job.consumers : [job];
+  const names = states.flatMap((state) => (state.consumer && test(state) ? state.consumer : []));
+  const more = names.length > NAMES_MAX ? ` and ${names.length - NAMES_MAX} more` : "";
+  return names.length > 0
+    ? `consumer${names.length > 1 ? "s" : ""} ${names.slice(0, NAMES_MAX).join(", ")}${more}`
+    : "";
+}
+
+function abandonment(job: JobInfo | JobStep | null): string {
+  if (!job?.abandoned) return "";
+  const by = consumers(job, (state) => state.abandoned) || "its consumer";
+  return `; it was abandoned by ${by}, which was moved past it or deleted`;
+}
+
+/** A forgotten consumer keeps a job from ending although its real worker has finished it. */
+function awaited(job: JobInfo | JobStep | null): string {
+  const pending = consumers(job, (state) => !state.ended);
+  const finished = consumers(job, (state) => state.status === "acked");
+  const advice = finished && `, and has succeeded for ${finished}; to wait for one alone, pass the option consumer`;
+  return pending && `; it waits for ${pending}${advice}`;
+}
+
 /** A worker that crashes reports nothing, so the job's error is then that of an earlier try. */
-function lastFailure({ leaseExpired, error }: JobInfo): string {
+function lastFailure(job: JobInfo | JobStep | null): string {
+  const { leaseExpired, error } = job ?? {};
   if (leaseExpired) return `; its worker let the lease expire${error ? `; earlier error: ${error}` : ""}`;
   return error ? `; last error: ${error}` : "";
 }
 
-function succeeded<R>(name: string, job: JobInfo<R>): JobInfo<R> {
+function succeeded<S extends Seen>(name: string, job: S): S {
   if (job.status === "acked") return job;
   if (job.status !== "unknown") throw new JobFailed(name, job.status, job);
-  throw new JobUnknown(`it is not known how ${name} has ended; ${WHY_UNKNOWN}`, job);
+  const why = atFault(job) ? WHY_UNKNOWN : "it has more steps than job_steps_max";
+  throw new JobUnknown(`it is not known how ${name} has ended${inStep(job)}; ${why}`, job);
 }
 
 /** Returns the error of a wait whose lookup was refused. */
-function explained(error: unknown, name: string, job: JobInfo | null): unknown {
+function explained(error: unknown, name: string, job: Seen | null): unknown {
   if (!(error instanceof FalconQError)) return error;
   if (error.code === "topic_not_found") return new JobUnknown(`${name} is not known: ${error.message}`, job, error);
   if (error.code !== "message_not_found") return error;
@@ -159,7 +234,8 @@ function guardResult(state: JobInfo | JobInfo["consumers"][number], job: JobInfo
     }
     const why = job.keepOutcomeMs ? `its status is ${state.status}` : "it was published without keepOutcomeMs";
     const usual = job.keepOutcomeMs && state.status === "acked" ? "it was acknowledged without one" : why;
-    throw new NoResult(`${name} has no result: ${state.resultError ?? usual}`, job);
+    const later = state.forwarded && `it has forwarded its work to topic ${state.forwarded.topic}; call waitForSteps`;
+    throw new NoResult(`${name} has no result: ${state.resultError ?? later ?? usual}`, job);
   };
   Object.defineProperty(state, "result", { get });
 }

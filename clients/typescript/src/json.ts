@@ -50,6 +50,7 @@ export function deliveriesOf<T>(body: unknown, text: string): Delivery<T>[] {
   let texts: string[] | undefined;
   return ((body as components["schemas"]["DeliveriesAnswer"] | undefined)?.deliveries ?? []).map((delivery, index) => {
     delivery.headers ??= {};
+    (delivery as Delivery).jobId = delivery.headers["falconq-job-id"] ?? delivery.id;
     const get = () => {
       texts ??= messageTexts(text);
       return texts[index];

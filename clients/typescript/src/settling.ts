@@ -6,7 +6,7 @@ import { LEASES_MAX } from "./worker/leases.js";
 import { outcomeOfResult, withoutDetails } from "./worker/outcomes.js";
 
 /** A refusal that names such a field is about a mistake in an entry. Those of results name no entry. */
-const ENTRY_FIELD = /^(ack|nack|reject|extend|release|postpone|complete)\[/;
+const ENTRY_FIELD = /^(ack|nack|reject|extend|release|postpone|complete|progress)\[/;
 
 export async function settleInParts(
   settlement: Settlement,
@@ -20,9 +20,10 @@ export async function settleInParts(
   const settled: Settled = { ok: 0, failed: [] };
   for (let part = parts.shift(); part; part = parts.shift()) {
     try {
-      const { ok, failed } = await send(part, part === whole);
+      const { ok, failed, cancelled } = await send(part, part === whole);
       settled.ok += ok;
       settled.failed.push(...failed);
+      if (cancelled) settled.cancelled = [...(settled.cancelled ?? []), ...cancelled];
     } catch (cause) {
       const smaller = afterRefusal(part, cause);
       parts.unshift(...smaller);
@@ -42,7 +43,10 @@ function afterRefusal(settlement: Settlement, refusal: unknown): Settlement[] {
   const otherCount = Object.values(others).reduce((sum, group) => sum + (group?.length ?? 0), 0);
   const isMistake = ENTRY_FIELD.test(String(refusal.details.field)) || complete.length + otherCount > LEASES_MAX;
   if (isMistake || complete.every(({ result }) => result === undefined)) return [];
-  if (otherCount > 0) return [{ complete }, others]; // A node processes them in this order.
+  // A node processes progress first, and then results.
+  const { progress, ...rest } = settlement;
+  if (progress?.length) return [{ progress }, rest];
+  if (otherCount > 0) return [{ complete }, others];
   if (complete.length === 1) return [withoutDetails({ complete }, refusal) as Settlement];
   const middle = complete.length >> 1;
   return [{ complete: complete.slice(0, middle) }, { complete: complete.slice(middle) }];

@@ -41,6 +41,8 @@ export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "
   message: T;
   /** The JSON text of `message`, exactly as it was published. */
   readonly raw: string;
+  /** The id that its publish has returned. It differs from `id` for a dead letter and after a redrive. */
+  jobId: string;
   /** The message's headers. The object is empty if it has none. */
   headers: Record<string, string>;
   lease: Schemas["LeaseAnswer"];
@@ -66,8 +68,19 @@ export interface JobInfo<R = unknown>
   consumers: (Omit<Schemas["ConsumerStateAnswer"], "result"> & WithResult<R>)[];
 }
 
+/** One step of a job, for all its consumers together. */
+export interface JobStep<R = unknown> extends Omit<Schemas["StepAnswer"], "result">, WithResult<R> {}
+
+/** A job with all the steps that it has forwarded, directly or through other steps. */
+export interface JobSteps<R = unknown> extends Omit<Schemas["StepsAnswer"], "steps"> {
+  steps: JobStep<R>[];
+  /** The results of the last steps. Reading it throws `NoResult` unless all steps have succeeded, and those have one. */
+  readonly results: R[];
+}
+
 export interface JobFilter extends CallOptions {
-  status: "running" | "retrying" | "waiting" | "delayed" | "dead";
+  /** Only jobs with `keepOutcomeMs` are listed as `acked`. */
+  status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "acked";
   /** Only jobs with this partition key. */
   key?: string;
   /** Only jobs whose last error contains this text. */
@@ -85,7 +98,7 @@ export interface DeadLetterFilter extends CallOptions {
 
 export interface RetryOptions extends CallOptions {
   /** The status by which the jobs were listed. Those that have another by now are left as they are. */
-  status?: JobFilter["status"];
+  status?: Exclude<JobFilter["status"], "acked">;
 }
 
 export interface GiveUpOptions extends RetryOptions {

@@ -105,8 +105,11 @@ def list_keys(
         text = f"consumer {topic}/{consumer} does not sort messages by key; set fairness=key on the topic"
         show(found, as_json=as_json, text=text)
         return
-    rows = [(each.partition_key, each.partition, each.waiting, each.in_flight, each.waits_for) for each in found.keys]
-    table(("key", "partition", "waiting", "in flight", "waits for"), rows, shorten=("key",))
+    rows = [
+        (each.partition_key, each.partition, each.waiting, each.retrying, each.in_flight, each.waits_for)
+        for each in found.keys
+    ]
+    table(("key", "partition", "waiting", "retrying", "in flight", "waits for"), rows, shorten=("key",))
     if found.unsorted:
         warn(f"the list leaves out {counted(found.unsorted, 'message')} that the consumer has yet to sort by key")
 

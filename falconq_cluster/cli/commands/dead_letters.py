@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import StrEnum
@@ -80,8 +81,7 @@ def list_dead_letters(
         return
     if (width := terminal_width()) is not None:
         short = [
-            (each.id, each.origin and each.origin.id, each.died_at, each.consumer, as_text(each.message))
-            for each in found
+            (each.id, each.origin and each.job_id, each.died_at, each.consumer, as_text(each.message)) for each in found
         ]
         titles = ("id", "original id", "failed at", "consumer", "message")
         table_with_notes(titles, short, map(_cause, found), width=width, shorten=("consumer", "message"))
@@ -93,7 +93,7 @@ def list_dead_letters(
             each.consumer,
             each.delivery_count,
             each.reason,
-            each.origin and each.origin.id,
+            each.origin and each.job_id,
             each.error,
             as_text(each.message),
         )
@@ -178,6 +178,7 @@ def redrive(
         raise stop("--max, --rate and filters can't be used with the id of one dead letter", EXIT_USAGE)
     if filters and (rate is not None or count == 0):
         raise stop("filters move their dead letters at once, so they can't be used with --rate or --max 0", EXIT_USAGE)
+    bound = ""
     with connection.client() as client:
         if to is None and count != 0 and (shared := _topic_with_other_consumers(client, topic, filters)):
             warn(
@@ -189,14 +190,15 @@ def redrive(
             letters = islice(_oldest_first(client, topic, PAGE, filters), count)
             moved = _redrive_selected(client, topic, [each.id for each in letters], to)
         elif wanted is None:
-            if to is Receivers.FAILED and count != 0:
-                _warn_of_deleted_consumers(client, topic)
+            stay_count, read_count = _staying(client, topic, count) if to is Receivers.FAILED and count != 0 else (0, 0)
             moved = client.redrive(topic, to=to, count=count, rate=rate)
+            bound = "up to " if to is Receivers.FAILED and moved.count > read_count else ""
+            moved = msgspec.structs.replace(moved, count=max(moved.count - stay_count, 0))
         elif to is not Receivers.FAILED:
             moved = client.ask(redrive_one(topic, _id_of(client, topic, wanted)))
         else:
             moved = client.redrive(topic, to=to, ids=[_id_of(client, topic, wanted)])
-    text = "stopped the redrive" if count == 0 else f"redriving {counted(moved.count, 'message')}"
+    text = "stopped the redrive" if count == 0 else f"redriving {bound}{counted(moved.count, 'message')}"
     if wanted is not None and not moved.failed:
         text = f"redrove {wanted}"
     show(moved, as_json=as_json, text=f"{text} to topic {moved.topic}")
@@ -224,20 +226,27 @@ def _topic_with_other_consumers(client: Client, topic: str, filters: dict[str, A
     return None
 
 
-def _warn_of_deleted_consumers(client: Client, topic: str) -> None:
-    """Reads only one page, so that a large redrive starts at once."""
+def _staying(client: Client, topic: str, count: int | None) -> tuple[int, int]:
+    """Warns of dead letters whose consumer is deleted, and returns their number and that of the letters it has read.
+
+    A node counts them as redriven. This reads only one page, so that a large redrive starts at once.
+    """
     from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
 
+    stay_count, letters = 0, []
     with suppress(Forbidden, TopicNotFound):
-        letters = client.dead_letters(topic, count=PAGE).dead_letters
-        for origin, name in sorted({(e.origin.topic, e.consumer) for e in letters if e.origin and e.consumer}):
+        letters = client.dead_letters(topic, count=min(count or PAGE, PAGE)).dead_letters
+        counts = Counter((each.origin.topic, each.consumer) for each in letters if each.origin and each.consumer)
+        for origin, name in sorted(counts):
             try:
                 client.consumer(origin, name)
             except ConsumerNotFound:
+                stay_count += counts[origin, name]
                 warn(
                     f"the dead letters of {origin}/{name} stay, because it is deleted; create it with start=latest, "
                     "so that it repeats no finished job, and redrive again"
                 )
+    return stay_count, len(letters)
 
 
 def _redrive_selected(client: Client, topic: str, ids: list[str], to: Receivers | None) -> Redriven:
@@ -306,7 +315,7 @@ def _ids_of(client: Client, topic: str, wanted: list[str]) -> list[str]:
     found: dict[str, list[str]] = {each: [] for each in wanted}
     with suppress(Forbidden):  # A token that only manages the topic must give the ids of dead letters.
         for letter in _oldest_first(client, topic, PAGE):
-            for name in found.keys() & {letter.id, letter.origin and letter.origin.id}:
+            for name in found.keys() & {letter.id, letter.job_id, letter.origin and letter.origin.id}:
                 found[name].append(letter.id)
         for name, ids in found.items():
             if name not in ids:
@@ -335,7 +344,9 @@ def _followed(client: Client, topic: str, job_id: str) -> list[str]:
 def _find(client: Client, topic: str, wanted: str | None) -> DeadLetter:
     """Returns the dead letter with this id or original id, or the oldest one. Ends the command if there is none."""
     letters = _oldest_first(client, topic, PAGE if wanted else 1)
-    found = next((each for each in letters if wanted in (None, each.id, each.origin and each.origin.id)), None)
+    found = next(
+        (each for each in letters if wanted in (None, each.id, each.job_id, each.origin and each.origin.id)), None
+    )
     if found is None and wanted and (ids := _followed(client, topic, wanted)):
         found = next((each for each in _oldest_first(client, topic, PAGE) if each.id in ids), None)
     if found is None:

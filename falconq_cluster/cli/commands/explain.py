@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
-from falconq_cluster.cli.job_texts import age_text, print_traceback, worker_text
+from falconq_cluster.cli.job_texts import age_text, json_text, print_traceback, status_text, worker_text
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import counted, echo, print_json, warn
-from falconq_cluster.cli.responses import with_stored_message
+from falconq_cluster.cli.responses import steps_fields, with_stored_message
 from falconq_cluster.cli.tables import fields, table
+
+if TYPE_CHECKING:
+    from falconq_cluster.client import JobSteps
 
 _TOLD_FOR_EACH_CONSUMER = frozenset(
     {"tries", "nextTryAt", "error", "traceback", "reason", "leaseExpired", "startedAt", "runningMs", "worker"}
     | {"redrives", "currentId", "deadLetter", "result", "resultError", "endedAt"}
+    | {"durationMs", "earlierError", "forwarded", "progress"}
 )
 
 
@@ -25,6 +29,7 @@ def explain(
     topic: Topic,
     message_id: Annotated[str, typer.Argument(metavar="ID", help="Id of the message, such as 36.0.")],
     *,
+    steps: Annotated[bool, typer.Option("--steps", help="Show the job with all steps that it has forwarded.")] = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -32,27 +37,43 @@ def explain(
 
     Examples:
         falconq explain orders 36.0
+        falconq explain uploads 36.0 --steps
     """
     from falconq_cluster.client.calls import messages
 
     with connection.client() as client:
+        if steps:
+            _show_steps(client.steps(topic, message_id), as_json=as_json)
+            return
         found = client.ask(with_stored_message(messages.message(topic, message_id)))
     if as_json:
         print_json(found)
         return
     consumers, following = found.pop("consumers"), found.pop("next")
-    hidden = {"ended", "resultCount", *(_TOLD_FOR_EACH_CONSUMER if consumers else ())}
+    hidden = {
+        "ended",
+        "resultCount",
+        "hasMessage",
+        "abandoned",
+        "cancelRequested",
+        *(_TOLD_FOR_EACH_CONSUMER if consumers else ()),
+    }
     if "status" in found:  # Nodes before 0.4.0 have only the state, which calls a retry delayed.
         hidden.add("state")
-    if bytes(found["message"]) == b"null" and (not consumers or found["priority"] is None):
-        found["message"] = "none is shown: the token lacks the role consume, it is no longer stored, or it is null"
+        found["status"] = _status(found)
+    if found.get("jobId") == found["id"]:
+        hidden.add("jobId")
+    if parent := found.get("forwardedBy"):
+        found["forwardedBy"] = f"{parent['id']} in topic {parent['topic']}"
+    if absence := _why_no_message(found, sees_consumers=bool(consumers)):
+        found["message"] = f"none is shown: {absence}"
     fields({name: value for name, value in found.items() if value is not None and name not in hidden})
     if consumers:
         echo("")
         rows = [
             (
                 each["consumer"],
-                each.get("status", each["state"]),
+                _status(each),
                 each.get("tries", each["deliveries"]),
                 each["ahead"],
                 each.get("waitsFor"),
@@ -70,21 +91,63 @@ def explain(
         warn(f"the list has only the first {len(consumers)} consumers")
 
 
+def _status(job: dict[str, Any]) -> str:
+    flags = {"abandoned": job.get("abandoned", False), "cancel_requested": job.get("cancelRequested", False)}
+    return status_text(job.get("status", job["state"]), **flags)
+
+
+def _why_no_message(found: dict[str, Any], *, sees_consumers: bool) -> str | None:
+    """Nodes before 0.5.0 don't tell an absent message from null."""
+    if found.get("hasMessage", bytes(found["message"]) != b"null"):
+        return None
+    causes = "it is no longer stored" + ("" if sees_consumers else ", or the token lacks the role consume")
+    return causes if "hasMessage" in found else f"{causes}, or it is null"
+
+
+def _show_steps(found: JobSteps, *, as_json: bool) -> None:
+    if as_json:
+        print_json(steps_fields(found))
+        return
+    fields({"status": found.status})
+    echo("")
+    rows = [
+        (
+            each.topic,
+            each.id,
+            None if each.parent is None else found.steps[each.parent].id,
+            status_text(each.status, abandoned=each.abandoned, cancel_requested=each.cancel_requested),
+            each.tries,
+            json_text(each.raw_progress),
+            json_text(each.raw_result) or each.result_error,
+            (each.reason if each.reason != "maxDeliveries" else None) or each.error or each.reason,
+        )
+        for each in found.steps
+    ]
+    columns = ("topic", "id", "forwarded by", "status", "tries", "progress", "result", "error")
+    table(columns, rows, shorten=("topic", "progress", "result", "error"))
+    if found.truncated:
+        warn(f"the list has only the first {len(found.steps)} steps; the nodes' job_steps_max limits it")
+
+
 def _details(job: dict[str, Any]) -> dict[str, object]:
     """Returns what the table has no room for. The error comes last, because its traceback follows."""
     from falconq_cluster.client.job_info import WorkerName
 
     letter, count = job.get("deadLetter"), job.get("redrives")
+    later, earlier = job.get("forwarded"), job.get("earlierError")
     details = {
         "worker": worker_text(msgspec.convert(job.get("worker"), WorkerName | None)),
         "running for": age_text(job.get("runningMs")),
+        "ran for": age_text(job.get("durationMs")),
+        "progress": job.get("progress"),
         "lease": "expired before its worker settled it" if job.get("leaseExpired") else None,
         "redriven": f"{counted(count, 'time')}, last as {job.get('currentId')}" if count else None,
         "ended at": job.get("endedAt"),
+        "forwarded": later and f"{counted(len(later['ids']), 'job')} to topic {later['topic']}; --steps shows them",
         "result": job.get("result"),
         "no result": job.get("resultError"),
         "dead letter": letter and f"{letter['id']} in topic {letter['topic']}",
         "reason": job.get("reason"),
-        "earlier error" if job.get("leaseExpired") else "error": job.get("error"),
+        "earlier error" if job.get("leaseExpired") or earlier else "error": job.get("error") or earlier,
     }
     return {name: value for name, value in details.items() if value is not None}

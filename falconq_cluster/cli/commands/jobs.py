@@ -1,4 +1,4 @@
-"""`falconq job` lists a consumer's jobs, and retries or gives up those that fail."""
+"""`falconq job` lists a consumer's jobs, and retries, gives up or cancels them."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
 from falconq_cluster.cli.help import App
-from falconq_cluster.cli.job_texts import age_text, stop_if_failed, worker_text
+from falconq_cluster.cli.job_texts import age_text, json_text, stop_if_failed, worker_text
 from falconq_cluster.cli.options import AsJson, ErrorFilter, KeyFilter, Yes
 from falconq_cluster.cli.output import EXIT_USAGE, confirm, counted, print_json, show, stop, warn
-from falconq_cluster.cli.responses import job_fields, on_one_line
+from falconq_cluster.cli.responses import job_fields
 from falconq_cluster.cli.tables import table
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, ListedJob
 
-app = App(help="List, retry and give up a consumer's jobs.")
+app = App(help="List, retry, give up and cancel a consumer's jobs.")
 
 
 class Status(StrEnum):
@@ -30,14 +30,16 @@ class Status(StrEnum):
     WAITING = "waiting"
     DELAYED = "delayed"
     DEAD = "dead"
+    ACKED = "acked"
 
 
 COLUMNS = {
     Status.RETRYING: ("tries", "next try", "error"),
-    Status.RUNNING: ("tries", "running for", "worker"),
+    Status.RUNNING: ("tries", "running for", "worker", "progress"),
     Status.WAITING: ("priority", "published at"),
     Status.DELAYED: ("priority", "due at"),
     Status.DEAD: ("tries", "reason", "error"),
+    Status.ACKED: ("tries", "ended at", "ran for", "worker"),
 }
 Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", help="Id of a job, such as 36.0.")]
 Selection = Annotated[Status | None, typer.Option(help="Take all jobs with this status, instead of ids.")]
@@ -58,6 +60,8 @@ def list_jobs(
 ) -> None:
     """List a consumer's jobs with one status, by default those that wait for a retry.
 
+    Only jobs whose outcome is kept are listed as acked.
+
     Examples:
         falconq job list webhooks sender --key acme
         falconq job list webhooks sender --status running
@@ -70,7 +74,7 @@ def list_jobs(
     else:
         columns = ("id", "key", *COLUMNS[status], "message")
         rows = [[cells[name] for name in columns] for cells in map(_cells, found[:count])]
-        table(columns, rows, shorten=("key", "reason", "error", "message"))
+        table(columns, rows, shorten=("key", "reason", "error", "progress", "message"))
     if len(found) > count:
         warn(f"more jobs are {status.value}; raise --max to list them")
 
@@ -88,7 +92,10 @@ def _cells(job: ListedJob) -> dict[str, object]:
         "worker": worker_text(job.worker),
         "reason": job.reason,
         "error": job.error,
-        "message": bytes(on_one_line(job.raw)).decode(),
+        "ended at": job.ended_at,
+        "ran for": age_text(job.duration_ms),
+        "progress": " ".join(filter(None, (json_text(job.raw_progress), "(cancel requested)" * job.cancel_requested))),
+        "message": json_text(job.raw) if job.has_message else "(no longer stored)",
     }
 
 
@@ -149,9 +156,42 @@ def give_up(
     stop_if_failed(changed.failed, "given up")
 
 
+@app.command()
+@with_connection
+def cancel(
+    topic: Topic,
+    consumer: Consumer,
+    ids: Ids = None,
+    *,
+    status: Selection = None,
+    key: KeyFilter = None,
+    error: ErrorFilter = None,
+    yes: Yes = False,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """End jobs without a retry or a dead letter.
+
+    The worker of a running job is told to stop, and the job still succeeds if it finishes first.
+
+    Examples:
+        falconq job cancel exports exporter 36.0
+        falconq job cancel exports exporter --status waiting --key acme
+    """
+    _check_selection(ids, status, key, error)
+    with connection.client() as client:
+        ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Cancel", yes=yes)
+        changed = client.cancel_jobs(topic, consumer, ids, status=status)
+    note = "; a running job ends when its worker stops" if changed.count and status in (None, Status.RUNNING) else ""
+    show(changed, as_json=as_json, text=f"cancelled {counted(changed.count, 'job')}{note}")
+    stop_if_failed(changed.failed, "cancelled")
+
+
 def _check_selection(ids: list[str] | None, status: Status | None, key: str | None, error: str | None) -> None:
     if ids and (status, key, error) != (None, None, None):
         raise stop("pass either ids, or --status with its filters", EXIT_USAGE)
+    if status is Status.ACKED:
+        raise stop("jobs that are acked have succeeded, and can't be changed; select another --status", EXIT_USAGE)
     if not ids and status is None:
         raise stop("pass the ids of jobs, or select them with --status, such as --status retrying", EXIT_USAGE)
 

@@ -206,6 +206,9 @@ def publish(
     wait: Annotated[
         bool, typer.Option("--wait", help="Print the job's result, as 'falconq wait' does. Implies --keep-outcome 1h.")
     ] = False,
+    steps: Annotated[
+        bool, typer.Option("--steps", help="With --wait, also wait for the steps that it forwards.")
+    ] = False,
     idempotency_key: Annotated[
         str | None, typer.Option(help="Store each message only once, even if the command is run again with this key.")
     ] = None,
@@ -232,6 +235,8 @@ def publish(
         raise stop("--batch reads JSON from files or stdin, so it can't be used with --text or messages", EXIT_USAGE)
     if wait and len(messages or []) != 1:
         raise stop("--wait needs exactly one message as an argument", EXIT_USAGE)
+    if steps and not wait:
+        raise stop("--steps needs --wait", EXIT_USAGE)
     if wait and keep_outcome_s is None:
         keep_outcome_s = KEEP_OUTCOME_S
     reader, paths = Reader(is_text=text, is_batch=batch), [] if messages else file or [STANDARD_STREAM]
@@ -260,7 +265,7 @@ def publish(
             note = " earlier, with the same idempotency key" if idempotency_key and published.duplicate else ""
             if wait:
                 echo(f"published {published.id}{note}", err=True)
-                print_result(client, topic, published.id, as_json=as_json)
+                print_result(client, topic, published.id, steps=steps, as_json=as_json)
             else:
                 show(published, as_json=as_json, text=f"published {published.id}{note}")
         if paths:

@@ -94,6 +94,9 @@ def set_schedule(
     key: Annotated[str | None, typer.Option("--key", metavar="KEY", help="Key of the messages.")] = None,
     header: Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="A header of the messages.")] = None,
     ttl_s: Annotated[float | None, duration_option("--ttl", "Time to live of each message.", least=0.001)] = None,
+    keep_outcome_s: Annotated[
+        float | None, duration_option("--keep-outcome", "Keep each run's outcome for this long after its end.")
+    ] = None,
     is_text: Annotated[bool, typer.Option("--text", help="Take the message as text, even if it is JSON.")] = False,
     as_json: AsJson = False,
     connection: Connection,
@@ -120,6 +123,7 @@ def set_schedule(
             partition_key=key,
             headers=headers_of(header or []),
             ttl_ms=to_ms(ttl_s),
+            keep_outcome_ms=to_ms(keep_outcome_s),
         )
         found, verb = client.ask(with_verb(call))
     show(as_stored(found), as_json=as_json, text=f"{verb} schedule {topic}/{name}; next run: {_next_run(found)}")

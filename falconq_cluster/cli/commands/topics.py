@@ -94,12 +94,13 @@ def _show_topics(found: list[TopicAnswer]) -> None:
             " ".join(each.settings["levels"]),
             each.stored_count,
             each.stored_bytes,
+            each.outcome_bytes,
             each.dead_letter_count,
             _kind_of_queue(each.sqs_queue),
         )
         for each in found
     ]
-    columns = ["topic", "partitions", "levels", "messages", "bytes", "dead letters", "SQS queue"]
+    columns = ["topic", "partitions", "levels", "messages", "bytes", "outcome bytes", "dead letters", "SQS queue"]
     count = len(columns) - all(each.sqs_queue is None for each in found)
     table(columns[:count], [row[:count] for row in rows], shorten=("topic", "levels"))
 
@@ -199,6 +200,22 @@ def delete_topic(topic: Topic, *, yes: Yes = False, as_json: AsJson = False, con
     show({"deleted": topic}, as_json=as_json, text=f"deleted topic {topic}")
 
 
+@app.command("delete-outcomes")
+@with_connection
+def delete_outcomes(topic: Topic, *, yes: Yes = False, as_json: AsJson = False, connection: Connection) -> None:
+    """Delete the results and outcomes of a topic's jobs that have ended, to free their room.
+
+    Jobs that have not ended keep theirs. 'falconq topic list' shows the size that is left.
+
+    Examples:
+        falconq topic delete-outcomes exports --yes
+    """
+    with connection.client() as client:
+        confirm(f"Delete the results and outcomes of the ended jobs of topic {topic}?", yes=yes)
+        client.delete_outcomes(topic)
+    show({"deleting": topic}, as_json=as_json, text=f"deleting the outcomes of topic {topic}")
+
+
 @app.command("purge")
 @with_connection
 def purge_topic(
@@ -211,7 +228,8 @@ def purge_topic(
 ) -> None:
     """Delete a topic's messages, for all consumers.
 
-    Delayed messages are kept, and delivered when they are due, unless --delayed is given.
+    Delayed messages are kept, and delivered when they are due, unless --delayed is given. Results
+    stay until 'falconq topic delete-outcomes'.
 
     Examples:
         falconq topic purge orders --delayed --yes

@@ -9,10 +9,12 @@ import typer
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.job_texts import print_traceback
 from falconq_cluster.cli.output import EXIT_JOB_FAILED, EXIT_NO_RESULT, EXIT_NOTHING, EXIT_UNKNOWN, print_json, warn
-from falconq_cluster.cli.responses import job_fields, on_one_line
+from falconq_cluster.cli.responses import job_fields, on_one_line, steps_fields
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import Client
+    from collections.abc import Sequence
+
+    from falconq_cluster.client import Client, JobInfo
 
 
 @with_connection
@@ -21,6 +23,10 @@ def wait(
     job_id: Annotated[str, typer.Argument(metavar="ID", help="Id of the job, such as 36.0.")],
     *,
     consumer: Annotated[str | None, typer.Option(metavar="NAME", help="Wait only for this consumer.")] = None,
+    steps: Annotated[
+        bool,
+        typer.Option("--steps", help="Also wait for the steps that it forwards, and print the last ones' results."),
+    ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole job, however it has ended.")] = False,
     connection: Connection,
 ) -> None:
@@ -31,31 +37,51 @@ def wait(
 
     Examples:
         falconq wait exports 36.0 --timeout 10m
+        falconq wait uploads 36.0 --steps
     """
     with connection.client() as client:
-        print_result(client, topic, job_id, consumer=consumer, as_json=as_json)
+        print_result(client, topic, job_id, consumer=consumer, steps=steps, as_json=as_json)
 
 
-def print_result(client: Client, topic: str, job_id: str, *, consumer: str | None = None, as_json: bool) -> None:
+def print_result(
+    client: Client, topic: str, job_id: str, *, consumer: str | None = None, steps: bool = False, as_json: bool
+) -> None:
     """Waits for the client's timeout, and prints the result, or ends the command with the reason why there is none."""
     from falconq_cluster.client import JobError, JobFailed, WaitTimeout
-    from falconq_cluster.client.job_info import why_no_result
+    from falconq_cluster.client.waiting import ONE_CONSUMER
 
+    last: Sequence[JobInfo]
     try:
-        job = client.wait(topic, job_id, consumer=consumer)
+        if steps:
+            found = client.wait_for_steps(topic, job_id, consumer=consumer)
+            whole, last = steps_fields(found), [each for each in found.steps if each.last]
+        else:
+            job = client.wait(topic, job_id, consumer=consumer)
+            whole, last = job_fields(job), [job]
     except JobError as error:
         if as_json and error.job is not None:
-            print_json(job_fields(error.job))
-        warn(str(error))
+            print_json(steps_fields(error.steps) if error.steps else job_fields(error.job))
+        warn(str(error).replace(ONE_CONSUMER, ONE_CONSUMER.replace("consumer=", "--consumer ")))
         if isinstance(error, JobFailed):
             print_traceback(error.traceback, err=True)
             raise typer.Exit(EXIT_JOB_FAILED) from error
         raise typer.Exit(EXIT_NOTHING if isinstance(error, WaitTimeout) else EXIT_UNKNOWN) from error
     if as_json:
-        print_json(job_fields(job))
-    elif job.has_result:
-        print_json(on_one_line(job.raw_result))
+        print_json(whole)
     else:
-        warn(f"job {job_id} {why_no_result(job)}")
-        if job.result_count or any(each.result_error for each in (job, *job.consumers)):
-            raise typer.Exit(EXIT_NO_RESULT)
+        _print_results(last)
+
+
+def _print_results(jobs: Sequence[JobInfo]) -> None:
+    """Prints one line for each result."""
+    from falconq_cluster.client.job_info import why_no_result
+
+    is_lost = False
+    for job in jobs:
+        if job.has_result:
+            print_json(on_one_line(job.raw_result))
+        else:
+            warn(f"job {job.id} {why_no_result(job).replace('wait for its steps', '--steps waits for it')}")
+            is_lost = is_lost or bool(job.result_count) or any(each.result_error for each in (job, *job.consumers))
+    if is_lost:
+        raise typer.Exit(EXIT_NO_RESULT)

@@ -149,11 +149,11 @@ def test_a_batch_handler_gives_each_job_its_result(client, topic):
 
 def test_results_of_several_consumers_are_not_taken_for_one(client, topic, falconq):
     [job_id] = publish(client, topic, 1)
-    for name, result in (("a", None), ("b", msgspec.Raw(b"19.90"))):
+    for name, result in (("a", False), ("b", msgspec.Raw(b"19.90"))):
         client.pull(topic, name)[0].ack(result)
     with pytest.raises(NoResult, match="name one of them: a, b"):
         _ = client.wait(topic, job_id).result
-    assert client.wait(topic, job_id, consumer="a").result is None
+    assert client.wait(topic, job_id, consumer="a").result is False
     assert falconq("wait", topic, job_id, code=4).stdout == ""
     assert falconq("wait", topic, job_id, "--consumer", "b").stdout == "19.90\n"
 
@@ -428,7 +428,8 @@ def test_the_advice_for_the_dead_letters_of_a_deleted_consumer_repeats_only_thos
     finished.ack()
     failed.reject("bad")
     client.delete_consumer(topic, "c")
-    assert "start=latest" in falconq("dlq", "redrive", topic, "--to", "failed").stderr
+    done = falconq("dlq", "redrive", topic, "--to", "failed")
+    assert ("start=latest" in done.stderr, done.stdout) == (True, f"redriving 0 messages to topic {topic}\n")
     falconq("consumer", "create", topic, "c", "start=latest")
     falconq("dlq", "redrive", topic, "--to", "failed")
     assert [each.message for each in client.pull(topic, "c", count=2, wait_ms=5000)] == [2]
