@@ -200,7 +200,9 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
         is_deleted = job is None or timer.until_ms - job.keep_ms <= sweep.ended_ms
         cost += len(rows.get(key) or b"") // _BYTES_PER_KEY
     elif timer.kind == KeptKind.PAGE and row.runs and row.is_finished and timer.until_ms > tx.elapsed_ms:
-        is_deleted = all(run.removal is Removal.PURGED or run.removed_ms <= sweep.removed_ms for run in row.runs)
+        # Before cluster version 11 a purge left no time, so its jobs have that of their erasure.
+        timed = (run for run in row.runs if run.removal is not Removal.PURGED or topic.purged_ms)
+        is_deleted = all(run.removed_ms <= sweep.removed_ms for run in timed)
         if is_deleted:
             tx.job_pages.change(page_key, JobsRow).until_ms = 0
             set_timer(tx, topic, timer._replace(until_ms=tx.elapsed_ms))

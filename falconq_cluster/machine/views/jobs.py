@@ -300,17 +300,18 @@ class _Message:
     def state_for(self, name: str) -> JobState:
         """Follows the job through its redrives."""
         message, last_death = self, None
+        died = self
         for count in range(REDRIVES_MAX + 1):
             found = message._own_state(name)
             if isinstance(found, DeadRow):
-                last_death, copy = found, found.copy
+                died, last_death, copy = message, found, found.copy
             else:
                 # A consumer that has replaced the one that failed gets the job only by a redrive to all.
                 is_taking_over = found.status == "skipped" and last_death is None and name in self._topic.consumers
                 copy = message._copy_for_all if is_taking_over else None
                 if copy is None:
                     found = message._with_facts(found)
-                    found = found if last_death is None else message._after_death(found, last_death)
+                    found = found if last_death is None else message._after_death(found, died, last_death)
                     return replace(found, redrive_count=count) if count else found
             assert copy is not None
             message = _Message.at(self._views, self._topic, copy)
@@ -350,7 +351,7 @@ class _Message:
             return False  # It came too late to change what has become of the job.
         return was_owed(self._views.store.rows, self._topic, consumer, (at.partition, at.level, at.offset))
 
-    def _after_death(self, state: JobState, death: DeadRow) -> JobState:
+    def _after_death(self, state: JobState, died: _Message, death: DeadRow) -> JobState:
         """Completes the state of this redriven message. The death stands if the consumer will never try it."""
         consumers, name = self._topic.consumers, state.consumer
         # Without any consumers, the message waits for the first one, as a new message does.
@@ -358,7 +359,7 @@ class _Message:
         if state.status == "skipped" or (is_deleted and state.status in ("waiting", "delayed")):
             if is_deleted and not self.only_for:  # The redrive has handed the job to the other consumers.
                 return JobState(consumer=name, status="skipped", id=self.id)
-            return replace(_of_death(name, death), id=self.id)
+            return replace(died._with_facts(_of_death(name, death)), id=self.id)
         if state.status == "acked":
             return replace(state, earlier_error=state.earlier_error or death.error or death.reason)
         if state.error:

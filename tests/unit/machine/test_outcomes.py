@@ -29,7 +29,7 @@ from falconq_cluster.machine.commands.deliver import (
     SettleWithDetails,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessageToFailed
-from falconq_cluster.machine.commands.topics import EraseDeleted, Purge, PurgeWithDelayed
+from falconq_cluster.machine.commands.topics import DeleteOutcomes, EraseDeleted, Purge, PurgeWithDelayed
 from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
@@ -196,6 +196,31 @@ def test_each_way_to_end_without_a_worker_has_its_status():
         assert jobs.statuses(everything) == ["expired", "dropped", "cancelled", "purged", "cancelled", "purged"]
         jobs.upkeep()
     jobs.assert_all_is_forgotten_later()
+
+
+def test_deleting_outcomes_spares_jobs_that_are_purged_after_the_request():
+    jobs = Jobs()
+    (earlier,) = jobs.publish()
+    jobs.node.result(Purge(0, "t"))
+    jobs.upkeep(10)
+    (later,) = jobs.publish()
+    jobs.node.result(DeleteOutcomes(0, "t"))
+    jobs.node.now_ms += 10
+    jobs.node.result(Purge(0, "t"))
+    for _ in range(4):
+        jobs.upkeep(10)
+    assert (jobs.state(earlier), jobs.state(later).status) == (None, "purged")
+
+
+def test_a_death_keeps_its_facts_if_the_consumer_skips_the_redrive():
+    jobs = Jobs()
+    (job,) = jobs.publish()
+    jobs.settle(SettleKind.REJECT, *jobs.pull())
+    dead = jobs.state(job)
+    jobs.node.result(Redrive(0, "t", 0))
+    jobs.node.result(Seek(0, "t", "c", Start(StartKind.LATEST)))
+    assert (jobs.state(job).status, jobs.state(job).started_ms) == ("dead", dead.started_ms)
+    assert dead.started_ms
 
 
 def test_a_consumer_that_starts_after_a_job_does_not_change_its_outcome():

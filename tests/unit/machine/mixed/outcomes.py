@@ -260,6 +260,8 @@ class Outcomes:
             assert state.earlier_error == tries.error or state.redrive_count, f"{what} after {state.earlier_error!r}"
         elif end is None:
             assert state.error == tries.error or state.redrive_count, f"{what} with the error {state.error!r}"
+        if state.status == "dead" and state.redrive_count and end is None:
+            return  # The consumer has abandoned the redriven message, so the facts are those of the death.
         if end is None or (state.status == "acked" and state.ended_ms >= tries.started_ms):
             assert state.started_ms == tries.started_ms, f"{what} and began at {state.started_ms}, not as in {tries}"
             assert not tries.started_ms or tries.worker in (None, state.worker), f"{what} by {state.worker}"
