@@ -1216,3 +1216,37 @@ async def test_a_thousand_messages_pass_through_nginx_once_though_the_leader_is_
     assert sorted(each["message"] for each in await cluster.read_all(survivor, "load")) == [*range(MESSAGE_COUNT)]
     (log,) = cluster.directory.glob("nginx-*/access.log")
     assert re.search(r'" 50[234] ', log.read_text()), "the kill broke no request"
+
+
+def test_steps_progress_and_cancellation_are_followed(script):
+    script("""
+      const later = `${topic}-later`;
+      const { id } = await client.publish(topic, 1, KEEP);
+      const [first] = await client.pull(topic, "c");
+      const messages = [{ message: "a" }, { message: "b" }];
+      await put("/consumers/c/forward", { ack: [first.lease.id], topic: later, messages }, "POST");
+      const [a, b] = await client.pull(later, "c", { max: 2 });
+      await client.settle(later, "c", { complete: [{ id: a.lease.id, result: 1 }], reject: [{ id: b.lease.id }] });
+      await assert.rejects(client.waitForSteps(topic, id), { name: "JobFailed", message: new RegExp(`step ${b.id} `) });
+      const failed = await client.steps(topic, id);
+      assert.throws(() => failed.results, { name: "NoResult" });
+
+      await client.retryJobs(later, "c", [b.id]);
+      const [again] = await client.pull(later, "c");
+      assert.deepEqual([again.jobId, again.id === b.id], [b.id, false]);
+      await client.cancelJobs(later, "c", [b.id]);
+      const { cancelled } = await client.settle(later, "c", { progress: [{ id: again.lease.id, progress: 40 }] });
+      assert.deepEqual([cancelled, (await client.job(later, b.id)).progress], [[again.lease.id], 40]);
+      await client.settle(later, "c", { complete: [{ id: again.lease.id, result: 2 }] });
+      assert.deepEqual((await client.waitForSteps(topic, id)).results, [1, 2]);
+      assert.equal((await all(client.jobs(topic, "c", { status: "acked" })))[0].jobId, id);
+
+      await put("/consumers/debug", {});
+      const timeout = { name: "WaitTimeout", message: /waits for consumer debug, and has succeeded for consumer c/ };
+      await assert.rejects(client.wait(topic, id, { timeoutMs: 1000 }), timeout);
+      const lost = await client.publish(topic, 2, KEEP);
+      for (const name of ["c", "debug"]) await put(`/consumers/${name}/seek`, { to: "latest" }, "POST");
+      await assert.rejects(client.wait(topic, lost.id), { name: "JobFailed", message: /abandoned by consumers c, debug/ });
+      await client.deleteOutcomes(later);
+      await until(async () => !(await client.job(later, a.id)).hasResult);
+    """)
