@@ -1246,7 +1246,8 @@ def test_steps_progress_and_cancellation_are_followed(script):
       await assert.rejects(client.wait(topic, id, { timeoutMs: 1000 }), timeout);
       const lost = await client.publish(topic, 2, KEEP);
       for (const name of ["c", "debug"]) await put(`/consumers/${name}/seek`, { to: "latest" }, "POST");
-      await assert.rejects(client.wait(topic, lost.id), { name: "JobFailed", message: /abandoned by consumers c, debug/ });
+      const abandoned = { name: "JobFailed", message: /abandoned by consumers c, debug/ };
+      await assert.rejects(client.wait(topic, lost.id), abandoned);
       await client.deleteOutcomes(later);
       await until(async () => !(await client.job(later, a.id)).hasResult);
     """)

@@ -35,10 +35,15 @@ def work(url, command, job_count, timeout_s):
 
 
 def test_the_work_queue_of_the_checklist_takes_more_jobs_than_its_limit_holds(url):
-    (command,) = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
+    command, of_dead_letters = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
     smaller, count = re.subn(r'"bytes": \d+', '"bytes": 1048576', command)
     assert count == 1
     work(url, smaller, 15, DEADLINE_SECONDS)
+    assert CliRunner().invoke(app, [*shlex.split(of_dead_letters)[1:], "--url", url]).exit_code == 0
+    with Client(url, timeout_s=DEADLINE_SECONDS) as client:
+        client.publish("jobs", 1)
+        client.pull("jobs", "workers")[0].reject()
+        assert client.topic(client.dead_letters("jobs").dead_letters[0].stored_in).settings["retention"]["bytes"]
 
 
 def test_a_topic_that_is_full_of_acknowledged_messages_names_the_setting_that_removes_them(url):

@@ -193,18 +193,17 @@ def test_one_id_holds_through_retries_and_a_reader_of_dead_letters(client, topic
 
 
 def test_a_retry_of_large_and_small_dead_jobs_keeps_their_order(client, topic):
-    client.put_consumer(topic, "c", {"ordering": "key", "messagesPerKey": 100})
+    client.put_consumer(topic, "c", {"ordering": "key"})
     ids = [client.publish(topic, "x" * (100 if n % 2 else 100_000), partition_key="k").id for n in range(60)]
     reject_all(client, topic, len(ids))
     listed = [each.id for each in client.jobs(topic, "c", "dead")]
-    print(ids, listed)
     assert client.retry_jobs(topic, "c", listed).count == len(ids)
     seen = []
     while len(seen) < len(ids):
         pulled = client.pull(topic, "c", count=100, wait_ms=10_000)
         client.settle(topic, "c", ack=[each.lease.id for each in pulled])
         seen += [each.job_id for each in pulled]
-    assert seen == listed
+    assert seen == ids
 
 
 def test_results_count_toward_the_limit_are_shown_and_can_be_deleted(client, topic, settings, falconq):
@@ -246,7 +245,7 @@ def test_the_histories_of_dead_jobs_count_toward_the_quota(client, topic, keep_m
     if not let_retention_work(client, topic):
         client.purge_topic(topic)  # A history stays while its message does.
     client.delete_outcomes(topic)
-    wait_for("the histories are gone", lambda: client.topic(topic).outcome_bytes < 50_000, timeout=15)
+    wait_for("the histories are gone", lambda: client.topic(topic).outcome_bytes < 50_000)
 
 
 def test_a_job_that_expires_after_a_failure_keeps_its_error(client, topic):

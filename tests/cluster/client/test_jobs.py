@@ -29,7 +29,7 @@ from falconq_cluster.client import (
     NoResult,
     WaitTimeout,
 )
-from falconq_cluster.client.errors import BadRequest, UnknownField
+from falconq_cluster.client.errors import BadRequest, RouteNotFound, UnknownField
 from tests.cluster.support.processes import Node, free_ports, node_environment
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
@@ -462,6 +462,12 @@ def test_a_node_of_the_previous_release_redrives_to_all_and_is_named_as_the_reas
             job_id = client.publish("t", 1).id
             with pytest.raises(UnknownField, match="upgrade"):
                 client.wait("t", job_id)
+            with pytest.raises(RouteNotFound, match="can't follow steps; upgrade"):
+                client.wait_for_steps("t", job_id)
+            with pytest.raises(RouteNotFound, match="can't cancel jobs; upgrade"):
+                client.cancel_jobs("t", "c", [job_id])
+            with pytest.raises(RouteNotFound, match="can't delete outcomes; upgrade"):
+                client.delete_outcomes("t")
             for words in ([job_id], []):
                 client.pull("t", "c")[0].reject()
                 done = CliRunner().invoke(app, ["dlq", "redrive", "t", *words, "--to", "all", "--url", old.url])
