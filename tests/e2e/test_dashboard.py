@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -114,6 +115,19 @@ async def scratch(shop: Shop) -> AsyncIterator[str]:
     yield "scratch"
     for name in ("scratch", "scratch.dead"):
         async with shop.session.delete(f"{shop.url}/v1/topics/{name}"):
+            pass
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def work_queues(shop: Shop) -> AsyncIterator[list[str]]:
+    """Three topics that remove each message once it is settled."""
+    topics = ["uploads", "thumbnails", "emails"]
+    for topic in topics:
+        await shop.call("PUT", f"topics/{topic}", {"retention": {"acked": True}})
+        await shop.call("PUT", f"topics/{topic}/consumers/worker")
+    yield topics
+    for topic in (*topics, "emails.dead"):
+        async with shop.session.delete(f"{shop.url}/v1/topics/{topic}"):
             pass
 
 
@@ -288,11 +302,13 @@ async def test_a_schedule_is_created_edited_run_paused_and_deleted(page: Page, s
     await act(page, "Create schedule", topic=scratch, schedule="leap-day", cron="0 0 29 2 *", message="{a: 1}")
     await expect(page.locator("dialog .error")).to_contain_text("not valid JSON")
     await page.fill("dialog [name=message]", BODY)
+    await page.get_by_label("Keep the outcome").fill("2h")
     await page.click("dialog[open] button.primary")
     await expect(page.locator("[data-label=Runs]")).to_have_text("0 0 29 2 * UTC")
+    assert (await shop.call("GET", path))["keepOutcomeMs"] == 7_200_000
     await expect(page.locator("[data-label=Message]")).to_have_text(BODY)
 
-    hidden = {"headers": {"source": "cron"}, "ttlMs": 86_400_000, "priority": 1}
+    hidden = {"headers": {"source": "cron"}, "ttlMs": 86_400_000, "priority": 1, "keepOutcomeMs": 90_500}
     await page.get_by_role("button", name="Edit").click()
     await expect(page.get_by_label("Message, as JSON")).to_have_value(BODY)
     await shop.call("PUT", path, {"cron": "0 0 29 2 *", "message": 1, **hidden})
@@ -366,13 +382,16 @@ async def test_delayed_jobs_are_hastened_or_cancelled_and_failures_are_reported(
 async def test_retries_are_not_called_waiting_and_a_job_given_up_meanwhile_stays_dead(
     page: Page, shop: Shop, scratch: str
 ) -> None:
-    await shop.publish(scratch, 2)
+    await shop.call("PUT", f"topics/{scratch}", {"maxInFlightPerKey": 5})
+    await shop.publish(scratch, 2, partitionKey="acme")
     path = f"topics/{scratch}/consumers/worker"
     pulled = (await shop.call("POST", f"{path}/pull", {"max": 2}))["deliveries"]
     await shop.call("POST", f"{path}/ack", {"nack": [{"id": each["lease"]["id"], "delayMs": 10**7} for each in pulled]})
     await opened(page, shop.url, f"#/{path}")
     await expect(tile(page, "Backlog")).to_have_text("2")
     await expect(tile(page, "Caught up")).to_have_text("not yet")
+    keys = page.get_by_role("region", name="Keys with the largest backlog")
+    await expect(keys.locator("[data-label=Retrying], [data-label='Waits for']")).to_have_text(["2", "Its retry"])
     await tile(page, "Backlog").click()
     await expect(names(page)).to_have_text([each["id"] for each in pulled])
     await page.get_by_label("This page").check()
@@ -430,6 +449,131 @@ async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, sho
     await act(page, "Retry now")
     await expect(shipping).to_contain_text("Redrives1")
     await expect(page.locator(".card .badge")).to_have_text(["Succeeded", "Waiting"])
+    await act(page, "Cancel job")
+    await expect(page.locator(".card .badge")).to_have_text(["Succeeded", "Cancelled"])
+
+
+async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_another_job(
+    page: Page, shop: Shop, work_queues: list[str], tmp_path: Path
+) -> None:
+    uploads, thumbnails, emails = work_queues
+    worker = {"Worker-Info": "id=1; host=web-1; pid=42"}
+
+    async def work(topic: str, verb: str, /, **body: object) -> Any:
+        return await shop.call("POST", f"topics/{topic}/consumers/worker/{verb}", body, headers=worker)
+
+    async def take(topic: str) -> str:
+        return str((await work(topic, "pull", leaseMs=600_000))["deliveries"][0]["lease"]["id"])
+
+    async def publish(key: str) -> str:
+        body = {"message": {"file": f"{key}.png"}, "partitionKey": key, "keepOutcomeMs": 600_000}
+        return str((await shop.call("POST", f"topics/{uploads}/messages", body))["id"])
+
+    async def is_trimmed(topic: str) -> bool:
+        return not (await shop.call("GET", f"topics/{topic}"))["stored"]["messages"]
+
+    async def picture(name: str) -> None:
+        await page.screenshot(path=tmp_path / f"{name}.png", full_page=True)
+
+    title, steps = page.locator(".title .badge"), page.get_by_role("region", name="Steps")
+    content, own = page.get_by_role("region", name="Content"), page.get_by_role("region", name="Consumer worker")
+    listed = page.get_by_role("region", name="jobs")
+    job, lease = await publish("acme"), await take(uploads)
+    await work(uploads, "ack", progress=[{"id": lease, "progress": 0}])
+    await opened(page, shop.url, f"#/topics/{uploads}/consumers/worker/running")
+    await expect(page.locator("[data-label=Progress]")).to_have_text("0")
+    await listed.get_by_role("link", name=job).click()
+    await expect(own.locator("pre")).to_have_text("0")
+    await work(uploads, "forward", ack=[lease], topic=thumbnails, messages=[{"message": "resize"}])
+    lease = await take(thumbnails)
+    await work(thumbnails, "ack", progress=[{"id": lease, "progress": {"size": "<b>large</b>"}}])
+    await expect(steps.locator("[data-label=Progress]")).to_have_text(["0", '{"size":"<b>large</b>"}'])
+    await expect(title).to_have_text("Running")
+
+    last = {"message": {"to": "acme"}, "partitionKey": "acme", "headers": {"language": "de"}}
+    await work(thumbnails, "forward", ack=[lease], topic=emails, messages=[last])
+    await work(emails, "ack", reject=[{"id": await take(emails), "reason": "the mailbox is full"}])
+    for topic in work_queues:
+        await until(f"{topic} has removed its message", partial(is_trimmed, topic))
+    await expect(steps.locator("[data-label=Status]")).to_have_text(["Succeeded", "Succeeded", "Dead"])
+    await expect(title).to_have_text("Dead")
+    await expect(content).to_contain_text(re.compile("no longer stored.*Keyacme.*Published"))
+    await expect(own).to_contain_text(re.compile("Tries1Workerweb-1, process 42Last started.*Ended.*Duration"))
+    await picture("steps")
+    assert await findings(page) == []
+
+    await steps.get_by_label("Status").select_option("dead")
+    await expect(names(page)).to_have_count(1)
+    step = (await names(page).inner_text()).split()[0]
+    await names(page).get_by_role("link").click()
+    await expect(content.locator("pre")).to_have_text('{"to": "acme"}')
+    await expect(content).to_contain_text(re.compile("Headerslanguagede.*Keyacme"))
+    await picture("dead-step")
+    await page.locator(".title").get_by_role("link", name=f"in {thumbnails}").click()
+    await act(page, f"Retry now: {step}")
+    await expect(title).to_have_text("Waiting")
+    lease = await take(emails)
+    await opened(page, shop.url, f"#/topics/{emails}/consumers/worker/running")
+    await listed.get_by_role("link", name=step).click()
+    await work(emails, "ack", complete=[{"id": lease, "result": "sent"}])
+    await expect(own).to_contain_text('Result"sent"Error of an earlier trythe mailbox is full')
+    await picture("retried-step")
+
+    other, lease = await publish("globex"), await take(uploads)
+    await opened(page, shop.url, f"#/topics/{uploads}/consumers/worker/running")
+    await expect(page.locator(".tabs a", has_text="Running")).to_have_text("Running1")
+    await page.get_by_label(f"Select {other}").check()
+    await act(page, "Cancel jobs")
+    await expect(page.locator("[data-label='Running for']")).to_contain_text("Cancelling")
+    await picture("running")
+    await listed.get_by_role("link", name=other).click()
+    await expect(title).to_have_text("Cancelling")
+    assert (await work(uploads, "ack", progress=[{"id": lease, "progress": 0.4}]))["cancelled"] == [lease]
+    await work(uploads, "ack", release=[lease])
+    await expect(title).to_have_text("Cancelled")
+    await picture("cancelled")
+
+    await opened(page, shop.url, f"#/topics/{uploads}/consumers/worker/acked?key=acme")
+    await expect(page.locator("[data-label=Message]")).to_have_text("No longer stored")
+    await expect(page.locator("[data-label=Duration]")).to_have_text(re.compile(r"\d"))
+    await picture("succeeded")
+    await listed.get_by_role("link", name=job).click()
+    await expect(title).to_have_text("Succeeded")
+    await expect(steps.locator("[data-label='Result or error']").last).to_have_text('"sent"')
+
+    await opened(page, shop.url, f"#/topics/{uploads}")
+    await expect(page.locator(".title")).to_contain_text(re.compile(r"outcomes \d"))
+    await picture("topic")
+    await act(page, "Delete outcomes", confirmation=uploads)
+    await expect(page.locator(".title")).not_to_contain_text("outcomes")
+
+
+async def test_a_reader_of_dead_letters_has_links_that_work(page: Page, shop: Shop, scratch: str) -> None:
+    job = await shop.call("POST", f"topics/{scratch}/messages", {"message": "report"})
+    await shop.reject(scratch, "worker", 1)
+    await shop.call("POST", f"topics/{scratch}.dead/consumers/alerts/pull", {"leaseMs": 600_000})
+    await opened(page, shop.url, f"#/topics/{scratch}.dead/consumers/alerts/running")
+    await page.get_by_role("link", name=job["id"]).click()
+    await expect(page.get_by_role("region", name="Content").locator("pre")).to_have_text('"report"')
+    await expect(page.locator("main button")).to_have_count(0)
+
+
+async def test_a_cancelled_job_whose_worker_does_not_stop_can_be_given_up(page: Page, shop: Shop, scratch: str) -> None:
+    job = await shop.call("POST", f"topics/{scratch}/messages", {"message": 1})
+    await shop.call("POST", f"topics/{scratch}/consumers/worker/pull", {"leaseMs": 600_000})
+    await opened(page, shop.url, f"#/topics/{scratch}/messages/{job['id']}")
+    await act(page, "Cancel job")
+    await expect(page.locator(".title .badge")).to_have_text("Cancelling")
+    await act(page, "Give up")
+    await expect(page.locator(".title .badge")).to_have_text("Cancelled")
+
+
+async def test_a_job_that_a_seek_has_passed_is_abandoned(page: Page, shop: Shop, scratch: str) -> None:
+    job = await shop.call("POST", f"topics/{scratch}/messages", {"message": 1, "keepOutcomeMs": 600_000})
+    await shop.call("POST", f"topics/{scratch}/consumers/exporter/pull", {})
+    await shop.call("POST", f"topics/{scratch}/consumers/exporter/seek", {"to": "latest"})
+    await opened(page, shop.url, f"#/topics/{scratch}/messages/{job['id']}")
+    await expect(page.locator("main .badge")).to_have_text(["Abandoned", "Abandoned"])
 
 
 async def test_dead_letters_are_filtered_and_deleted_or_redriven_to_the_consumer_that_failed(

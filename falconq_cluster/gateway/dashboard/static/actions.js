@@ -4,7 +4,7 @@
 import { NoResponse, explain, request, topicPath } from "./api.js";
 import { make, toast } from "./dom.js";
 import { count } from "./format.js";
-import { NAME, checkbox, exactDuration, field, fieldRow, input, onConflict, post, randomKey, readDuration, remove } from "./forms.js";
+import { NAME, checkbox, exactDuration, field, fieldRow, input, onConflict, post, randomKey, readDuration, remove, textOf } from "./forms.js";
 import { JOB_ACTIONS } from "./job_actions.js";
 import { href } from "./route.js";
 import { SCHEDULE_ACTIONS } from "./schedule_actions.js";
@@ -97,12 +97,21 @@ const ACTIONS = {
     tone: "danger",
     needsName: true,
     title: ({ topic }) => `Purge ${topic}?`,
-    text: "This deletes all stored messages, for every consumer. The topic, its settings and its consumers stay.",
+    text: "This deletes all stored messages, for every consumer. The topic, its settings, its consumers and the outcomes of its jobs stay.",
     fields: () => checkbox("delayed", "Also delete delayed messages"),
     async run({ topic }, { delayed }) {
       const purged = await post(topicPath(topic, "purge") + (delayed ? "?delayed=true" : ""));
       return `Purged ${count(purged.count, "message")} from ${topic}.`;
     },
+  },
+  deleteOutcomes: {
+    label: "Delete outcomes",
+    role: "manage",
+    tone: "danger",
+    needsName: true,
+    title: ({ topic }) => `Delete the outcomes of ${topic}?`,
+    text: "This deletes the results of all jobs that have ended. Those whose messages are gone become unknown. Unfinished jobs and dead letters stay. It can't be undone.",
+    run: ({ topic }) => remove(topicPath(topic, "outcomes")).then(() => `Deleting the outcomes of ${topic}.`),
   },
   deleteTopic: {
     label: "Delete topic",
@@ -217,7 +226,7 @@ export function actionButton(action, target = {}, moreAttributes = {}) {
   return make("button", { ...attributes, ...moreAttributes, ...dataAttributes({ ...target, action, do: "openDialog" }) }, label);
 }
 
-const labelOf = (action, { id }) => (!id && ACTIONS[action].labelOfMany) || ACTIONS[action].label;
+const labelOf = (action, target) => textOf(ACTIONS[action].label, target);
 
 const dialog = document.getElementById("dialog");
 // The fields of a closed dialog would keep ids that the settings page uses too.
@@ -248,7 +257,7 @@ export async function openDialog(button) {
     "form",
     { "data-do": "submit" },
     heading(title(target)),
-    text && make("p", {}, typeof text === "string" ? text : text(target)),
+    text && make("p", {}, textOf(text, target)),
     controls,
     needsName && input("confirmation", `Type ${target.topic} to confirm`, { required: true }),
     make("p", { class: "error", role: "alert" }),

@@ -39,7 +39,7 @@ export const shard = {
   },
 };
 
-export const IN_LIST = { raw: { 3: ["message"] } };
+export const IN_LIST = { raw: { 3: ["message", "progress"] } };
 
 // Returns the response's JSON. `raw` maps a depth to the names of fields that become strings with their stored bytes.
 export async function request(path, { method = "GET", body, headers = {}, raw, timeoutMs = TIMEOUT_MS } = {}) {

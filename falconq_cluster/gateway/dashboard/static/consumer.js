@@ -9,13 +9,13 @@ import { JOB_LISTS, jobsCard, readJobs } from "./jobs.js";
 import { catchUp, lastPull, statusBadges } from "./lists.js";
 import { consumerHref, href, jobHref } from "./route.js";
 import { priorityTable } from "./topic.js";
-import { card, columns, dimZero, empty, facts, link, muted, pageTitle, table, tile, tiles, userText, workerName } from "./widgets.js";
+import { badge, card, columns, dimZero, empty, facts, link, muted, pageTitle, table, tile, tiles, userText, workerName } from "./widgets.js";
 
 const ERROR_FILTER_CHARS = 100;
 const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
-const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate" };
+const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", retry: "Its retry" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
   no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
@@ -29,6 +29,18 @@ const limit = ({ messages, perMs, burst }) => `${number(messages)} in ${duration
 
 const listOf = (path) => (Object.hasOwn(JOB_LISTS, path[4]) ? path[4] : null);
 
+// Returns the counts that the node keeps anyway. Succeeded jobs have none, and dead ones only that of the whole topic.
+function tabCounts(info, state, consumerCount) {
+  const counted = (total, tone, prefix = "") => total > 0 && badge(prefix + number(total), tone);
+  return {
+    running: counted(state.inFlight, "info"),
+    retrying: counted(state.returned, "warn"),
+    waiting: counted(Object.values(state.lag).reduce((sum, lag) => sum + lag, 0)),
+    delayed: counted(info.stored.delayed),
+    dead: counted(info.deadLetters, "bad", consumerCount === 1 ? "" : "up to "),
+  };
+}
+
 export const consumerPage = {
   load({ path, query }, previous) {
     const [, topic, , consumer] = path;
@@ -40,10 +52,11 @@ export const consumerPage = {
       own([]),
       get("v1/cluster/consumers", { topic, consumer }),
       listOf(path) ? (previous?.[3].renew() ?? readJobs({ topic, consumer }, listOf(path), query)) : readOverview(),
+      get("v1/cluster/consumers", { topic, max: 1 }),
     ]);
   },
 
-  view([info, state, rows, data], { path, query }) {
+  view([info, state, rows, data, all], { path, query }) {
     const [, topic, , consumer] = path;
     const [owner, current] = [{ topic, consumer }, listOf(path)];
     const trail = [["Topics", href("topics")], [topic, href("topics", topic)]];
@@ -53,14 +66,15 @@ export const consumerPage = {
     // Above a list of jobs, "Delete consumer" would stand beside the actions on the selection.
     const actions = [state.paused ? "resume" : "pause", ...(current ? [] : ["editRates", "seek", "deleteConsumer"])].map((name) => actionButton(name, owner));
     const filter = { key: query.key, error: query.error };
+    const counts = filter.key || filter.error ? {} : tabCounts(info, state, all.total);
     const tabs = [
       link(consumerHref(owner), "Overview", { "aria-current": !current && "page" }),
-      Object.entries(JOB_LISTS).map(([status, { title }]) => link(consumerHref(owner, status, filter), title, { "aria-current": status === current && "page" })),
+      Object.entries(JOB_LISTS).map(([status, { title }]) => link(consumerHref(owner, status, filter), [title, counts[status]], { "aria-current": status === current && "page" })),
     ];
     return [
       pageTitle(consumer, { trail, notes: row && statusBadges(row), actions }),
       make("nav", { class: "tabs", "aria-label": "Jobs of the consumer" }, tabs),
-      current ? jobsCard(data, owner, current, query) : overview(owner, info, state, row, data),
+      current ? jobsCard(data, info, owner, current, query) : overview(owner, info, state, row, data),
     ];
   },
 };
@@ -146,18 +160,20 @@ function workersCard(owner, { workers, total, error }) {
 }
 
 function keysCard(owner, { keys, unsorted, exact: isExact }, ordering) {
-  const keyLink = (key) => (key === null ? muted("No key") : link(consumerHref(owner, "waiting", { key }), userText(key), { class: "name", title: key }));
-  const name = (row) => (ordering === "partition" ? `Partition ${row.partitionID}` : keyLink(row.partitionKey));
+  const keyLink = ({ partitionKey: key, waiting, retrying }) =>
+    key === null ? muted("No key") : link(consumerHref(owner, retrying > waiting ? "retrying" : "waiting", { key }), userText(key), { class: "name", title: key });
+  const name = (row) => (ordering === "partition" ? `Partition ${row.partitionID}` : keyLink(row));
   const shown = [
     { title: "Key", class: "first", cell: name },
-    { title: "Waiting", class: "n", cell: (row) => number(row.waiting) },
+    { title: "Waiting", class: "n", cell: (row) => dimZero(row.waiting) },
+    { title: "Retrying", class: "n", cell: (row) => dimZero(row.retrying) },
     ...(keys.some((row) => row.inFlight !== null) ? [{ title: "In flight", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
     { title: "Oldest published", class: "n", cell: (row) => dateTime(row.oldestAt) },
     { title: "Waits for", cell: (row) => WAITS_FOR[row.waitsFor] },
   ];
   const note = unsorted ? `${number(unsorted)} not sorted by key yet` : isExact ? "Largest first" : "A sample of many similar keys";
   const key = (row) => JSON.stringify([row.partitionKey, row.partitionID]);
-  return card("Keys with the largest backlog", muted(note), table(shown, keys, { key, none: "No key has a waiting message." }));
+  return card("Keys with the largest backlog", muted(note), table(shown, keys, { key, none: "No key has a backlog." }));
 }
 
 function leasesCard(owner, { holders, complete, error }) {

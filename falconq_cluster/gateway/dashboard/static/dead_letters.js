@@ -16,6 +16,7 @@ const describe = (topic) => (letter) => ({
   when: time(letter.diedAt, ago),
   note: letter.reason === "maxDeliveries" ? (letter.error ?? `Failed ${count(letter.deliveryCount, "time")}`) : letter.reason,
   moreFacts: [
+    letter.origin?.id && ["Job ID", letter.jobId],
     ["Reason", userText(letter.reason ?? "It was published to the dead-letter topic.")],
     letter.error && ["Last error", userText(letter.error)],
     letter.consumer && ["Consumer", letter.consumer],
@@ -24,7 +25,7 @@ const describe = (topic) => (letter) => ({
     ["Failed", time(letter.diedAt)],
   ],
   actions: [
-    letter.origin?.id && jobLink({ topic: letter.origin.topic, consumer: letter.consumer }, letter.origin.id),
+    letter.origin?.id && jobLink({ topic: letter.origin.topic, consumer: letter.consumer }, letter.jobId, letter.origin.id),
     letter.partitionKey !== null && link(hrefWith({ key: letter.partitionKey, pages: "" }), "All with this key", { class: "button" }),
     ACTIONS.map((action) => actionButton(action, { topic, id: letter.id })),
   ],

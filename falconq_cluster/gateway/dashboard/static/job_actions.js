@@ -3,7 +3,7 @@
 import { NoResponse, Problem, explain, request, search, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { count, exact } from "./format.js";
-import { field, input, post, remove } from "./forms.js";
+import { field, input, post, remove, textOf } from "./forms.js";
 import { selectedIds } from "./listing.js";
 import { select } from "./widgets.js";
 
@@ -66,8 +66,9 @@ function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST
         [bar.value, text.textContent] = [sentCount, `${exact(sentCount)} of ${exact(ids.length)}`];
         if (result.failed?.some((each) => each.endsRun)) break;
       }
-      if (doneCount === ids.length) return `${done} ${subject(target)}.`;
-      return report(`${done} ${exact(doneCount)} of ${count(ids.length, noun)}`, failed, ids.length - sentCount);
+      const verb = textOf(done, target);
+      if (doneCount === ids.length) return `${verb} ${subject(target)}.`;
+      return report(`${verb} ${exact(doneCount)} of ${count(ids.length, noun)}`, failed, ids.length - sentCount);
     },
   };
 }
@@ -78,6 +79,8 @@ const redrivePath = (topic) => `${topicPath(topic)}/dead-letters:redrive`;
 const receivers = () =>
   field("Deliver to", select({ name: "to" }, [["failed", "Only the consumer that failed"], ["all", "Every consumer, also those that succeeded"]], "failed"));
 const HASTEN = { label: "Run now", question: (jobs) => `Run ${jobs} now?`, done: "Ended the delay of" };
+const CANCEL = { dismissal: "Keep", tone: "danger", question: (jobs) => `Cancel ${jobs}?` };
+const cancelLabel = ({ id }) => (id ? "Cancel job" : "Cancel jobs");
 
 export const JOB_ACTIONS = {
   retryJobs: onIds({
@@ -92,10 +95,20 @@ export const JOB_ACTIONS = {
     label: "Give up",
     tone: "danger",
     question: (jobs) => `Give up ${jobs}?`,
-    text: "A job that is given up becomes a dead letter. If it is running, its worker loses the lease, but is not interrupted.",
+    text: "A job that is given up becomes a dead letter, unless it was cancelled. If it is running, its worker loses the lease at once, and may still be at work.",
     fields: () => input("reason", "Reason (optional)", { maxlength: 1024 }),
     done: "Gave up",
     send: (target, ids, { reason }) => post(jobsPath(target, "give-up"), { ids, status: target.status, reason: reason || undefined }),
+  }),
+  cancelJobs: onIds({
+    ...CANCEL,
+    label: cancelLabel,
+    text: ({ consumer, status }) =>
+      status === "running"
+        ? "The worker is asked to stop, and keeps its lease until it does. The job then ends without a retry or a dead letter, unless the worker finishes it first."
+        : `A cancelled job ends for ${consumer}, without a retry or a dead letter.${status === "delayed" ? " One that its publisher has delayed ends for every consumer." : ""}`,
+    done: ({ status }) => (status === "running" ? "Requested the cancellation of" : "Cancelled"),
+    send: (target, ids) => post(jobsPath(target, "cancel"), { ids, status: target.status }),
   }),
   hastenJobs: onIds({ ...HASTEN, text: "A delay that the publisher has set ends for every consumer of the topic.", send: retry }),
   hastenMessages: onIds({
@@ -105,12 +118,9 @@ export const JOB_ACTIONS = {
     ...oneByOne(({ topic }, id) => request(topicPath(topic, "messages", id), { method: "PATCH", body: { delayMs: 0 } })),
   }),
   cancelMessages: onIds({
-    label: "Cancel job",
-    labelOfMany: "Cancel jobs",
-    dismissal: "Keep",
+    ...CANCEL,
+    label: (target) => (target.consumer ? "Cancel for all consumers" : cancelLabel(target)),
     role: "publish",
-    tone: "danger",
-    question: (jobs) => `Cancel ${jobs}?`,
     text: "No consumer will receive a cancelled job. One that any consumer has received can't be cancelled.",
     done: "Cancelled",
     ...oneByOne(({ topic }, id) => remove(topicPath(topic, "messages", id))),

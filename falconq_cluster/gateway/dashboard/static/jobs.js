@@ -3,6 +3,7 @@
 import { search, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { ago, duration, fromNow } from "./format.js";
+import { possibleIn, statusBadge } from "./job_status.js";
 import { Listing } from "./listing.js";
 import { preview } from "./messages.js";
 import { href, hrefWith, jobHref } from "./route.js";
@@ -10,11 +11,14 @@ import { listingView } from "./selection.js";
 import { card, cursorOf, dimZero, filters, link, muted, refreshButton, searchBox, table, time, userText, workerName } from "./widgets.js";
 
 const when = (title, field, format) => ({ title, cell: (job) => (job[field] ? time(job[field], format) : muted("–")) });
-const TRIES = { title: "Tries", class: "n", cell: (job) => dimZero(job.tries) };
+export const TRIES = { title: "Tries", class: "n", cell: (job) => (job.tries === null ? muted("–") : dimZero(job.tries)) };
+export const PROGRESS = { title: "Progress", class: "brief", cell: (job) => ("progress" in job ? make("code", { title: job.progress }, job.progress) : muted("–")) };
+const RUNNING_FOR = { title: "Running for", cell: (job) => [duration(job.runningMs), job.cancelRequested && [" ", statusBadge(job)]] };
+const DURATION = { title: "Duration", class: "n", cell: (job) => duration(job.durationMs) };
 const PRIORITY = { title: "Priority", cell: (job) => make("span", { class: "name" }, job.priority) };
 const PUBLISHED = when("Published", "publishedAt", ago);
 
-function failure({ error, reason }) {
+export function failure({ error, reason }) {
   const text = [reason !== "maxDeliveries" && reason, error].filter(Boolean).join(": ");
   return text ? make("span", { class: "clamped", title: text }, userText(text)) : muted("No error was reported, as after a crash");
 }
@@ -23,11 +27,12 @@ const ERROR = { title: "Last error", class: "text failure", cell: failure };
 const WORKER = { title: "Worker", class: "text", cell: (job) => workerName(job.worker) };
 
 export const JOB_LISTS = {
-  running: { title: "Running", actions: ["giveUpJobs"], columns: [TRIES, { title: "Running for", cell: (job) => duration(job.runningMs) }, WORKER] },
-  retrying: { title: "Retrying", actions: ["retryJobs", "giveUpJobs"], columns: [TRIES, when("Next try", "nextTryAt", fromNow), ERROR] },
-  waiting: { title: "Waiting", actions: ["cancelMessages"], columns: [PRIORITY, PUBLISHED] },
-  delayed: { title: "Delayed", actions: ["hastenJobs", "cancelMessages"], columns: [PRIORITY, when("Due", "nextTryAt", fromNow)] },
+  running: { title: "Running", actions: ["cancelJobs", "giveUpJobs"], columns: [TRIES, RUNNING_FOR, PROGRESS, WORKER] },
+  retrying: { title: "Retrying", actions: ["retryJobs", "cancelJobs", "giveUpJobs"], columns: [TRIES, when("Next try", "nextTryAt", fromNow), ERROR] },
+  waiting: { title: "Waiting", actions: ["cancelJobs", "cancelMessages"], columns: [PRIORITY, PUBLISHED] },
+  delayed: { title: "Delayed", actions: ["hastenJobs", "cancelJobs", "cancelMessages"], columns: [PRIORITY, when("Due", "nextTryAt", fromNow)] },
   dead: { title: "Dead", actions: ["retryJobs"], columns: [TRIES, when("Failed", "diedAt", ago), ERROR] },
+  acked: { title: "Succeeded", actions: [], columns: [TRIES, when("Ended", "endedAt", ago), DURATION, WORKER] },
 };
 
 const filterOf = (status, { key, error }) => ({ key, error: JOB_LISTS[status].columns.includes(ERROR) ? error : undefined });
@@ -39,19 +44,20 @@ export function readJobs({ topic, consumer }, status, query) {
 
 const keyLink = ({ partitionKey: key }) => (key === null ? muted("–") : link(hrefWith({ key, pages: "" }), userText(key), { class: "name", title: key }));
 
-export function jobsCard(listing, owner, status, query) {
+export function jobsCard(listing, info, owner, status, query) {
   const { title, actions, columns } = JOB_LISTS[status];
   const filter = filterOf(status, query);
   const rows = (jobs, checkbox) => {
-    const id = { title: "Job", cell: (job) => make("div", { class: "pick" }, checkbox(job), link(jobHref(owner, job.id), job.id)) };
+    const id = { title: "Job", cell: (job) => make("div", { class: "pick" }, checkbox(job, job.jobId), link(jobHref(owner, job.jobId, job.id), job.jobId)) };
     const message = { title: "Message", class: columns.length > 2 ? "brief" : "brief wide", cell: preview };
     return table([id, { title: "Key", cell: keyLink }, ...columns, message], jobs, { key: (job) => job.id });
   };
   const controls = [
+    status === "acked" && muted("Only jobs with keepOutcomeMs, the last published first"),
     status === "dead" && link(href("topics", owner.topic, "dead-letters") + search({ consumer: owner.consumer, ...filter }), "Open as dead letters"),
     filters(searchBox("Key", "key"), columns.includes(ERROR) && searchBox("Error contains", "error")),
     refreshButton(),
   ];
-  const none = filter.key || filter.error ? `No ${status} job matches. A key must match exactly, and the other tabs keep the filter.` : `No job is ${status}.`;
-  return card(`${title} jobs`, controls, listingView(listing, { actions, target: { ...owner, status }, none, rows }));
+  const none = filter.key || filter.error ? `No ${title.toLowerCase()} job matches. A key must match exactly, and the other tabs keep the filter.` : status === "acked" ? "No job with a kept outcome has succeeded." : `No job is ${status}.`;
+  return card(`${title} jobs`, controls, listingView(listing, { actions: possibleIn(info, actions), target: { ...owner, status }, none, rows }));
 }

@@ -78,19 +78,21 @@ function decodeBase64(json) {
 }
 
 export function details(message, moreFacts, actions) {
-  const { size, text } = storedBytes(message);
-  const headers = Object.entries(message.headers ?? {});
+  const publishedAt = message.publishedAt ?? message.timestamp;
   const properties = [
     ["ID", message.id],
     ["Priority", message.priority],
     message.partitionKey !== null && ["Key", userText(message.partitionKey)],
     Number.isInteger(message.partitionID) && ["Partition", message.partitionID],
     Number.isInteger(message.offset) && ["Offset", exact(message.offset)],
-    message.timestamp && ["Published", time(message.timestamp)],
+    publishedAt && ["Published", time(publishedAt)],
     message.dueAt && ["Due", time(message.dueAt)],
     message.expiresAt && ["Expires", time(message.expiresAt)],
     ...moreFacts,
   ];
+  if (message.hasMessage === false) return make("div", { class: "details" }, make("p", {}, "The message and its headers are no longer stored."), facts(properties));
+  const { size, text } = storedBytes(message);
+  const headers = Object.entries(message.headers ?? {});
   return make(
     "div",
     { class: "details" },
@@ -99,7 +101,7 @@ export function details(message, moreFacts, actions) {
   );
 }
 
-export const preview = ({ message }) => make("code", {}, message.slice(0, PREVIEW_CHARS));
+export const preview = ({ message, hasMessage }) => (hasMessage === false ? muted("No longer stored") : make("code", {}, message.slice(0, PREVIEW_CHARS)));
 
 // `describe` returns { when, note, moreFacts, actions } for a message.
 export function messageList(messages, whenTitle, describe, checkbox = () => null) {
@@ -120,7 +122,7 @@ export function messageList(messages, whenTitle, describe, checkbox = () => null
   return make("div", { class: "messages" }, make("div", { class: "message-titles", "aria-hidden": "true" }, titles), messages.map(row));
 }
 
-export const jobLink = (owner, id) => link(jobHref(owner, id), "Open job", { class: "button" });
+export const jobLink = (owner, id, messageId) => link(jobHref(owner, id, messageId), "Open job", { class: "button" });
 
 export const messagesTab = {
   title: "Messages",

@@ -25,7 +25,7 @@ export function totalTiles(totals, links) {
     tile("In flight", number(totals.inFlight), "not acknowledged yet", { address: links.inFlight }),
     tile("Delayed", number(totals.delayed), "not due yet", { address: links.delayed }),
     tile("Dead letters", number(deadLetters), "failed messages", { tone: deadLetters ? "bad" : "", address: links.deadLetters }),
-    tile("Stored", number(totals.stored), bytes(totals.storedBytes), { address: links.stored }),
+    tile("Stored", number(totals.stored), `${bytes(totals.storedBytes)} with outcomes`, { address: links.stored }),
   );
 }
 

@@ -19,7 +19,10 @@ function decode(segment) {
 export const href = (...segments) => `#/${segments.map(encodeURIComponent).join("/")}`;
 
 export const consumerHref = ({ topic, consumer }, status, filter = {}) => href("topics", topic, "consumers", consumer, ...(status ? [status] : [])) + search(filter);
-export const jobHref = ({ topic, consumer }, id) => href("topics", topic, "messages", id) + search({ consumer });
+
+// `messageId` is the job's latest message, which has another id after a redrive.
+export const jobHref = ({ topic, consumer }, id, messageId = id) =>
+  href("topics", topic, "messages", id) + search({ consumer, message: messageId === id ? "" : messageId });
 
 // Returns the current address with these parameters changed; an empty value removes one.
 export function hrefWith(changes) {

@@ -23,6 +23,7 @@ const editorFields = (known) => [
   make("div", { class: "for-interval" }, input("every", "Interval", { value: exactDuration(known.everyMs), placeholder: "Such as 30s or 2h" })),
   field("Message, as JSON", make("textarea", { name: "message", rows: 4, required: true, spellcheck: "false" }, known.message)),
   fieldRow(input("partitionKey", "Key (optional)", { value: known.partitionKey }), input("priority", "Priority (optional)", { value: known.priority })),
+  input("keepOutcome", "Keep the outcome of each run for (optional)", { value: exactDuration(known.keepOutcomeMs), placeholder: "Such as 1h or 7d" }),
   checkbox("skipIfUnsettled", "Skip a run while the previous job is unfinished", known.skipIfUnsettled),
   checkbox("catchesUp", "Run once after an outage has missed runs", known.missed !== "skip"),
 ];
@@ -46,6 +47,7 @@ async function save(target, known, values, headers) {
     everyMs: isCron ? undefined : readDuration(values.every, "The interval"),
     partitionKey: values.partitionKey || undefined,
     priority: values.priority === String(known.priority) ? known.priority : values.priority || undefined,
+    keepOutcomeMs: values.keepOutcome.trim() ? readDuration(values.keepOutcome, "The time to keep outcomes") : undefined,
     skipIfUnsettled: Boolean(values.skipIfUnsettled),
     missed: values.catchesUp ? "once" : "skip",
   };

@@ -40,8 +40,8 @@ export function listingView(listing, { actions, target, none, rows }) {
   listing.proceed();
   const { page, selected } = listing;
   const isSelectable = actions.some((action) => mayRun(action, target.topic));
-  const checkbox = ({ id }) =>
-    isSelectable ? make("input", { type: "checkbox", "data-do": "selectRow", value: id, checked: selected.has(id), "aria-label": `Select ${id}` }) : null;
+  const checkbox = ({ id }, shownId = id) =>
+    isSelectable ? make("input", { type: "checkbox", "data-do": "selectRow", value: id, checked: selected.has(id), "aria-label": `Select ${shownId}` }) : null;
   if (page.error && !page.requestCount) return empty(page.error);
   return [
     progress(listing),

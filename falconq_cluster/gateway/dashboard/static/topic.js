@@ -52,18 +52,18 @@ const overviewTab = {
 const partitionsTab = {
   title: "Partitions",
   load: ({ topic }) => readPartitions(topic),
-  view({ partitions }, { topic, levels }) {
+  view({ partitions }, { topic, levels, stored: { outcomeBytes } }) {
     const name = ({ id }) => (store.may("consume", topic) ? link(`${href("topics", topic, "messages")}?partition=${id}`, `Partition ${id}`) : `Partition ${id}`);
     const columns = [
       { title: "Partition", class: "first", cell: name },
       { title: "First offset", class: "n", cell: (row) => exact(row.firstOffset) },
       { title: "Next offset", class: "n", cell: (row) => exact(row.nextOffset) },
       { title: "Stored", class: "n", cell: (row) => dimZero(sum(Object.values(row.depth))) },
-      { title: "Size", class: "n", cell: (row) => bytes(row.bytes) },
+      { title: "Size of messages", class: "n", cell: (row) => bytes(row.bytes) },
     ];
     const stored = (level) => sum(partitions.map((row) => row.depth[level] ?? 0));
     return [
-      card("Offsets", null, table(columns, partitions, { key: (row) => row.id })),
+      card("Offsets", outcomeBytes > 0 && muted(`The outcomes of jobs take another ${bytes(outcomeBytes)}`), table(columns, partitions, { key: (row) => row.id })),
       card("Stored by priority", muted("Most urgent first"), priorityTable(levels, "Stored", stored, "published")),
     ];
   },
@@ -112,18 +112,19 @@ export const topicPage = {
   view({ info, data }, { path, query }) {
     const [topic, current, trail] = [path[1], tabOf(path), [["Topics", href("topics")]]];
     if (info.error) return [pageTitle(topic, { trail }), empty(info.error)];
-    const queue = info.sqsQueue;
+    const [queue, hasOutcomes] = [info.sqsQueue, info.stored.outcomeBytes > 0];
     const summary = [
       count(info.partitions, "partition"),
       `${info.levels.length} ${info.levels.length === 1 ? "priority" : "priorities"}`,
       info.retention.ms ? `retention ${duration(info.retention.ms)}` : "no age limit",
       queue ? `visibility timeout ${duration(queue.visibilityTimeoutMs)}` : `lease ${duration(info.leaseMs)}`,
       ...(queue?.deadLetterQueue ? [`to ${queue.deadLetterQueue} after ${count(queue.maxReceiveCount, "receive")}`] : []),
+      ...(hasOutcomes ? [`outcomes ${bytes(info.stored.outcomeBytes)}`] : []),
     ];
     const kinds = [queue && badge(queue.fifo ? "SQS FIFO queue" : "SQS queue", "info"), queue?.isDeadLetterQueue && badge("Dead-letter queue")];
     const notes = [kinds, info.holdsDeadLetters && badge("Dead-letter topic"), muted(summary.join(" · "))];
     // Above a list of dead letters, "Purge" and "Delete topic" would seem to mean those.
-    const names = current === deadLettersTab ? [] : [!info.holdsDeadLetters && "publish", "purge", "deleteTopic"];
+    const names = current === deadLettersTab ? [] : [!info.holdsDeadLetters && "publish", "purge", hasOutcomes && "deleteOutcomes", "deleteTopic"];
     const actions = names.map((name) => name && actionButton(name, { topic }));
     const tabs = Object.entries(TABS)
       .filter(([, tab]) => (!tab.role || store.may(tab.role, topic)) && !([deadLettersTab, schedulesTab].includes(tab) && info.holdsDeadLetters))

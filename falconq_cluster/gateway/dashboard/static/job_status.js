@@ -1,0 +1,59 @@
+// The statuses of a job: what each is called, what it means, and what can be done about it.
+
+import { count, fromNow } from "./format.js";
+import { badge } from "./widgets.js";
+
+const WAITS_FOR = {
+  rate: "The consumer has used up its delivery rate for now.",
+  key_rate: "Its key has used up its delivery rate for now.",
+  key_limit: "Its key has as many messages in flight as maxInFlightPerKey allows.",
+  key_order: "An earlier message of its key must be settled first.",
+};
+
+function whyWaiting({ ahead, waitsFor, redrives }, consumer) {
+  if (!consumer) return "It waits for a worker.";
+  const counted = ahead === 0 ? "It is next." : `${ahead === null ? "Many messages" : count(ahead, "message")} will be delivered first.`;
+  const turn = ahead === null ? "It waits for its key's turn." : `Keys take turns. ${counted}`;
+  // The node counts the messages ahead of the first message of a job, and not of its redrives.
+  const queue = redrives > 0 ? "It was retried, and waits for a worker." : (WAITS_FOR[waitsFor] ?? (waitsFor === "turn" ? turn : counted));
+  if (consumer.paused) return `The consumer is paused. ${queue}`;
+  if (consumer.isFull) return `The workers hold all that maxInFlight allows. ${queue}`;
+  return consumer.status === "no_workers" ? `The consumer has no workers. ${queue}` : queue;
+}
+
+// Status -> [name, tone, explanation]. The API reports `cancelling` and `abandoned` as flags of `running` and `skipped`.
+const STATUSES = {
+  delayed: ["Delayed", "warn", ({ nextTryAt }) => (nextTryAt ? `It is due ${fromNow(nextTryAt)}.` : "It is not due yet.")],
+  waiting: ["Waiting", "warn", whyWaiting],
+  running: ["Running", "info", ({ leaseExpiresAt }) => `A worker holds it.${leaseExpiresAt ? ` The lease expires ${fromNow(leaseExpiresAt)}.` : ""}`],
+  cancelling: ["Cancelling", "warn", () => "Its cancellation was requested. It ends when its worker stops or its lease expires, and still succeeds if the worker finishes it first."],
+  retrying: ["Retrying", "warn", (job) => `${job.leaseExpired ? "Its worker let the lease expire" : "It has failed"}, and the next try is due ${fromNow(job.nextTryAt)}.`],
+  acked: ["Succeeded", "good", ({ forwarded }) => `A worker has acknowledged it${forwarded ? `, and forwarded ${count(forwarded.ids.length, "step")}` : ""}.`],
+  dead: ["Dead", "bad", (job) => `${job.leaseExpired ? "Its worker let the last lease expire, as after a crash. " : ""}It has failed for good, and is not tried again by itself.`],
+  expired: ["Expired", "bad", () => "Its time to live ended before a worker finished it."],
+  cancelled: ["Cancelled", "", () => "It was cancelled before a worker finished it, and is not tried again."],
+  purged: ["Purged", "", () => "The topic was purged before a worker finished it."],
+  dropped: ["Dropped", "bad", () => "The topic's retention removed it before a worker finished it."],
+  skipped: ["Skipped", "", () => "It is not for this consumer, or lies before the consumer's position."],
+  abandoned: ["Abandoned", "bad", () => "Its consumer was moved past it by a seek, or deleted, before a worker finished it."],
+  unknown: ["Unknown", "", () => "Its outcome is no longer known. Publish with keepOutcomeMs to keep outcomes."],
+};
+
+export const shownStatus = ({ status, cancelRequested, abandoned }) => (cancelRequested ? "cancelling" : abandoned ? "abandoned" : status);
+export const statusName = (status) => (Object.hasOwn(STATUSES, status) ? STATUSES[status][0] : status);
+export const statusBadge = (job) => badge(...STATUSES[shownStatus(job)].slice(0, 2));
+export const explanation = (job, consumer) => STATUSES[shownStatus(job)][2](job, consumer);
+
+const ACTIONS = {
+  waiting: ["cancelJobs"],
+  delayed: ["hastenJobs", "cancelJobs"],
+  running: ["cancelJobs", "giveUpJobs"],
+  cancelling: ["giveUpJobs"],
+  retrying: ["retryJobs", "cancelJobs", "giveUpJobs"],
+};
+
+// The node refuses to cancel or give up a job whose message is itself a dead letter.
+export const possibleIn = ({ holdsDeadLetters }, actions) => actions.filter((action) => !holdsDeadLetters || !["cancelJobs", "giveUpJobs"].includes(action));
+
+// Returns the names of the actions on a job of one consumer.
+export const actionsFor = (job) => (job.status === "dead" && job.deadLetter ? ["retryJobs"] : (ACTIONS[shownStatus(job)] ?? []));
