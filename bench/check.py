@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 import statistics
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +23,12 @@ from falconq_cluster.node.data_check import CheckLimits
 SHARE_MAX = 0.05
 MESSAGE_BYTES = 2000
 BATCH = 200
+JOURNAL_BYTES = 16 << 20
+"""The journal is kept small, so that a pass is short."""
+STORE_PERCENT = 30
+"""A pass that has come this far has left the journal."""
+PASS_S_MAX = 600
+PLAIN = "not checking"
 
 
 class Turn(NamedTuple):
@@ -35,7 +42,12 @@ class Metered(FalconQ):
 
     def spawn(self, name: str, *command: str, **environment: str) -> None:
         steps = str(self.directory / f"steps-{name}.jsonl")
+        environment |= {"FALCONQ_JOURNAL_BYTES_MAX": str(JOURNAL_BYTES), "FALCONQ_JOURNAL_SEGMENT_BYTES": str(2 << 20)}
         super().spawn(name, command[0], "-m", "bench.stalls.meter", steps, *command[3:], **environment)
+
+    def rest(self) -> None:
+        """Waits for the end of the compactions that the last turn has caused."""
+        self._busy_s_when_quiet()
 
     def turn(self, seconds: float) -> Turn:
         """The cost excludes the time after the load, in which a check would go on."""
@@ -50,42 +62,56 @@ def _whole_lines(file: Path) -> list[str]:
     return file.read_text().split("\n")[:-1]
 
 
-def _checking_count(client: Client) -> int:
-    reports = (member.report for member in client.cluster().nodes)
-    return sum(
-        report is not None and report.check is not None and report.check.percent is not None for report in reports
-    )
+def _percents(client: Client) -> list[int]:
+    """The progress of the members that are checking."""
+    checks = (member.report.check for member in client.cluster().nodes if member.report is not None)
+    return [check.percent for check in checks if check is not None and check.percent is not None]
+
+
+def _wait(is_done: Callable[[], bool]) -> None:
+    deadline_s = time.monotonic() + PASS_S_MAX
+    while not is_done():
+        if time.monotonic() > deadline_s:
+            raise TimeoutError("the check makes no progress")
+        time.sleep(0.2)
 
 
 def measure(rounds: int, seconds: float) -> tuple[str, bool]:
     """Returns the report, and whether the check kept within its bounds."""
-    plain, checked = [], []
+    turns: dict[str, list[Turn]] = {PLAIN: [], "checking the journal": [], "checking the store": []}
     with running(Metered) as nodes, Client(nodes.url) as client:
-        assert isinstance(nodes, Metered)
-        stored_bytes = 2 * seconds * CheckLimits().store_check_bytes_per_s
-        for _ in range(int(stored_bytes / MESSAGE_BYTES / BATCH) + 1):
+        stored_bytes = max(3 * JOURNAL_BYTES, 4 * seconds * CheckLimits().store_check_bytes_per_s)
+        for _ in range(int(stored_bytes / MESSAGE_BYTES / BATCH)):
             client.publish_batch("old", ["x" * MESSAGE_BYTES] * BATCH)
         nodes.singles(seconds)
-        for number in range(rounds):
-            if number % 2 == 0:  # The order alternates, because the rate drifts as the store grows.
-                plain.append(nodes.turn(seconds))
+        nodes.rest()
+        turns[PLAIN].append(nodes.turn(seconds))
+        for _ in range(rounds):
+            nodes.rest()
             client.check_data()
-            checked.append(nodes.turn(seconds))
-            if _checking_count(client) < len(client.cluster().nodes):
-                raise RuntimeError("a check ended before its turn did")
-            while _checking_count(client):
-                time.sleep(0.2)
-            if number % 2 == 1:
-                plain.append(nodes.turn(seconds))
-    share = statistics.median(1 - one.rate / other.rate for one, other in zip(checked, plain, strict=True))
-    is_met = share <= SHARE_MAX and max(turn.step_ms for turn in checked) <= STEP_MS_MAX
-    return "\n".join(_report(plain, checked, share)), is_met
+            turns["checking the journal"].append(nodes.turn(seconds))
+            _wait(lambda: min(_percents(client), default=100) >= STORE_PERCENT)
+            turns["checking the store"].append(nodes.turn(seconds))
+            if not _percents(client):
+                raise RuntimeError("the check ended before its turn did")
+            _wait(lambda: not _percents(client))
+            turns[PLAIN].append(nodes.turn(seconds))
+    # The rate drifts as the store grows, so each turn is compared with the plain ones before and after it.
+    around = [statistics.mean(turn.rate for turn in pair) for pair in pairwise(turns[PLAIN])]
+    shares = {
+        title: statistics.median(1 - turn.rate / rate for turn, rate in zip(each, around, strict=True))
+        for title, each in turns.items()
+        if title != PLAIN
+    }
+    step_ms = max(turn.step_ms for title in shares for turn in turns[title])
+    return "\n".join(_report(turns, shares)), max(shares.values()) <= SHARE_MAX and step_ms <= STEP_MS_MAX
 
 
-def _report(plain: list[Turn], checked: list[Turn], share: float) -> Iterator[str]:
-    yield "| | publishes a second | CPU per message, µs | longest step, ms |\n|---|---:|---:|---:|"
-    for title, turns in (("no check", plain), ("all members check", checked)):
-        rates, costs, steps = zip(*turns, strict=True)
+def _report(turns: dict[str, list[Turn]], shares: dict[str, float]) -> Iterator[str]:
+    yield "| all members | publishes a second | lost | CPU per message, µs | longest step, ms |"
+    yield "|---|---:|---:|---:|---:|"
+    for title, each in turns.items():
+        rates, costs, steps = zip(*each, strict=True)
         rate = f"{statistics.median(rates):,.0f} ({min(rates):,.0f} to {max(rates):,.0f})"
-        yield f"| {title} | {rate} | {statistics.median(costs):.1f} | {max(steps):.0f} |"
-    yield f"\nThe check takes {share:.1%} of the rate, as the median of the pairs of turns."
+        share = f"{shares[title]:.1%}" if title in shares else ""
+        yield f"| {title} | {rate} | {share} | {statistics.median(costs):.1f} | {max(steps):.0f} |"
