@@ -7,6 +7,7 @@ from pathlib import Path
 from falconq_cluster.storage import tables
 
 PARTS = ("data", "index", "filter")
+BLOOM_PROBES = 6
 
 
 def span_of(table: Path, part: str) -> range:
@@ -32,3 +33,13 @@ def flip_in(store: Path, part: str, share: float = 0.37) -> Path:
     span = span_of(table, part)
     flip(table, span[int(share * len(span))])
     return table
+
+
+def hide_all_keys(table: Path) -> None:
+    """Clears the table's Bloom filters, except for the byte that ends each one with its number of probes."""
+    span = span_of(table, "filter")
+    block = table.read_bytes()[span.start : span.stop - 6]
+    bits = block[: int.from_bytes(block[-4:], "little")]
+    with table.open("r+b") as opened:
+        opened.seek(span.start)
+        opened.write(bytes(byte if byte == BLOOM_PROBES else 0 for byte in bits))

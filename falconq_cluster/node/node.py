@@ -49,7 +49,7 @@ from falconq_cluster.raft.snapshots.backup import refuse_unfinished
 from falconq_cluster.raft.snapshots.freeze import Freeze
 from falconq_cluster.raft.snapshots.offline import FLOOR_FILE, RESTORE_FILE
 from falconq_cluster.raft.view import NodeView
-from falconq_cluster.storage.disk_errors import stop_for
+from falconq_cluster.storage.disk_errors import InconsistentData, stop_for
 from falconq_cluster.storage.files import FileSystem
 from falconq_cluster.storage.store import Reader, Store, StoreClosedError, StoreDamageError
 
@@ -285,7 +285,7 @@ class Node:
 
     def _end(self, reason: StopProcess) -> None:
         """A damaged store gives wrong results, which look like a bug. So it is checked first, at full speed (P26)."""
-        if reason.exit_code == EXIT_BUG:
+        if reason.exit_code == EXIT_BUG or isinstance(reason, InconsistentData):
             self._parts.log("store_suspected", reason=reason.reason)
             try:
                 with suppress(OSError, StoreClosedError):

@@ -22,6 +22,10 @@ from falconq_cluster.errors import (
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
+class InconsistentData(StopProcess):
+    """Stored data is not what it must be, which may be the effect of damage that LevelDB has not noticed."""
+
+
 def is_disk_trouble(error: BaseException) -> bool:
     """Whether the disk is to blame, not this program."""
     return isinstance(error, OSError | CorruptionError)
@@ -40,4 +44,6 @@ def stop_for(what: str, error: BaseException) -> StopProcess:
             f"that it acknowledged is lost",
             EXIT_DISK,
         )
+    if isinstance(error, CorruptionError):
+        return InconsistentData(f"{what}: {error}", EXIT_DISK)
     return StopProcess(f"{what}: {error}", EXIT_DISK if is_disk_trouble(error) else EXIT_BUG)

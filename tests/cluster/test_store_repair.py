@@ -1,6 +1,6 @@
 """Real members find damage in their stores and repair it from each other, without a supervisor or a person.
 
-The bits are flipped in old messages that no client reads, so that no test depends on how soon the check comes.
+Single bits are flipped in old messages that no client reads, so that no test depends on how soon the check comes.
 """
 
 from __future__ import annotations
@@ -10,15 +10,16 @@ import os
 
 import pytest
 
+from falconq_cluster.client import AsyncClient
 from falconq_cluster.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.operated_shards import invoke, sharded
 from tests.cluster.support.processes import Node
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.shard_load import SETTINGS, judged
-from tests.cluster.support.waiting import until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.history import RELEASE_0_4_0
-from tests.table_damage import PARTS, flip_in
+from tests.table_damage import PARTS, flip_in, hide_all_keys
 
 pytestmark = pytest.mark.slow
 
@@ -108,6 +109,32 @@ async def test_a_damaged_leader_and_a_replaced_disk_heal_and_a_second_damage_sto
     assert await asyncio.to_thread(damaged.wait) == 74
     assert "the last repair was less than store_repair_interval_ms ago" in damaged.log_tail()
     assert (damaged.data / DAMAGE_FILE).exists()
+
+
+@pytest.mark.rule("P26")
+async def test_a_follower_whose_damaged_filter_hides_rows_repairs_instead_of_blaming_a_bug(make_cluster):
+    cluster = make_cluster(**FAST)
+    cluster.start()
+    await cluster.wait_ready()
+    leader, (node, _) = await cluster.leader(), await cluster.followers()
+
+    async def publish_with_keys() -> None:
+        async with AsyncClient(leader.url, timeout_s=DEADLINE_SECONDS) as client:
+            await asyncio.gather(*(client.publish("t", key, idempotency_key=key) for key in map(str, range(50))))
+        await cluster.converge()
+
+    await publish_with_keys()
+    assert await asyncio.to_thread(node.terminate) == 0
+    node.start()
+    await cluster.wait_ready()
+    for table in node.store.glob("*.ldb"):
+        hide_all_keys(table)
+    await publish_with_keys()
+    await wait_repaired(cluster, node)
+    # Either the check that the dispute starts or the one before the exit finds the damage, whichever comes first.
+    assert "replicas_differ" in leader.log.read_text()
+    assert len(await cluster.read_all(node, "t")) == 50
+    await cluster.compare_stores()
 
 
 async def test_a_member_that_lost_a_table_waits_for_a_leader_and_repairs_from_release_0_4_0(make_cluster, tmp_path):
