@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Refused, Unsupported
 from falconq_cluster.machine.commands.codec import AnyOperation, Result, decode_entry, read_command
 from falconq_cluster.machine.commands.deliver import LeasedEach, LeaseEach
+from falconq_cluster.machine.commands.edit import RedrivenInOrder
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.views.topics import Views
@@ -49,13 +50,20 @@ def replay(
             operations = operations_of(entry) if applied.results else []
             if digests.get(index, machine.digest) != machine.digest:
                 raise Violation(f"a restarted replica writes something else up to entry {index}: {operations}")
-            for operation, result in zip(operations, applied.results, strict=True):
-                if isinstance(operation, Unsupported) or not isinstance(result, Refused):
-                    counts[type(operation).__name__] += 1
+            counts.update(type(each).__name__ for each in _effective(operations, applied.results))
             views = Views(machine, store)
             for workload in workloads:
                 workload.replayed(applied, operations, views)
     return counts
+
+
+def _effective(operations: Sequence[AnyOperation], results: Sequence[Result]) -> Iterator[AnyOperation]:
+    """Yields the operations that were not refused, also those within a `RedriveInOrder`."""
+    for operation, result in zip(operations, results, strict=True):
+        if isinstance(operation, Unsupported) or not isinstance(result, Refused):
+            yield operation
+        if isinstance(result, RedrivenInOrder):
+            yield from _effective(operation.redrives[: len(result.results)], result.results)
 
 
 def operations_of(entry: bytes) -> list[AnyOperation]:

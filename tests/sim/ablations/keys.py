@@ -61,8 +61,8 @@ def edits_taken_messages() -> Patches:
 def trusts_a_run_after_an_edit() -> Patches:
     take_from_level = edit.take_from_level
 
-    def unguarded(tx: Any, topic: Any, *rest: Any) -> bytes:
-        record = take_from_level(tx, topic, *rest)
+    def unguarded(tx: Any, topic: Any, *rest: Any, **options: Any) -> bytes:
+        record = take_from_level(tx, topic, *rest, **options)
         topic.edited_ms = 0
         return record
 

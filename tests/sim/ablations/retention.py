@@ -114,7 +114,13 @@ def _leaving(amend: Callable[[Transaction, Any], Result], tx: Transaction, opera
         return replace(row, records=row.records[place * size : (place + 1) * size])
 
     def copy_from_level(
-        tx: Transaction, _topic: TopicState, partition: PartitionState, number: int, batch: RecordBatch, offset: int
+        tx: Transaction,
+        _topic: TopicState,
+        partition: PartitionState,
+        number: int,
+        batch: RecordBatch,
+        offset: int,
+        **_options: Any,
     ) -> bytes:
         _, records = read_batch(tx.stored(batch_key(partition.levels[number].prefix, batch)))
         size, place = len(records) // batch.record_count, offset - batch.base

@@ -1,13 +1,14 @@
 """Callers that publish jobs and ask any node for their outcomes, with the workers and an operator.
 
-Two consumers each return a result of their own, fail, or forward the job. The operator retries, gives up, cancels and
-redrives. No caller may be told anything but what the log says (models/outcomes.py).
+Two consumers report progress, and each return a result of their own, fail, or forward the job. The operator retries,
+gives up, cancels, redrives and deletes outcomes. No caller may be told anything but what the log says
+(models/outcomes.py).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
 
@@ -24,30 +25,35 @@ from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, RedriveToFailed, SetConsumer
 from falconq_cluster.machine.commands.deliver import (
     AckAndAppendKept,
+    CancelJobs,
+    ForwardJobs,
     GiveUpJobs,
     LeasePull,
     RetryJobs,
     SettleItem,
+    SettleJobs,
     SettleKind,
     SettleWithDetails,
 )
-from falconq_cluster.machine.commands.edit import CancelMessage, RedriveMessageToFailed
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
+from falconq_cluster.machine.commands.edit import CancelMessage, RedriveInOrder, RedriveMessageToFailed
+from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteOutcomes, SetTopic
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
+from falconq_cluster.machine.versions import JOB_FACTS_VERSION
 from falconq_cluster.machine.views.jobs import JobState
+from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Clients, Request
 from tests.sim.clients.workers import NONCE_BYTES
 from tests.sim.clients.workload import Workload, ignore
-from tests.sim.models.outcomes import CONSUMERS, DEAD_TOPIC, TOPIC, Answer, Job, OutcomeModel
+from tests.sim.models.outcomes import CONSUMERS, DEAD_TOPIC, TOPIC, Answer, Job, OutcomeModel, Told
 from tests.sim.replay import unmerged
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import US_PER_MS
-from tests.unit.machine.edits import position_of
+from tests.unit.machine.edits import position_of, split_id
 
 KEEPS_MS = 1500, 3_600_000
 LEASE_MS = 1000
@@ -55,6 +61,8 @@ SETTLEMENTS = {SettleKind.ACK: 7, SettleKind.NACK: 2, SettleKind.REJECT: 1}
 FORGETS, FORWARDS, CANCELS, ACTS = 0.05, 0.1, 0.1, 0.3
 """The probabilities that a worker abandons or forwards its jobs, that a job is cancelled, and that the operator acts on
 what a lookup shows."""
+REPORTS, REDRIVES, DELETES = 0.4, 0.1, 0.015
+"""The probabilities that a worker reports progress, and that the operator redrives several jobs or deletes outcomes."""
 ASKED_MAX = 40
 """Callers keep asking for this many of the latest jobs, also after their ends."""
 
@@ -67,6 +75,8 @@ class Jobs(Workload):
         super().__init__(cluster, clients, random)
         self._model = OutcomeModel()
         self._asked: deque[Job] = deque(maxlen=ASKED_MAX)
+        self._keeps_ms: dict[bytes, int] = {}
+        """They are by body, and include the jobs whose publishes have an unknown outcome."""
 
     def start(self) -> None:
         given = TopicSettings(deliveries_max=2, retry=Retry(1000, 2000), retention=Retention(acked=True))
@@ -88,13 +98,19 @@ class Jobs(Workload):
             action()
             self._soon(partial(self._repeat, action), self._pace_ms)
 
+    def _has_facts(self) -> bool:
+        """Whether some node knows that the cluster has the operations for progress, steps and cancellation."""
+        return any(host.node.node.machine.cluster.version >= JOB_FACTS_VERSION for host in self._cluster.live_hosts())
+
     # Callers.
 
-    def _new_jobs(self, count: int) -> tuple[list[bytes], list[bytes], int]:
+    def _new_jobs(self, count: int, keep_ms: int = 0) -> tuple[list[bytes], list[bytes], int]:
         """Returns their bodies, their records, and for how long their outcomes are kept."""
         bodies = [b'"%b"' % self._clients.next_marker("j") for _ in range(count)]
         records = [pack_record(body, self._random.choice((None, *"abcdef"))) for body in bodies]
-        return bodies, records, self._random.choice(KEEPS_MS)
+        keep_ms = keep_ms or self._random.choice(KEEPS_MS)
+        self._keeps_ms |= dict.fromkeys(bodies, keep_ms)
+        return bodies, records, keep_ms
 
     def _publish(self) -> None:
         bodies, records, keep_ms = self._new_jobs(self._random.choice((1, 1, 3)))
@@ -129,6 +145,7 @@ class Jobs(Workload):
                 states, answer = _look_up(views, host.node.node.machine, job)
                 self._model.answers[host.node.node.machine.applied_index].append((job, answer))
                 actions.extend(filter(None, (self._action(views, state) for state in states)))
+            actions.extend(self._actions_on_topic(views) if views.version >= JOB_FACTS_VERSION else ())
 
         self._cluster.read_as(host, look_up)
         for operation in actions:
@@ -140,18 +157,34 @@ class Jobs(Workload):
         random = self._random
         if random.random() >= ACTS:
             return None
-        if state.status in ("running", "retrying"):
-            kind, at = random.choice((RetryJobs, RetryJobs, GiveUpJobs)), state.position
-            fields = {"spares_running": state.status == "retrying"} if kind is GiveUpJobs else {}
+        kinds = [RetryJobs, RetryJobs, GiveUpJobs] * (state.status in ("running", "retrying"))
+        if views.version >= JOB_FACTS_VERSION and state.position is not None and state.position.offset >= 0:
+            kinds += [CancelJobs] * (3 if state.status == "running" else random.random() < CANCELS)
+        if kinds:
+            kind, at = random.choice(kinds), state.position
+            fields = {} if kind is RetryJobs else {"spares_running": state.status == "retrying"}
             number = views.state.topics[TOPIC].receipt_number
             return kind(0, TOPIC, number, state.consumer, [(at.partition, at.offset)], **fields)
         if state.dead_letter is None:
             return None
         if random.random() < 0.3:
             return RedriveToFailed(0, TOPIC, 3)
-        letter = tuple(map(int, state.dead_letter[1].split(".")))
+        letter = split_id(state.dead_letter[1])
         at = position_of(views, DEAD_TOPIC, *letter)
         return RedriveMessageToFailed(0, TOPIC, *letter, at.partition, at.offset)
+
+    def _actions_on_topic(self, views: Views) -> Iterator[ClientOperation]:
+        if self._random.random() < DELETES:
+            yield DeleteOutcomes(0, TOPIC)
+        if self._random.random() < REDRIVES and DEAD_TOPIC in views.state.topics:
+            letters = views.peek(DEAD_TOPIC, partition=None, offset=0, count=4)
+            self._random.shuffle(letters)
+            if letters:
+                redrives = [
+                    RedriveMessageToFailed(0, TOPIC, *split_id(each.id), each.partition, each.offset)
+                    for each in letters
+                ]
+                yield RedriveInOrder(0, TOPIC, redrives)
 
     # Workers.
 
@@ -159,25 +192,37 @@ class Jobs(Workload):
         nonce = self._clients.next_marker("l").ljust(NONCE_BYTES, b".")
 
         def then(request: Request) -> None:
-            if request.messages and self._random.random() >= FORGETS:
-                leases = [(message.partition, message.offset, nonce) for message in request.messages]
-                after_ms = self._random.choice((5, 50, 200)) * self._random.random()
-                self._world.at(int(after_ms * US_PER_MS), partial(self._settle, consumer, leases))
+            if not request.messages:
+                return
+            after_us = int(self._random.choice((5, 50, 200)) * self._random.random() * US_PER_MS)
+            if self._random.random() < REPORTS and self._has_facts():
+                self._world.at(after_us // 2, partial(self._report, consumer, request.messages, nonce))
+            if self._random.random() >= FORGETS:
+                end = self._forward if self._random.random() < FORWARDS else self._settle
+                self._world.at(after_us, partial(end, consumer, request.messages, nonce))
 
         self._submit(LeasePull(0, TOPIC, consumer, 5, 1_000_000, LEASE_MS, 0, nonce, 0), then)
 
-    def _settle(self, consumer: str, leases: list[tuple[int, int, bytes]]) -> None:
-        if self._random.random() < FORWARDS:
-            bodies, (record,), keep_ms = self._new_jobs(1)
-            dedupe_id = DedupeId(key_of(leases), digest=digest_of((0, record)))
-            append = AppendManyKept(0, TOPIC, [Part(0, 0, 1, record)], False, dedupe_id=dedupe_id, keeps_ms=[keep_ms])
-            self._submit(
-                AckAndAppendKept(0, TOPIC, consumer, leases, append), partial(self._published, bodies, keep_ms)
-            )
-            return
-        kinds = self._random.choices(list(SETTLEMENTS), list(SETTLEMENTS.values()), k=len(leases))
+    def _report(self, consumer: str, jobs: list[DeliveredMessage], nonce: bytes) -> None:
+        items = [SettleItem(SettleKind.PROGRESS, job.partition, job.offset, nonce) for job in jobs]
+        details = [b'"%b"' % self._clients.next_marker("p") for _ in items]
+        self._submit(SettleJobs(0, TOPIC, consumer, items, details, {}), ignore, details[0].strip(b'"'))
+
+    def _forward(self, consumer: str, jobs: list[DeliveredMessage], nonce: bytes) -> None:
+        leases = [(job.partition, job.offset, nonce) for job in jobs]
+        inherits = self._random.random() < 0.5 and self._has_facts()
+        bodies, (record,), keep_ms = self._new_jobs(1, inherits * max(self._keeps_ms[job.message] for job in jobs))
+        dedupe_id, keeps_ms = DedupeId(key_of(leases), digest=digest_of((0, record))), [0 if inherits else keep_ms]
+        append = AppendManyKept(0, TOPIC, [Part(0, 0, 1, record)], False, dedupe_id=dedupe_id, keeps_ms=keeps_ms)
+        fields = 0, TOPIC, consumer, leases, append
+        operation = ForwardJobs(*fields, {}) if inherits else AckAndAppendKept(*fields)
+        self._submit(operation, partial(self._published, bodies, keep_ms))
+
+    def _settle(self, consumer: str, jobs: list[DeliveredMessage], nonce: bytes) -> None:
+        kinds = self._random.choices(list(SETTLEMENTS), list(SETTLEMENTS.values()), k=len(jobs))
         items = [
-            SettleItem(kind, *lease, -(kind is SettleKind.NACK)) for kind, lease in zip(kinds, leases, strict=True)
+            SettleItem(kind, job.partition, job.offset, nonce, -(kind is SettleKind.NACK))
+            for kind, job in zip(kinds, jobs, strict=True)
         ]
         details = [b'"%b"' % self._clients.next_marker("r") for _ in items]
         self._submit(SettleWithDetails(0, TOPIC, consumer, items, details), ignore, details[0].strip(b'"'))
@@ -198,4 +243,4 @@ def _look_up(views: Views, machine: Machine, job: Job) -> tuple[list[JobState], 
     jobs = views.jobs(machine.elapsed_ms)
     view = jobs.follow(TOPIC, *job.id, None)
     states = [] if view is None else view.consumers
-    return states, {state.consumer: (state.status, jobs.result(state)[0]) for state in states}
+    return states, {state.consumer: Told.of(state, jobs.result(state)[0]) for state in states}

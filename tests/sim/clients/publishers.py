@@ -26,7 +26,7 @@ from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import ConsumerResult
 from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeaseSettled, Pull, Pulled, Range, Settle
-from falconq_cluster.machine.commands.edit import MessageChanged
+from falconq_cluster.machine.commands.edit import MessageChanged, RedrivenInOrder
 from falconq_cluster.machine.commands.schedules import ScheduleSet
 from falconq_cluster.machine.commands.topics import Purged, TopicSet
 from falconq_cluster.machine.format.records import pack_record
@@ -59,6 +59,7 @@ Success = (
     | ConsumerResult
     | Purged
     | MessageChanged
+    | RedrivenInOrder
     | Done
 )
 """The results of an operation that succeeded."""

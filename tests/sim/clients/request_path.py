@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Producer, PublishBatch, Published, PublishResult
@@ -43,6 +43,7 @@ from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import (
     AckAndAppend,
+    ForwardJobs,
     LeasedEach,
     LeasePull,
     LeasePullExisting,
@@ -106,7 +107,7 @@ class RequestPath:
         elif isinstance(append, AppendEach):  # `_batch` can't give each message a key of its own.
             self._engine.submit(operation, deadline_ms=deadline_ms, done=done)
         elif isinstance(append, Append) or (isinstance(append, AppendMany) and _keeps_its_parts(append)):
-            wrap = None if append is operation else lambda planned: replace(operation, append=planned)
+            wrap = None if append is operation else partial(_forwarding, operation)
             published = partial(self._published, append, done)
             self._publisher.publish(_batch(append), deadline_ms=deadline_ms, done=published, wrap=wrap)
         else:
@@ -171,6 +172,13 @@ def _pull_request(operation: Pull | LeasePull, deadline_ms: int) -> PullRequest:
         stream=StreamTag(nonce=operation.nonce, is_shared=is_shared) if operation.stream else None,
         may_create=not isinstance(operation, LeasePullExisting),
     )
+
+
+def _forwarding(operation: AckAndAppend, planned: AppendMany) -> AckAndAppend:
+    """Steps that only inherit the time of their outcomes are planned as a plain append."""
+    if isinstance(operation, ForwardJobs) and not isinstance(planned, AppendManyKept):
+        planned = AppendManyKept(**asdict(planned), keeps_ms=[0] * len(planned.parts))
+    return replace(operation, append=planned)
 
 
 def _keeps_its_parts(append: AppendMany) -> bool:

@@ -6,7 +6,7 @@ most runs an operator replaces, pauses, runs and deletes others. In the rest, no
 - Every time of the untouched schedule is published once, or counted as missed or refused.
 - It still runs after the faults, and no schedule stays far ahead.
 - No leader gives the tenant more runs than its rate allows.
-- No schedule publishes twice for one time.
+- No schedule publishes twice for one time, and each run keeps its outcome for as long as its schedule says.
 - No second has more deliveries than a rate and its burst allow, in total or for one key.
 """
 
@@ -33,6 +33,7 @@ from falconq_cluster.machine.commands.schedules import (
     ScheduleOptions,
     ScheduleOwner,
     ScheduleSet,
+    SetKeptSchedule,
     SetOwnedSchedule,
     SetSchedule,
     Timing,
@@ -67,6 +68,7 @@ class Schedules(Workload):
         self._first_ms = self._stopped_ms = 0
         self._is_working = False
         self._has_operator = self._random.random() < 0.6
+        self._keeps_ms = {}
         self._tenant_runs = defaultdict(list)
         """The elapsed times of the tenant's runs, by term."""
         self._deliveries = defaultdict(deque)
@@ -145,6 +147,8 @@ class Schedules(Workload):
             ahead = replace(plain, next_ms=plain.next_ms + random.choice((0, YEAR_MS)))
             expected = ANY_SCHEDULE if row is None else row.version
             operations.append(SetOwnedSchedule(*astuple(ahead), ScheduleOwner("operator"), 10, expected))
+            if self._latest().cluster.version >= SetKeptSchedule.since:
+                operations.append(SetKeptSchedule(*astuple(operations[-1]), keep_ms=random.choice((500, YEAR_MS))))
         if row is not None:
             operations += [
                 PauseSchedule(0, TOPIC, name, not row.is_paused, row.version, self._soon_ms()),
@@ -184,15 +188,26 @@ class Schedules(Workload):
         ran = {name for event in applied.events if isinstance(event, SchedulesRan) for _, name, _, _ in event.runs}
         for _ in ran.intersection(OF_TENANT):
             self._ran_for_tenant(applied)
+        for name in ran.intersection(CHANGED):
+            self._check_keeping(applied, views, name)
         for operation, result in zip(operations, applied.results, strict=True):
-            if isinstance(result, ScheduleSet) and result.is_new and operation.name == STEADY:
-                self._first_ms = operation.next_ms
+            if isinstance(result, ScheduleSet) and operation.topic == TOPIC:
+                self._keeps_ms[operation.name] = getattr(operation, "keep_ms", 0)
+                if result.is_new and operation.name == STEADY:
+                    self._first_ms = operation.next_ms
             elif isinstance(result, Leased) and getattr(operation, "topic", "") == TOPIC and result.ranges:
                 at_ms = topic.consumers[CONSUMER].rates.usage.at_ms
                 for stored in (each for parts in views.read_slices(TOPIC, ranges_of(result)) for each in parts):
                     for record in iter_records(stored.records):
                         self._delivered(None, RATE, at_ms)
                         self._delivered(record.key, KEY_RATE, at_ms)
+
+    def _check_keeping(self, applied, views, name):
+        last_id = views.state.topics[TOPIC].schedules[name].last_id
+        if last_id and last_id[0] == applied.index + views.state.imports.id_shift:
+            job = views.jobs(applied.elapsed_ms).follow(TOPIC, *last_id, None)
+            if (0 if job is None else job.keep_ms) != self._keeps_ms[name]:
+                raise Violation(f"{name} keeps outcomes for {self._keeps_ms[name]} ms, and its run is {job}")
 
     def _ran_for_tenant(self, applied):
         """Its rate of one in a second allows a burst of one, and a run whenever something is left."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -19,10 +19,10 @@ from falconq_cluster.broker.api.consumers import ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLettersRequest, RedriveRequest
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.job_lists import Selection
-from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, JobSteps, LookupRequest, MessageId
 from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.api.topics import TopicRequest
@@ -86,6 +86,8 @@ class _Topic:
     is_ready: bool = False
     partitions: int = 1
     recent_ids: deque[str] = field(default_factory=lambda: deque(maxlen=15))
+    forwarded_ids: deque[str] = field(default_factory=lambda: deque(maxlen=5))
+    """The latest jobs whose workers have tried to forward them."""
     held: deque[Deliveries] = field(default_factory=deque)
     """Responses whose leases no client has settled yet."""
 
@@ -126,7 +128,8 @@ class SharedTopics(Workload):
             ("leases", 2, self._redrive),
             ("forwarding", 4, self._forward),
             ("outcomes", 8, self._await_outcome),
-            ("outcomes", 3, self._act_on_jobs),
+            ("outcomes", 4, self._act_on_jobs),
+            ("outcomes", 0.3, self._delete_outcomes),
             ("sqs", 1, self._set_queue),
             ("tokens", 2, self._set_quotas),
         )
@@ -331,31 +334,42 @@ class SharedTopics(Workload):
         return self._has("outcomes") and (not self._has("rolling_upgrade") or self._random.random() < 0.1)
 
     def _await_outcome(self, host: Host, topic: _Topic) -> None:
-        def then(result: JobLookup | FalconQError) -> None:
-            if isinstance(result, JobLookup):
-                self._model.lookups.append(result)
+        def then(result: JobLookup | JobSteps | FalconQError) -> None:
+            if not isinstance(result, FalconQError):
+                (self._model.steps if isinstance(result, JobSteps) else self._model.lookups).append(result)
 
-        if topic.recent_ids:
-            message, wait_ms = _message_id(self._random.choice(topic.recent_ids)), self._random.choice((0, 300))
-            request = partial(LookupRequest, topic=topic.name, id=message, wait_ms=wait_ms)
-            self._request(
-                host, lambda node, ms: node.broker.look_up_job(request(deadline_ms=ms)), then, uses=["outcomes"]
-            )
-
-    def _act_on_jobs(self, host: Host, topic: _Topic) -> None:
-        """Retries some of the latest jobs of one consumer, or gives them up."""
-        ids = [_message_id(each) for each in self._random.sample(list(topic.recent_ids), min(len(topic.recent_ids), 4))]
-        consumer, is_given_up = self._random.choice(topic.consumers), self._random.random() < 0.5
+        if not topic.recent_ids:
+            return
+        has_steps = bool(topic.forwarded_ids) and self._random.random() < 0.4
+        message = _message_id(self._random.choice(topic.forwarded_ids if has_steps else topic.recent_ids))
+        asked = partial(LookupRequest, topic=topic.name, id=message, wait_ms=self._random.choice((0, 300)))
 
         async def request(node: _Node, deadline_ms: int) -> object:
-            checks = {"check_topic": ignore, "check_queue": ignore}
-            selection = Selection(topic=topic.name, ids=ids, deadline_ms=deadline_ms, **checks)
-            if is_given_up:
-                return await node.broker.selections.give_up(selection, consumer, None, "")
-            return await node.broker.selections.retry(selection, consumer, None)
+            if has_steps:
+                return await node.broker.look_up_steps(asked(deadline_ms=deadline_ms), ignore)
+            return await node.broker.look_up_job(asked(deadline_ms=deadline_ms))
+
+        self._request(host, request, then, uses=["outcomes"])
+
+    def _act_on_jobs(self, host: Host, topic: _Topic) -> None:
+        """Retries, gives up or cancels some of the latest jobs of one consumer, or those that a worker holds."""
+        random = self._random
+        ids = random.sample(list(topic.recent_ids), min(len(topic.recent_ids), 4))
+        consumer, action = random.choice(topic.consumers), random.choice(("retry", "give up", "cancel"))
+        if action == "cancel" and topic.held and random.random() < 0.5:
+            consumer, ids = topic.held[-1].consumer, [each.id for each in topic.held[-1].messages]
+
+        async def request(node: _Node, deadline_ms: int) -> object:
+            selection, selections = _selection(topic, ids, deadline_ms), node.broker.selections
+            if action == "give up":
+                return await selections.give_up(selection, consumer, None, "")
+            return await (selections.retry if action == "retry" else selections.cancel)(selection, consumer, None)
 
         if ids:
             self._request(host, request)
+
+    def _delete_outcomes(self, host: Host, topic: _Topic) -> None:
+        self._request(host, lambda node, ms: node.broker.delete_outcomes(topic.name, deadline_ms=ms), uses=["outcomes"])
 
     def _publish(self, host: Host, topic: _Topic) -> None:
         random = self._random
@@ -432,16 +446,16 @@ class SharedTopics(Workload):
             self._request(host, lambda node, ms: node.broker.change_message(request(deadline_ms=ms)), uses=["edits"])
 
     def _redrive(self, host: Host, topic: _Topic) -> None:
-        """Moves a few dead letters back, or the oldest one by its id."""
+        """Moves a few dead letters back, or the oldest ones by their own ids or those of their jobs."""
         name, is_single = topic.name, self._random.random() < 0.6
-        is_to_failed = self._has("outcomes") and self._random.random() < 0.5
+        is_to_failed, is_by_job = (self._has("outcomes") and self._random.random() < 0.5 for _ in range(2))
+        count = self._random.choice((1, 3))
 
         async def request(node: _Node, deadline_ms: int) -> object:
-            page = await node.broker.dead_letters(DeadLettersRequest(topic=name, after=(0, -1), limit=1))
+            page = await node.broker.dead_letters(DeadLettersRequest(topic=name, after=(0, -1), limit=count))
             if is_single and page.letters:
-                letter = _message_id(page.letters[0].id)
-                checks = {"check_topic": lambda _: None, "check_queue": lambda _: None}
-                selection = Selection(topic=name, ids=[letter], deadline_ms=deadline_ms, **checks)
+                ids = dict.fromkeys(each.job_id if is_by_job else each.id for each in reversed(page.letters))
+                selection = _selection(topic, list(ids), deadline_ms)
                 result = await node.broker.selections.redrive(selection, is_to_failed=is_to_failed)
                 for failure in result.failed:
                     raise failure.error
@@ -486,14 +500,22 @@ class SharedTopics(Workload):
             shares = SETTLEMENTS | {ActionKind.REJECT: 8 * self._has("leases")}
             held = topic.held.pop() if self._random.random() < 0.7 else topic.held.popleft()
             kinds = self._random.choices(list(shares), list(shares.values()), k=held.count)
-            request = _settle(held, kinds, has_results=self._has("outcomes"))
-            self._request(host, request, uses=["sqs"] * (held.consumer == SQS_CONSUMER))
+            reporting = [each for each in held.messages if self._has("outcomes") and self._random.random() < 0.4]
+            progress = {each.lease_id: b'"%b"' % self._clients.next_marker("p") for each in reporting}
+
+            def then(result: object) -> None:
+                if isinstance(result, Settled):
+                    self._model.settlements.append((held, result))
+
+            request = _settle(held, kinds, progress, has_results=self._has("outcomes"))
+            self._request(host, request, then, uses=["sqs"] * (held.consumer == SQS_CONSUMER))
 
     def _forward(self, host: Host, topic: _Topic) -> None:
         """Acknowledges a response and publishes a result to either topic, in one operation."""
         target = self._random.choice(self._topics)
         if topic.held and topic.held[-1].consumer != SQS_CONSUMER and target.is_ready:
             held = topic.held.pop()
+            topic.forwarded_ids.append(held.messages[0].id)
             batch, messages = self._batch(target, 1, is_atomic=True)
             forward = ForwardRequest(topic=topic.name, consumer=held.consumer, lease_ids=held.lease_ids, results=batch)
             request = lambda node, deadline_ms: node.broker.forward(forward, deadline_ms=deadline_ms)  # noqa: E731
@@ -505,7 +527,7 @@ class SharedTopics(Workload):
         def acknowledge(result: Deliveries | FalconQError) -> None:
             if isinstance(result, Deliveries) and result.lease_ids:
                 self._model.responses.append(result)
-                self._request(self._any_host(), _settle(result, [ActionKind.ACK] * result.count))
+                self._request(self._any_host(), _settle(result, [ActionKind.ACK] * result.count, {}))
 
         unfinished = self._unfinished()
         for topic, consumer in unfinished:
@@ -548,6 +570,11 @@ def _message_id(text: str) -> MessageId:
     return MessageId(*map(int, text.split(".")))
 
 
+def _selection(topic: _Topic, ids: Sequence[str], deadline_ms: int) -> Selection:
+    checks = {"check_topic": ignore, "check_queue": ignore}
+    return Selection(topic=topic.name, ids=list(map(_message_id, ids)), deadline_ms=deadline_ms, **checks)
+
+
 def _set_topic(topic: _Topic, *, is_change: bool = True, **settings: Any) -> BrokerCall:
     request = partial(TopicRequest, topic=topic.name, is_change=is_change, **settings)
     return lambda node, deadline_ms: node.broker.set_topic(request(deadline_ms=deadline_ms))
@@ -566,12 +593,15 @@ def _pull(topic: _Topic, consumer: str, *, is_limited: bool = False, **options: 
     )
 
 
-def _settle(held: Deliveries, kinds: Sequence[ActionKind], *, has_results: bool = False) -> BrokerCall:
-    """Returns the request that settles each message of a response in the given way."""
+def _settle(
+    held: Deliveries, kinds: Sequence[ActionKind], progress: Mapping[str, bytes], *, has_results: bool = False
+) -> BrokerCall:
+    """Returns the request that reports this progress by lease id, and settles each message in the given way."""
     outcomes = list(zip(held.messages, kinds, strict=True))
 
     async def by_lease(node: _Node, deadline_ms: int) -> object:
-        actions = [
+        actions = [LeaseAction(kind=ActionKind.PROGRESS, lease_id=at, progress=own) for at, own in progress.items()]
+        actions += [
             LeaseAction(
                 kind=kind,
                 lease_id=each.lease_id,

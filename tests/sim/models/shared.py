@@ -1,30 +1,38 @@
 """The promises that hold on a topic whichever features it combines, checked against the committed log.
 
 - Only published messages are delivered, under one id, and neither before they are due nor after their time to live.
-- A cancelled message is never delivered.
+- A cancelled message is never delivered, and a job that is cancelled for one consumer never again to that one.
 - A consumer does not get a message again while it is leased, or after it is settled.
 - An ordered consumer gets the messages of a key and priority in order, and leases a key to one pull at a time.
   Only a message that its worker has given back may go to another pull while later ones of its key are leased.
-- Every response to a pull shows what the log delivered.
+- Every response to a pull shows what the log delivered, with the last progress that the log has before it.
+- The response to progress or an extension names exactly the leases whose jobs were cancelled.
+- The steps of a job are those that it has forwarded.
 - A lookup tells only of an end that the log can have, and gives only the result that this consumer sent for this job.
 - In the end each consumer has received each acknowledged message, unless a feature was allowed to remove it.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.message import JobLookup
+from falconq_cluster.broker.api.message import JobLookup, JobSteps
 from falconq_cluster.broker.api.publish import Published
+from falconq_cluster.broker.api.settlements import Settled
+from falconq_cluster.broker.delivery.lease_ids import lease_id
 from falconq_cluster.broker.delivery.polls import ranges_of
+from falconq_cluster.broker.jobs.steps import STEP_JOBS
+from falconq_cluster.machine.commands.append import Duplicate
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import (
     AckAndAppend,
     AckRanges,
+    CancelJobs,
     GiveUpJobs,
     Leased,
     LeaseSettled,
@@ -36,6 +44,7 @@ from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, 
 from falconq_cluster.machine.commands.sqs import DELETE, SettleReceipts
 from falconq_cluster.machine.commands.topics import Purged
 from falconq_cluster.machine.machine import Applied
+from falconq_cluster.machine.operations.dead_letters.dead_letters import job_id_of
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
@@ -47,6 +56,8 @@ VISITOR = "visitor"
 """A consumer that is moved, paused and deleted, and to which the model therefore promises no particular messages."""
 
 Position = tuple[int, int]
+_Job = tuple[str, str]
+"""A topic and an id."""
 
 
 def result_of(body: bytes, consumer: str) -> bytes:
@@ -81,6 +92,9 @@ class _Consumer:
     settled: set[Position] = field(default_factory=set)
     received: set[bytes] = field(default_factory=set)
     acked: set[Position] = field(default_factory=set)
+    cancelled: dict[Position, DeliveredMessage | None] = field(default_factory=dict)
+    """The jobs that were cancelled for it alone. A message is None if the same entry has removed it."""
+    progress: dict[Position, bytes] = field(default_factory=dict)
     ranks: dict[Position, int] = field(default_factory=dict)
     """The order of the first deliveries."""
     last_ids: dict[tuple[str, int], tuple[int, ...]] = field(default_factory=dict)
@@ -88,17 +102,25 @@ class _Consumer:
 
 
 class SharedModel:
-    """Clients fill `sent`, `responses` and `lookups` during the run. The replay then calls the methods."""
+    """Clients fill its public fields during the run. The replay then calls the methods."""
 
     def __init__(self, topics: Iterable[str]) -> None:
         self.sent: dict[bytes, Sent] = {}
         self.responses: list[Deliveries] = []
         self.lookups: list[JobLookup] = []
+        self.steps: list[JobSteps] = []
+        self.settlements: list[tuple[Deliveries, Settled]] = []
         self.delivered_count = 0
         self._consumers: dict[str, dict[str, _Consumer]] = {topic: {} for topic in topics}
         self._positions: dict[bytes, set[Position]] = {}
         self._ids: dict[bytes, str] = {}
         self._delivered: set[tuple[int, str, str, str, bytes]] = set()
+        self._checkpoints: dict[tuple[int, str, str, Position], bytes] = {}
+        """The progress with which an entry has delivered a message to a consumer."""
+        self._warned: set[tuple[int, str]] = set()
+        """The entries and lease ids for which a worker must learn of a cancellation."""
+        self._forwards: defaultdict[_Job, list[tuple[int, _Job, bool]]] = defaultdict(list)
+        """For each step of a job, the entry, the step, and whether the job's first message has forwarded it."""
         self._cancelled: set[tuple[str, str]] = set()
         self._changed: set[tuple[str, str]] = set()
         self._purged_at: dict[str, int] = {}
@@ -124,17 +146,9 @@ class SharedModel:
             case _, Pulled() | Leased():
                 for message in views.read_ranges(topic, ranges_of(result)):
                     self._deliver(applied, views.state.topics[topic], result, message)
-            case Settle(items=items), _ if consumer is not None:
-                for item in (item for number, item in enumerate(items) if number not in failed):
-                    is_final = item.kind in (SettleKind.ACK, SettleKind.REJECT)
-                    until_ms = now_ms + item.ms if item.kind is SettleKind.EXTEND else 0
-                    _settle(
-                        consumer,
-                        (item.partition, item.offset),
-                        until_ms,
-                        is_final=is_final,
-                        is_acked=item.kind is SettleKind.ACK,
-                    )
+            case Settle(items=items) as settle, _ if consumer is not None:
+                for number in (number for number in range(len(items)) if number not in failed):
+                    self._settle_item(applied, consumer, settle, number)
             case SettleReceipts(receipts=receipts), _ if consumer is not None:
                 for each in (each for number, each in enumerate(receipts) if number not in failed):
                     position, until_ms = (each.partition, each.offset), now_ms + each.visibility_ms
@@ -148,8 +162,15 @@ class SharedModel:
             case GiveUpJobs(positions=positions), _ if consumer is not None:
                 for position in (each for number, each in enumerate(positions) if number not in failed):
                     _settle(consumer, position, 0, is_final=True, is_acked=False)
-            case AckAndAppend(leases=leases), _ if consumer is not None:
+            case CancelJobs(positions=positions), _ if consumer is not None:
+                for position in (each for number, each in enumerate(positions) if number not in failed):
+                    consumer.cancelled[position] = views.message_at(topic, *position)
+            case AckAndAppend(leases=leases), _ if consumer is not None and not isinstance(result, Duplicate):
+                step = result.topic, f"{applied.index + views.state.imports.id_shift}.{result.first_id}"
                 for partition, offset, _ in leases:
+                    message = consumer.leases[partition, offset].message
+                    job = topic, job_id_of(message.id, message.headers)
+                    self._forwards[job].append((applied.index, step, message.headers is None))
                     _settle(consumer, (partition, offset), 0, is_final=True, is_acked=True)
             case CancelMessage(), Done():
                 message_id = f"{operation.log_index}.{operation.number}"
@@ -162,6 +183,18 @@ class SharedModel:
             case _, Purged():
                 self._purged_at[topic] = applied.index
 
+    def _settle_item(self, applied: Applied, consumer: _Consumer, operation: Settle, number: int) -> None:
+        item = operation.items[number]
+        position = item.partition, item.offset
+        if position in consumer.cancelled and item.kind in (SettleKind.PROGRESS, SettleKind.EXTEND):
+            self._warned.add((applied.index, lease_id(*position, item.nonce)))
+        if item.kind is SettleKind.PROGRESS:
+            consumer.progress[position] = operation.details[number]
+            return
+        until_ms = applied.elapsed_ms + item.ms if item.kind is SettleKind.EXTEND else 0
+        is_final = item.kind in (SettleKind.ACK, SettleKind.REJECT)
+        _settle(consumer, position, until_ms, is_final=is_final, is_acked=item.kind is SettleKind.ACK)
+
     def _deliver(self, applied: Applied, topic: TopicState, result: Pulled | Leased, message: DeliveredMessage) -> None:
         self._delivered.add((applied.index, topic.name, result.consumer, message.id, message.message))
         if getattr(result, "is_replay", False):
@@ -170,6 +203,8 @@ class SharedModel:
         sent = self.sent.get(message.message)
         if sent is None or not sent.may_be_stored_count or (sent.topic, sent.key) != (topic.name, message.key):
             raise Violation(f"{message} is delivered, but its publisher knows it as {sent}")
+        if (sent.topic, message.id) in self._cancelled:
+            raise Violation(f"{message} is delivered after it was cancelled")
         is_redriven = message.headers is not None
         is_changed = (topic.name, message.id) in self._changed
         if not is_redriven:
@@ -179,8 +214,11 @@ class SharedModel:
             return
         position = message.partition, message.offset
         self._positions.setdefault(message.message, set()).add(position)
-        if position in consumer.settled:
-            raise Violation(f"{message} is delivered after it was settled")
+        if position in consumer.settled or position in consumer.cancelled:
+            raise Violation(f"{message} is delivered after it was settled or cancelled")
+        # The response is read after the entry, whose later operations may have ended the job.
+        if position in consumer.progress and topic.consumers[result.consumer].in_flight.get(*position) is not None:
+            self._checkpoints[applied.index, topic.name, result.consumer, position] = consumer.progress[position]
         if (lease := consumer.leases.get(position)) is not None and lease.until_ms > applied.elapsed_ms:
             raise Violation(f"{message} is delivered {lease.until_ms - applied.elapsed_ms} ms before its lease ends")
         consumer.ranks.setdefault(position, len(consumer.ranks))
@@ -199,8 +237,6 @@ class SharedModel:
         known_id = self._ids.setdefault(message.message, sent.published.id if sent.published else message.id)
         if known_id != message.id:
             raise Violation(f"{message} is stored twice, because it also has the id {known_id}")
-        if (sent.topic, message.id) in self._cancelled:
-            raise Violation(f"{message} is delivered after it was cancelled")
         if is_changed:
             return
         if sent.published is not None and applied.stamp_ms < (sent.published.due_ms or 0):
@@ -229,7 +265,8 @@ class SharedModel:
                 is_possible = {
                     "acked": not consumer.acked.isdisjoint(self._positions.get(body, ())),
                     "dead": body in consumer.received,
-                    "cancelled": (topic, lookup.id) in self._cancelled,
+                    "cancelled": (topic, each.job.state.id) in self._cancelled
+                    or any(one is None or one.message == body for one in consumer.cancelled.values()),
                     "expired": self.sent[body].ttl_ms > 0,
                     "purged": topic in self._purged_at,
                     "dropped": views.state.topics[topic].config.retention.messages > 0,
@@ -238,12 +275,37 @@ class SharedModel:
                 if not is_possible.get(each.job.state.status, True) or not is_own_result:
                     raise Violation(f"{body.decode()} is told as {each.job}")
 
+    def _check_steps(self, found: JobSteps) -> None:
+        for number, step in enumerate(found.steps):
+            shown = {(each.topic, each.id) for each in found.steps if each.parent == number}
+            forwards = [each for each in self._forwards[step.topic, step.id] if each[0] <= found.index]
+            # A longer walk sees several states.
+            is_whole = len(found.steps) < STEP_JOBS and step.published_ms is not None
+            missing = {later for _, later, is_first in forwards if is_first and is_whole}
+            missing -= {(each.topic, each.id) for each in found.steps}
+            if missing or not shown <= {later for _, later, _ in forwards}:
+                raise Violation(f"{step} has forwarded {forwards}, and is told with the steps {shown}")
+
+    def _check_response(self, response: Deliveries) -> None:
+        where = response.index, response.topic, response.consumer
+        for each in response.messages:
+            if (*where, each.id, each.message) not in self._delivered:
+                raise Violation(f"{response.consumer} got {each}, which entry {response.index} did not deliver")
+        for each in response.slices:
+            for offset in range(each.stored.offset, each.stored.offset + each.stored.count):
+                if each.progress != (last := self._checkpoints.get((*where, (each.stored.partition, offset)), b"")):
+                    raise Violation(f"{response.consumer} got {each}, and the last progress at {offset} is {last}")
+
     def check_end(self, views: Views) -> None:
         """Checks the responses, and that nothing is lost. The consumers must be drained. Raises: Violation."""
         for response in self.responses:
-            for each in response.messages:
-                if (response.index, response.topic, response.consumer, each.id, each.message) not in self._delivered:
-                    raise Violation(f"{response.consumer} got {each}, which entry {response.index} did not deliver")
+            self._check_response(response)
+        for held, settled in self.settlements:
+            warned = {each.lease_id for each in held.messages if (settled.index, each.lease_id) in self._warned}
+            if set(settled.cancelled) != warned:
+                raise Violation(f"a worker is told {settled}, and the jobs of {sorted(warned)} were cancelled")
+        for found in self.steps:
+            self._check_steps(found)
         self._check_lookups(views)
         stored = {
             message.message
@@ -258,7 +320,8 @@ class SharedModel:
             if body not in stored and (is_limited or self._purged_at.get(sent.topic, 0) >= sent.published.index):
                 continue
             for name, consumer in self._consumers[sent.topic].items():
-                if consumer.since_index < sent.published.index and body not in consumer.received:
+                is_owed = consumer.since_index < sent.published.index and body not in consumer.received
+                if is_owed and not any(each and each.id == sent.published.id for each in consumer.cancelled.values()):
                     raise Violation(f"{name} never got {body.decode()}, which was {sent.published}")
 
 

@@ -97,6 +97,7 @@ _OWN_WAYS = (
     Sample("a consume that waits", "GET", "/topic/orders_idle/consume?consumerID=c&waitMs=50"),
     Sample("a stream that waits", "GET", "/v1/topics/orders_idle/consumers/s/events"),
     Sample("a wait for a job", "GET", f"{ORDERS}/messages/<delayed>?consumer=billing&waitMs=50"),
+    Sample("a wait for steps", "GET", f"{ORDERS}/messages/<delayed>/steps?consumer=billing&waitMs=50"),
     Sample("a wait at one shard", "POST", "/v1/pull", {"topics": ["orders_idle"], "consumer": "c", "waitMs": 50}),
     Sample(
         "a wait at two shards", "POST", "/v1/pull", {"topics": ["urgent", "orders_i*"], "consumer": "c", "waitMs": 50}
@@ -112,6 +113,7 @@ _BODIES = {
     "putConsumer": {"leaseMs": 60_000},
     "createToken": {"name": "<new token>", "roles": ["metrics"]},
     "giveUpJobs": {"ids": ["<running>"], "reason": "none"},
+    "cancelJobs": {"ids": ["<running>"]},
     "placeFamily": {"shard": HOME},
     "moveFamilies": {"families": ["orders"], "force": True},
 }

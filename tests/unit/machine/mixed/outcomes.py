@@ -248,6 +248,7 @@ class Outcomes:
                 and job in consumer.owed
                 and job not in (consumer.first.skipped if consumer.first else ())
                 and not job.first_ended_ms <= consumer.state.created_ms
+                and not 0 < job.message.expires_ms <= consumer.state.created_ms
             )
             assert state.is_abandoned or not is_owed or job.message.has_expired, f"{what}, and was abandoned"
             may_be_owed = job.tries[name].started_ms or state.tries or (consumer is not None and consumer.first)
