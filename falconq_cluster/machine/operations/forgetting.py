@@ -49,6 +49,7 @@ _NO_LETTERS = -1 << 31
 """This stands for the letters that have left a dead-letter topic which does not exist."""
 _ERASURE_WAIT_MS = 10_000
 """An operator's sweep waits this long for the erasure of a purge to begin, which ends the purged jobs."""
+_RECENT_PURGE_MS = 600_000
 
 
 def has_outcomes_to_forget(topic: TopicState, elapsed_ms: int) -> bool:
@@ -167,12 +168,18 @@ def sweep_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
         topic.sweep = replace(
             sweep, at=(at.until_ms, at.kind, at.log_index, at.number, at.consumer), has_deleted=has_deleted
         )
-    elif has_deleted or (topic.has_unerased and 0 < sweep.ended_ms > tx.elapsed_ms - _ERASURE_WAIT_MS):
+    elif has_deleted or _awaits_erasure(tx, topic, sweep):
         topic.sweep = Sweep(sweep.ended_ms, sweep.removed_ms)  # A history and a page may each have kept the other.
     else:
         topic.sweep = None
     tx.topic_changed(topic)
     return keys_left - _SEEK_KEYS
+
+
+def _awaits_erasure(tx: Transaction, topic: TopicState, sweep: Sweep) -> bool:
+    """A work queue nearly always has something to erase, so only a purge is a reason for further passes."""
+    follows_purge = 0 < topic.purged_ms > sweep.removed_ms - _RECENT_PURGE_MS
+    return follows_purge and topic.has_unerased and 0 < sweep.ended_ms > tx.elapsed_ms - _ERASURE_WAIT_MS
 
 
 def _sweep_history(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:

@@ -514,3 +514,19 @@ def test_the_check_of_a_store_finds_missing_rows_of_outcomes(table, problem):
     assert (jobs.statuses(delayed), problems_of(jobs.node)) == (["delayed"], [])
     jobs.node.store.write([(key, None) for key, _ in jobs.node.everything() if key[:1] == table])
     assert any(problem in each for each in problems_of(jobs.node))
+
+
+def test_a_deletion_of_outcomes_does_not_wait_for_the_erasure_of_settled_messages():
+    jobs = Jobs(retention=Retention(acked=True))
+    jobs.publish(3)
+    for position in jobs.pull():
+        jobs.settle(SettleKind.ACK, position, b"1")
+    node = jobs.node
+    scan = RetentionScanner(node.machine, jobs.topic, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms)
+    scan.look(1 << 30)
+    node.command(retention_command([], [scan.found], scan.gaps))
+    node.result(DeleteOutcomes(0, "t"))
+    for _ in range(3):
+        node.command(retention_command(["t"], [], []))
+    assert jobs.topic.has_unerased
+    assert (jobs.topic.sweep, jobs.topic.outcomes.size_bytes) == (None, 0)
