@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,6 +17,10 @@ ACCOUNT = "000000000000"
 FEW = 10
 """Each client settles this many leases."""
 WORKER = {"Worker-Info": "id=stalls; host=bench; pid=1"}
+PROGRESS = "x" * 1000
+STEPS = 2000
+SWEEP_S = 0.3
+"""A deletion of outcomes is taken as finished once their size has not changed for this long."""
 UNKNOWN_IDS = [f"{20 + 7 * each}.99999" for each in range(400)]
 """A search for these visits every level of every partition."""
 
@@ -115,13 +120,61 @@ async def _dead_letters(topic: Topic, count: int) -> Sequence[Any]:
     return [share[0]["id"] for share in _shared(page, count)]
 
 
+async def _running_jobs(topic: Topic) -> Sequence[Any]:
+    """Returns the deliveries of as many kept jobs as one request may name."""
+    await topic.publish(PULLED, keys=PULLED, keepOutcomeMs=HOUR_MS)
+    return list((await topic.node.call("POST", f"{topic.consumer_path}/pull", {"max": PULLED}, **WORKER))["deliveries"])
+
+
+async def _all_running(topic: Topic, count: int) -> Sequence[Any]:
+    """Every client names the same jobs, as in the next two functions."""
+    return [await _running_jobs(topic)] * count
+
+
 async def _all_retrying(topic: Topic, count: int) -> Sequence[Any]:
-    """Every client names the same jobs, as many as one request may."""
-    await topic.publish(PULLED, keys=PULLED)
-    path = f"{topic.consumer_path}/pull"
-    jobs = (await topic.node.call("POST", path, {"max": PULLED}, **WORKER))["deliveries"]
+    jobs = await _running_jobs(topic)
     await topic.settle("nack", [each["lease"]["id"] for each in jobs], delayMs=HOUR_MS)
     return [[each["id"] for each in jobs]] * count
+
+
+async def _all_waiting(topic: Topic, count: int) -> Sequence[Any]:
+    return [await _published(keepOutcomeMs=HOUR_MS)(topic, PULLED)] * count
+
+
+async def _checkpoints(topic: Topic, count: int) -> Sequence[Any]:
+    """Jobs with the largest progress are due for their next try."""
+    leases = [each["lease"]["id"] for each in await _running_jobs(topic)]
+    await topic.settle("progress", leases, progress=PROGRESS)
+    await topic.settle("nack", leases, delayMs=0)
+    return [None] * count
+
+
+def _steps(name: str, fan_outs: Sequence[int], *, fan_in: int = 1, has_many_consumers: bool = False) -> Call:
+    """Looks up a job in a topic of its own. Each `fan_in` steps of a generation forward its fan-out together."""
+
+    async def prepare(other: Topic, count: int) -> Sequence[Any]:
+        topic = Topic(other.node, name)
+        await topic.create()
+        consumers = (f"{topic.path}/consumers/own-{each}" for each in range(count * has_many_consumers))
+        await in_lanes(topic.node.call("PUT", path, {}) for path in consumers)
+        ids = await _published(keepOutcomeMs=HOUR_MS)(topic, 1)
+        for fan_out in fan_outs:
+            leases = await topic.lease(PULLED)
+            for at in range(0, len(leases), fan_in):
+                body = {"ack": leases[at : at + fan_in], "topic": name, "messages": [JOB] * fan_out}
+                await topic.node.call("POST", f"{topic.consumer_path}/forward", body)
+        await topic.settle("complete", await topic.lease(STEPS), result="x" * 1000)
+        return [ids[0]] * count
+
+    return Call("getJobSteps", name, variables=lambda c: {"topic": name, "id": c.item}, prepare=prepare)
+
+
+async def _swept(topic: Topic, count: int) -> Sequence[Any]:
+    sizes: list[int] = []
+    while len(sizes) < 2 or sizes[-1] != sizes[-2]:
+        await asyncio.sleep(SWEEP_S * len(sizes[:1]))
+        sizes.append((await topic.node.call("GET", topic.path))["stored"]["outcomeBytes"])
+    return [None] * count
 
 
 async def _receipts(topic: Topic, count: int) -> Sequence[Any]:
@@ -181,7 +234,7 @@ OF_TOPICS = (
     Call("listWorkers"),
     *(
         Call("listJobs", f"{status}{wanted}", f"status={status}&max=500{wanted}")
-        for status in ("running", "retrying", "waiting", "delayed", "dead")
+        for status in ("running", "retrying", "waiting", "delayed", "dead", "acked")
         for wanted in ("", "&key=none")
     ),
     Call("listKeys", query="max=50"),
@@ -227,12 +280,19 @@ OF_TOPICS = (
     Call("retryJobs", body=lambda c: {"ids": c.item}, prepare=_all_retrying),
     Call("retryJobs", "unknown ids", body={"ids": UNKNOWN_IDS}, refusals=(429,)),
     Call("giveUpJobs", body=lambda c: {"ids": c.item}, prepare=_all_retrying),
+    Call("listKeys", "with retries", "max=50", prepare=_all_retrying),
+    Call("cancelJobs", "retrying", body=lambda c: {"ids": c.item}, prepare=_all_retrying),
+    Call("cancelJobs", "running", body=lambda c: {"ids": [each["id"] for each in c.item]}, prepare=_all_running),
+    Call("cancelJobs", "waiting", body=lambda c: {"ids": c.item}, prepare=_all_waiting),
+    _settling("progress", _all_leases, progress=PROGRESS),
+    Call("pull", "with progress", body={"max": PULLED}, prepare=_checkpoints),
     Call("redriveDeadLetters", body={}, prepare=_dead_letters),
     Call("putSchedule", body={"cron": "0 0 29 2 *", "timeZone": "Europe/Berlin", **JOB}, variables=_own("schedule")),
     *(Call(f"{verb}Schedule", variables=_own("schedule")) for verb in ("get", "pause", "resume", "run", "delete")),
     Call("putConsumer", body={"start": {"time": LONG_AGO}}, variables=_own("consumer")),
     Call("listConsumers", "many", "max=1000"),
     Call("getMessage", "many consumers", "max=1000", variables=_message, prepare=_published(keepOutcomeMs=HOUR_MS)),
+    Call("cancelJobs", "many consumers", body=lambda c: {"ids": c.item}, prepare=_all_waiting),
     Call("consume", query=lambda c: f"consumerID=own-{c.number}&batch=1000"),
     Call("consumeByPost", query=lambda c: f"consumerID=own-{c.number}&batch=1000&attempt=1"),
     Call("streamEvents", variables=_own("consumer")),
@@ -296,6 +356,9 @@ OF_THE_NODE = (
     Call("createMessages", "largest", body=[JOB] * 10_000, variables={"topic": "own-0"}),
     Call("createMessage", "largest", body={"message": ["job"] * 140_000}, variables={"topic": "own-0"}),
     Call("createMessage", "60 KB", body={"message": [[1]] * 12_000}, variables={"topic": "own-0"}),
+    _steps("fan-out", [5, PULLED]),
+    _steps("fan-in", [PULLED] * 5, fan_in=PULLED),
+    _steps("many-consumers", [100], has_many_consumers=True),
     Call("deleteTopic", "new", variables=_own("topic")),
     Call(f"{SQS}CreateQueue", body=lambda c: {"QueueName": f"queue-{c.number}"}),
     Call(f"{SQS}ListQueues", body={}),
@@ -367,6 +430,8 @@ OF_A_TENANT = (
 
 DESTROYING_QUEUES = (_sqs("PurgeQueue"),)
 DESTROYING = (
+    Call("deleteOutcomes"),
+    Call("getTopic", "after deleteOutcomes", prepare=_swept),
     Call("seekConsumer", body={"to": "earliest"}),
     Call("pull", "after a seek", body={"max": FEW}),
     Call("purgeTopic", query="delayed=true"),

@@ -145,6 +145,14 @@ async def _large(topic: Topic, count: int) -> None:
     await topic.publish(count, text="x" * 100_000)
 
 
+async def _outcomes(topic: Topic, count: int) -> None:
+    """The jobs of a work queue have succeeded, each with a key of its own and a result that is kept."""
+    await topic.create(retention={"acked": True})
+    for size in _parts(count, BATCH):
+        await topic.publish(size, keys=size, keepOutcomeMs=LEASE_MS)
+        await topic.settle("complete", await topic.lease(size), result="done")
+
+
 @dataclass(frozen=True, slots=True)
 class State:
     size: int
@@ -162,4 +170,5 @@ STATES = {
     "topics": State(10_000, _topics, is_queue=True),
     "backlog": State(500_000, _backlog),
     "large": State(10_000, _large),
+    "outcomes": State(100_000, _outcomes),
 }

@@ -26,6 +26,9 @@ from falconq_cluster.machine.views.messages import MessageView
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 
+_STEP_BYTES = 100
+"""The id of a forwarded job takes as long to render as this many bytes of a result."""
+
 
 def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) -> JobLookup:
     """Describes the job, which was followed in this loop iteration.
@@ -163,7 +166,7 @@ class Reports:
         found = self._read.get(state.consumer)
         if found is None:
             result, error = self.jobs.result(state)
-            self._bytes_left -= len(result or error)
+            self._bytes_left -= len(result or error) + (0 if state.steps is None else _STEP_BYTES * state.steps.count)
             running_ms = (
                 max(self._now_ms - state.started_ms, 0) if state.started_ms and state.status == "running" else None
             )

@@ -23,8 +23,8 @@ from falconq_cluster.machine.format.job_rows import Steps
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView, rank_of
 
-STEP_JOBS = 10
-"""This many jobs are read before other work runs."""
+STEP_JOBS, STEP_CONSUMERS = 10, 100
+"""Other work runs after this many jobs were read, or their states for this many consumers."""
 _GONE = "topic_not_found", "message_not_found", "consumer_not_found", "wrong_shard"
 _UNKNOWN = JobState(consumer="", status="unknown", id="")
 _TOO_MUCH = "the results of the steps are too large for one response; look this step up by its id"
@@ -76,25 +76,27 @@ class StepLookups:
 
     async def _walk(self, request: LookupRequest, check_topic: Callable[[str], None]) -> JobSteps:
         first = self._first(request)
-        most, bytes_left = self._engine.limits.job_steps_max, self._engine.limits.pull_bytes_max
+        room, bytes_left = self._engine.limits.job_steps_max - 1, self._engine.limits.pull_bytes_max
         left: deque[tuple[Steps | None, str, int | None]] = deque([(None, str(request.id), None)])
         steps: list[JobStep] = []
-        seen, is_truncated = {(request.topic, str(request.id))}, False
+        # Each forward, which may have acknowledged many jobs, with the part of its steps that had room.
+        followed: dict[Steps, Steps] = {}
+        state_count = 0
         while left:
             source, job_id, parent = left.popleft()
             topic = request.topic if source is None else source.topic
             check_topic(topic)
             job = first if source is None else self._later(request, source, job_id)
             later = [] if job is None else [each.steps for each in job.consumers if each.steps is not None]
-            for each in later:
-                new = [step for step in each.ids if (each.topic, step) not in seen]
-                is_truncated = is_truncated or len(seen) + len(new) > most
-                for step in new[: most - len(seen)]:
-                    seen.add((each.topic, step))
-                    left.append((each, step, len(steps)))
+            for each in (each for each in later if each not in followed):
+                part = followed[each] = replace(each, count=min(each.count, room))
+                left.extend((each, step, len(steps)) for step in part.ids)
+                room -= part.count
             step_report = (
                 JobReport(replace(_UNKNOWN, id=job_id)) if job is None else Reports(self._engine, topic).overall(job)[0]
             )
+            if (own := step_report.state.steps) is not None:
+                step_report = replace(step_report, state=replace(step_report.state, steps=followed[own]))
             bytes_left -= len(step_report.result or b"")
             if bytes_left < 0 and step_report.result is not None:
                 step_report = replace(step_report, result=None, result_error=_TOO_MUCH)
@@ -104,8 +106,11 @@ class StepLookups:
                 if job is None
                 else replace(shown, partition_key=job.facts.key, published_ms=job.facts.published_ms)
             )
-            if not len(steps) % STEP_JOBS:
+            state_count += 0 if job is None else len(job.consumers)
+            if not len(steps) % STEP_JOBS or state_count >= STEP_CONSUMERS:
+                state_count = 0
                 await self._waits.rest(0)
+        is_truncated = any(whole != part for whole, part in followed.items())
         worst = min([*(each.job.state for each in steps), *[_UNKNOWN] * is_truncated], key=_rank_of_step)
         return JobSteps(
             status=worst.status, steps=steps, is_truncated=is_truncated, index=self._engine.raft.applied_index

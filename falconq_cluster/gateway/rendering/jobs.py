@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.message import JobReport
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.rendering.workers import WorkerAnswer, shown_worker
+from falconq_cluster.machine.format.job_rows import Steps
 from falconq_cluster.machine.views.jobs import ENDED, ORDER, JobState
 from falconq_cluster.times import rfc3339
 
@@ -73,7 +75,11 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ] = msgspec.UNSET
 
 
-def job_fields(job: JobReport) -> dict[str, Any]:
+def shown_forward(steps: Steps) -> ForwardedAnswer:
+    return ForwardedAnswer(steps.topic, steps.ids)
+
+
+def job_fields(job: JobReport, show_forward: Callable[[Steps], ForwardedAnswer] = shown_forward) -> dict[str, Any]:
     """Returns the values of `JobFields`."""
     state = job.state
     return {
@@ -93,7 +99,7 @@ def job_fields(job: JobReport) -> dict[str, Any]:
         "earlier_error": state.earlier_error or None,
         "cancel_requested": state.is_cancelling,
         "abandoned": state.is_abandoned,
-        "forwarded": None if state.steps is None else ForwardedAnswer(state.steps.topic, state.steps.ids),
+        "forwarded": None if state.steps is None else show_forward(state.steps),
         "progress": msgspec.Raw(state.progress) if state.progress else msgspec.UNSET,
         "redrives": state.redrive_count,
         "current_id": state.id,

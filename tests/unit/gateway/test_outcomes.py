@@ -26,7 +26,9 @@ KEPT = {"message": {"secret": 7}, "keepOutcomeMs": HOUR}
 
 @pytest.fixture
 async def rig() -> AsyncIterator[Rig]:
-    async with running_gateway(result_bytes_max=40_000, pull_bytes_max=65_536, job_waits_max=60) as running:
+    async with running_gateway(
+        result_bytes_max=40_000, pull_bytes_max=65_536, job_waits_max=60, job_steps_max=6
+    ) as running:
         yield running
 
 
@@ -376,3 +378,15 @@ async def test_redriven_messages_keep_their_own_mark(rig: Rig) -> None:
     assert [(each["message"], "keepsOutcome" in each) for each in await pull(rig)] == [
         (n, n % 2 == 1) for n in range(5)
     ]
+
+
+async def test_a_truncated_lookup_of_steps_names_only_the_forwarded_jobs_that_it_shows(rig):
+    first = await publish(rig)
+    for count in (3, 50):
+        leases = [each["lease"]["id"] for each in await pull(rig)]
+        body = {"ack": leases, "topic": "orders", "messages": [{"message": 1}] * count}
+        assert (await ask(rig, "POST", f"{TOPIC}/consumers/c/forward", body, **ADMIN))[0] < 300
+    found = await job(rig, f"{first}/steps")
+    ids = [each["id"] for each in found["steps"]]
+    assert (found["truncated"], len(ids)) == (True, 6)
+    assert [each["forwarded"]["ids"] for each in found["steps"][:4]] == [ids[1:4], *[ids[4:]] * 3]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
+from functools import cache
 from typing import Annotated
 
 import msgspec
@@ -15,9 +17,10 @@ from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, H
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.jobs import JobFields, for_publisher, job_fields
+from falconq_cluster.gateway.rendering.jobs import ForwardedAnswer, JobFields, for_publisher, job_fields, shown_forward
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes, check_token
 from falconq_cluster.gateway.routes.jobs.by_id import check_may_learn, read_message_id, wait_parameter
+from falconq_cluster.machine.format.job_rows import Steps
 from falconq_cluster.machine.views.jobs import ENDED, ORDER
 from falconq_cluster.times import rfc3339
 
@@ -55,7 +58,8 @@ STEPS = HttpOperation(
     may_wait=True,
     has_large_responses=True,
     text="The job needs `keepOutcomeMs`, which its steps inherit. The read is linearizable. A token needs the role "
-    "`consume` or `publish` for the topic of every step, and sees what it would see in that step's own lookup.",
+    "`consume` or `publish` for the topic of every step, and sees what it would see in that step's own lookup. "
+    "If the response is `truncated`, `forwarded` names only the steps that it has.",
     parameters=(CONSUMER,),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="The steps.", body=StepsAnswer),),
@@ -95,12 +99,13 @@ class StepRoutes(Routes):
             check_may_learn(caller, request.topic, error)
             raise
         check_token(request)
-        steps = [_shown(each, may_consume=caller.may(Role.CONSUME, each.topic)) for each in found.steps]
+        show_forward = cache(shown_forward)  # Hundreds of steps may have forwarded the same hundreds of ids.
+        steps = [_shown(each, show_forward, may_consume=caller.may(Role.CONSUME, each.topic)) for each in found.steps]
         shown = StepsAnswer(found.status, found.status in ENDED, found.is_truncated, steps)
         return Response(encode(shown), index=found.index)
 
 
-def _shown(step: JobStep, *, may_consume: bool) -> StepAnswer:
+def _shown(step: JobStep, show_forward: Callable[[Steps], ForwardedAnswer], *, may_consume: bool) -> StepAnswer:
     job = step.job if may_consume else for_publisher(step.job)
     return StepAnswer(
         topic=step.topic,
@@ -110,5 +115,5 @@ def _shown(step: JobStep, *, may_consume: bool) -> StepAnswer:
         consumer=job.state.consumer or None,
         partition_key=step.partition_key if may_consume else None,
         published_at=rfc3339(step.published_ms) if step.published_ms else None,
-        **job_fields(job),
+        **job_fields(job, show_forward),
     )
