@@ -147,9 +147,13 @@ class Settlement:
             action = FailedAction(lease_id(item.partition, item.offset, item.nonce), code, detail)
             self._failed.append((self._action_indexes[number], action))
         failed = [action for _, action in sorted(self._failed, key=itemgetter(0))] if self._failed else []
-        marked = (self.items[number] for number in (() if result is None else result.cancelled))
-        cancelled = list(dict.fromkeys(lease_id(item.partition, item.offset, item.nonce) for item in marked))
+        cancelled = () if result is None or not result.cancelled else self._lease_ids(result.cancelled)
         return Settled(ok_count=len(self.items) - len(refused), failed=failed, index=index, cancelled=cancelled)
+
+    def _lease_ids(self, numbers: Sequence[int]) -> list[str]:
+        """Returns the leases of these items. Progress and an extension may name the same one."""
+        items = (self.items[number] for number in numbers)
+        return list(dict.fromkeys(lease_id(item.partition, item.offset, item.nonce) for item in items))
 
 
 def _check_progress(action: LeaseAction, count: int, version: int, bytes_max: int) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import struct
 from enum import IntEnum
+from operator import ne
 from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
@@ -800,11 +801,10 @@ def encode_row(row: Row) -> bytes:
 
 def _without_defaults(row: Row) -> tuple[object, ...]:
     """Returns the fields as an array, without the optional ones at the end that have their defaults."""
-    values, defaults = msgspec.structs.astuple(row), type(row).__struct_defaults__
-    kept = len(values)
-    while kept > row.written_count and values[kept - 1] == defaults[kept - len(values) - 1]:
-        kept -= 1
-    return values[:kept]
+    values, least = msgspec.structs.astuple(row), row.written_count
+    # A loop in Python would make each new field a cost for every lease.
+    is_set = bytes(map(ne, values[least:], row.__struct_defaults__[least - len(values) :]))
+    return values[: least + is_set.rfind(1) + 1]
 
 
 _key_row_decoder = msgspec.msgpack.Decoder(KeyRow)
