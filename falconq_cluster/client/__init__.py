@@ -38,7 +38,7 @@ from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadPro
 from falconq_cluster.client.typed.encoding import RoundTripWarning
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.job import Job
-from falconq_cluster.client.workers.outcomes import Postpone, RejectMessage, RetryLater
+from falconq_cluster.client.workers.outcomes import Cancelled, Postpone, RejectMessage, RetryLater
 from falconq_cluster.client.workers.watch import HandlersStuck
 from falconq_cluster.client.workers.worker import Worker
 
@@ -48,6 +48,7 @@ __all__ = (
     "AsyncProducer",
     "AsyncSpreadProducer",
     "AsyncWorker",
+    "Cancelled",
     "Changed",
     "Client",
     "Completion",

@@ -13,7 +13,7 @@ from itertools import islice
 from pathlib import Path
 
 from falconq_cluster import exit_codes
-from falconq_cluster.client import HandlersStuck, ProblemError
+from falconq_cluster.client import HandlersStuck, ProblemError, Progress
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Job, Work
@@ -96,13 +96,17 @@ class SupervisedHost(Host[Engine]):
             self._times[slot] = at
             self._states[slot] = RUNNING
 
+    def progressed(self, progress: Progress) -> None:
+        if (slot := self._slots.get(progress.id)) is not None:
+            self._shared.write_progress(slot, progress.id, bytes(progress.progress))
+
     def ended(self, work: Work, error: BaseException | None) -> None:
         if type(work) is list:
             for job in work:
                 self.ended(job, error)
         elif (slot := self._slots.get(work.lease.id)) is not None:
             state = work.__dict__
-            is_more = error is not None or work.keeps_outcome or state["forwarded"] or "failure" in state
+            is_more = error is not None or work.keeps_outcome or "forwarded" in state or "failure" in state
             if work.ordering is not None:  # Its ack must not overtake a lost result of an earlier job of its key.
                 self._has_ordered_results |= work.keeps_outcome
                 is_more = is_more or self._has_ordered_results

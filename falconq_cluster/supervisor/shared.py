@@ -14,6 +14,8 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
+from falconq_cluster.client.results import PROGRESS_BYTES_MAX
+
 T = TypeVar("T")
 
 POLL_S = 0.05
@@ -33,8 +35,15 @@ SUCCEEDED: Final = 4
 RECORD = struct.Struct("<H81p45p")
 """The index of the slot's queue in the report, the id of the lease or pull, and the message's id or pull's size."""
 _HEAD = struct.Struct("<II")
-"""The length and the checksum of a mailbox's content."""
-_SIZES = (SLOT_COUNT, MAILBOX_BYTES, MAILBOX_BYTES, 8, 8 * SLOT_COUNT, RECORD.size * SLOT_COUNT)
+"""The length and the checksum of a mailbox's content, or of a job's progress."""
+_PROGRESS_BYTES = _HEAD.size + PROGRESS_BYTES_MAX
+_SIZES = (
+    SLOT_COUNT,
+    MAILBOX_BYTES,
+    MAILBOX_BYTES,
+    8,
+    *(each * SLOT_COUNT for each in (8, RECORD.size, _PROGRESS_BYTES)),
+)
 SIZE = sum(_SIZES)
 """Beyond this, the file has the stacks that the child writes on request."""
 
@@ -107,6 +116,8 @@ class Entry(NamedTuple):
     detail: str
     at: float
     """When the pull was sent, or when the handler was started. It means nothing in the other states."""
+    progress: bytes = b""
+    """The latest that its handler has reported, as JSON."""
 
 
 class Mailbox(Generic[T]):
@@ -139,7 +150,7 @@ class Shared:
         for size in _SIZES:
             parts.append(rest[:size])
             rest = rest[size:]
-        _, reports, orders, taken_at, times, self.records = parts
+        _, reports, orders, taken_at, times, self.records, self._progress = parts
         self.reports, self.orders = Mailbox(reports, Report), Mailbox(orders, Orders)
         self.times = times.cast("d")
         self.pulls_taken_at = taken_at.cast("d")
@@ -149,11 +160,22 @@ class Shared:
         supervisor never releases jobs that the child starts.
         """
 
+    def write_progress(self, slot: int, lease_id: str, data: bytes) -> None:
+        """The checksum covers the lease's id, so a slot needs no clearing for its next job."""
+        start, head = slot * _PROGRESS_BYTES, _HEAD.pack(len(data), zlib.crc32(lease_id.encode() + data))
+        self._progress[start : start + _HEAD.size + len(data)] = head + data
+
+    def _read_progress(self, slot: int, lease_id: bytes) -> bytes:
+        size, checksum = _HEAD.unpack_from(self._progress, start := slot * _PROGRESS_BYTES)
+        data = bytes(self._progress[start + _HEAD.size : start + _HEAD.size + size])
+        return data if zlib.crc32(lease_id + data) == checksum else b""
+
     def entries(self) -> list[Entry]:
         """Returns the slots in use. A child that runs may reuse a slot meanwhile, which then has a later time."""
         found = []
         for slot, state in enumerate(self.states[:SLOT_COUNT].rstrip(b"\0")):
             if state != FREE:
                 queue, name, detail = RECORD.unpack_from(self.records, slot * RECORD.size)
-                found.append(Entry(state, queue, name.decode(), detail.decode(), self.times[slot]))
+                progress = self._read_progress(slot, name)
+                found.append(Entry(state, queue, name.decode(), detail.decode(), self.times[slot], progress))
         return found

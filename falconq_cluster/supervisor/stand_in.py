@@ -11,7 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from falconq_cluster.client import Extend, ProblemError
+import msgspec
+
+from falconq_cluster.client import Extend, ProblemError, Progress
 from falconq_cluster.client.calls.queues import LEASES_MAX, pull, settle
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials
@@ -45,7 +47,15 @@ class StandIn:
         await self.settle([each for each in entries if each.state == PULLING], {})
 
     async def settle(self, entries: Sequence[Entry], outcomes: Mapping[str, BaseException | None]) -> None:
-        """Gives the leases their outcomes, and releases the others, and what the pulls have leased."""
+        """Gives the leases their progress and outcomes, and releases the others, and what the pulls have leased."""
+        progress = [Progress(each.id, msgspec.Raw(each.progress)) for each in entries if each.progress]
+        for start in range(0, len(progress), LEASES_MAX):
+            call = settle(self._queue.topic, self._queue.consumer, progress=progress[start : start + LEASES_MAX])
+            try:
+                await self._transport.ask(call, self._timeout_s / 2)
+            except (ProblemError, ValueError) as error:
+                log.warning("The last progress of jobs of topic %s is not stored: %s", self._queue.topic, error)
+                break
         leases, pulls = Outcomes(), Outcomes()
         for each in entries:
             if each.state != PULLING:

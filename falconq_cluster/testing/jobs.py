@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import force_setattr
 
-from falconq_cluster.client import Job, Lease, Message, NewMessage
+from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress
 from falconq_cluster.client.calls.messages import encode_message
 from falconq_cluster.client.job_info import result_decoder
 from falconq_cluster.client.reading import messages_reader
@@ -34,11 +34,14 @@ def make_job(
     delivery_count: int = 1,
     message_id: str | None = None,
     message_type: Any = None,
+    progress: Any = None,
+    is_cancelled: bool = False,
 ) -> Job[Body]:
     """Returns a job as a worker would hand it to a handler, without any node.
 
     The message is encoded as `publish` does it, and decoded as a worker of this `message_type` does it. Without one,
     a model, dataclass or struct is decoded into its own class, and any other value stays as it is. Bytes are in `data`.
+    `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
     Raises: TypeError or ValueError if the message could not be published, and RejectMessage if it does not fit.
     """
     now = datetime.now(UTC)
@@ -51,7 +54,10 @@ def make_job(
         "deliveryCount": delivery_count,
         "lease": Lease(secrets.token_hex(8), str(rfc3339(now + timedelta(milliseconds=LEASE_MS)))),
     }
-    job = job_of(_read_message(msgspec.json.encode(delivery)))
+    delivery["progress"] = Progress("", progress).progress
+    job = job_of(_read_message(msgspec.json.encode(delivery)), lambda *_: None)
+    if is_cancelled:
+        vars(job)["is_cancelled"] = True
     kind: type = type(message)
     if message_type is None and is_record(kind) and own_decoder(kind) is not None:
         message_type = kind

@@ -15,7 +15,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Batch, Lease, Message
 from falconq_cluster.client.reading import reader
-from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.job import Job, OnProgress
 
 _GROUP, _RECORD = struct.Struct("<IIIQQIQIQ16sB"), struct.Struct("<IHI")
 _NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
@@ -26,20 +26,22 @@ _decode_value = msgspec.json.Decoder().decode
 _decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 
 
-def read_compact(body: bytes) -> Batch:
+def read_compact(body: bytes, on_progress: OnProgress) -> Batch:
     """Returns the jobs, and a few ids for all their leases. Raises: ValueError if the body is not in this form."""
     jobs: list[Message] = []
     ranges: list[tuple[int, int, int, str]] = []
     position = 0
     try:
         while position < len(body):
-            position = _read_group(body, position, jobs, ranges)
+            position = _read_group(body, position, jobs, ranges, on_progress)
     except (struct.error, IndexError) as error:
         raise ValueError("the response ends within a record") from error
     return Batch(jobs, _lease_ids(ranges))
 
 
-def _read_group(body: bytes, position: int, jobs: list[Message], ranges: list[tuple[int, int, int, str]]) -> int:
+def _read_group(
+    body: bytes, position: int, jobs: list[Message], ranges: list[tuple[int, int, int, str]], on_progress: OnProgress
+) -> int:
     """Adds the group's jobs and its range of leases, and returns the position after it."""
     size, count, partition, first, index, first_id, time_ms, deliveries, expires_ms, secret, name_size = (
         _GROUP.unpack_from(body, position)
@@ -70,7 +72,7 @@ def _read_group(body: bytes, position: int, jobs: list[Message], ranges: list[tu
             f"{id_start}{number}", value, priority, offset, partition, timestamp, headers, key, deliveries, lease
         )
         state = job.__dict__
-        state["raw"], state["forwarded"] = raw, None
+        state["raw"], state["on_progress"] = raw, on_progress
         jobs.append(job)
     if not position == end <= len(body):
         raise ValueError("the records of a group do not have its length")

@@ -3,7 +3,7 @@
 - It has an event loop in which no handler runs, so it keeps the leases whatever the handlers do.
 - It leases only what it can start now or within milliseconds, which leaves the rest to other workers.
 - It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
-- It extends a lease while the handler runs, and cancels a handler whose lease is lost.
+- It extends a lease while the handler runs, and cancels a handler whose lease is lost or whose job is cancelled.
 - It runs a job alone if that may be killing its processes.
 - When it stops, it lets handlers finish and releases the other messages, so that none waits for its lease to expire.
 - It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
@@ -28,6 +28,7 @@ from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import forward_encoded
+from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, TopicNotFound
@@ -39,7 +40,7 @@ from falconq_cluster.client.workers.failures import Sweeper, conclude
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Job, encoded_forward, jobs_of
 from falconq_cluster.client.workers.key_order import KeyOrder
-from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, is_transient, lease_of
+from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import STOP_S, WAIT_MS, WorkerOptions
 from falconq_cluster.client.workers.outcomes import Released
@@ -136,6 +137,7 @@ class Engine:
             timeout_s=self._timeout_s,
             parallel_count=self._pull_count,
             on_no_room=partial(self._ahead.pause, REFUSED_S),
+            on_progress=self._report,
         )
 
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -306,7 +308,7 @@ class Engine:
         elif last.leases and (done := leases.take_acks(source, [job.lease.id for job in last.jobs])):
             ack = last.leases
         elif is_ahead:
-            ack = done = leases.take_acks(source)
+            ack = as_ranges(done := leases.take_acks(source))
         if not done:
             wait_ms = self._options.wait_ms
             if self._is_draining:
@@ -516,7 +518,7 @@ class Engine:
         for job, raised in ended:
             state = job.__dict__  # Its properties would cost as much as the rest of this loop.
             lease_id, error = job.lease.id, state.get("failure", raised)
-            if error is None and state["forwarded"] is not None and lease_id in self._leases_of(job):
+            if error is None and "forwarded" in state and lease_id in self._leases_of(job):
                 self._begin_forward(job)
                 continue
             del self._unfinished[lease_id]
@@ -547,15 +549,19 @@ class Engine:
 
     def _begin_forward(self, job: Job) -> None:
         """The job is unfinished until the response, so that the next message of its key waits for it."""
+        leases, lease_id = self._leases_of(job), job.lease.id
 
         async def forward() -> None:
             assert job.forwarded is not None
-            call = forward_encoded(*self._source_of(job), [job.lease.id], job.forwarded.topic, encoded_forward(job))
+            if leases.hasten_progress(lease_id):
+                self._has_outcomes.set()
+                await self._wait_until(lambda: not leases.has_progress(lease_id), self._timeout_s)
+            leases.forget(lease_id)  # An extension would find the lease gone, and report it as lost.
+            call = forward_encoded(*self._source_of(job), [lease_id], job.forwarded.topic, encoded_forward(job))
             await self._ask(call, self._timeout_s)
 
         if job.keeps_outcome and job.result is not None:
             log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
-        self._leases_of(job).forget(job.lease.id)  # An extension would find the lease gone, and report it as lost.
         task = asyncio.create_task(forward())
         self._forwards.add(task)
         task.add_done_callback(partial(self._forward_ended, job))
@@ -611,6 +617,8 @@ class Engine:
                 lost = leases.complete(request, result)
                 if isinstance(result, Settled):
                     self._order.extended(request.extended, sent_at=sent_at, lost=lost)
+                    if result.cancelled:
+                        self._cancel(set(result.cancelled))
                 if lost and not self._takes_batches:
                     self._give_up(set(lost))
                 self._has_moved.set()
@@ -621,12 +629,35 @@ class Engine:
 
     def _give_up(self, lease_ids: Collection[str]) -> None:
         """Cancels the handlers of lost leases, and starts none for those that still wait."""
-        waiting = self.runner.take_waiting()
-        self.runner.begin([job for job in waiting if job.lease.id not in lease_ids])
-        self._ended([(job, Released()) for job in waiting if job.lease.id in lease_ids])
+        self._release_waiting(lease_ids)
         for running in self.runner.running.copy().values():
             if running[0].lease.id in lease_ids:
                 self.runner.cancel(running)
+
+    def _cancel(self, lease_ids: Collection[str]) -> None:
+        """Tells the handlers of cancelled jobs, once. A batch is interrupted only if all of its jobs are cancelled."""
+        self._release_now(self._order.take(lease_ids))
+        if not self._takes_batches:
+            self._release_waiting(lease_ids)
+        for running in self.runner.running.copy().values():
+            jobs = jobs_of(running[0])
+            told = [job for job in jobs if job.lease.id in lease_ids and not job.is_cancelled]
+            for job in told:
+                log.info("Message %s of topic %s was cancelled, and its handler is told.", job.id, self._source.topic)
+                vars(job)["is_cancelled"] = True
+            if told and all(job.is_cancelled for job in jobs):
+                self.runner.cancel(running)
+
+    def _release_waiting(self, lease_ids: Collection[str]) -> None:
+        waiting = self.runner.take_waiting()
+        self.runner.begin([job for job in waiting if job.lease.id not in lease_ids])
+        self._ended([(job, Released()) for job in waiting if job.lease.id in lease_ids])
+
+    def _report(self, job: Job, progress: Progress) -> None:
+        """Takes a job's progress, in its handler's thread."""
+        self._host.progressed(progress)
+        if self._leases_of(job).report(progress):
+            self._call(self._has_outcomes.set)
 
     # Stopping.
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
-from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Failed, detached
+from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Cancelled, Failed, Released, detached
 
 log = logging.getLogger("falconq.client")
 
@@ -38,10 +38,16 @@ class Sweeper:
             self._next_at = started_at + (time.thread_time() - cpu_s) / COLLECTION_SHARE
 
 
-def conclude(topic: str, delivery_of: Callable[[Job], str], work: Work, raised: Exception | None) -> Exception | None:
+def conclude(
+    topic: str, delivery_of: Callable[[Job], str], work: Work, raised: Exception | None
+) -> BaseException | None:
     """Takes what the handler has raised and what it has passed to `fail`, and returns the outcome of the former."""
+    if isinstance(raised, Cancelled) and any(job.is_cancelled for job in jobs_of(work)):
+        _clear_frames(raised)
+        conclude(topic, delivery_of, work, None)
+        return Released()  # This ends a cancelled job, and costs the others of its batch no try.
     errors: dict[int, tuple[Exception, Job]] = {}  # The jobs of a batch may share an error.
-    for job in jobs_of(work):
+    for job in sorted(jobs_of(work), key=lambda job: job.is_cancelled):
         if (error := vars(job).get("failure", raised)) is not None:
             errors.setdefault(id(error), (error, job))
     outcome = None if raised is None else detached(raised)

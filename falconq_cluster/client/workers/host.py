@@ -11,6 +11,7 @@ import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import Generic, Protocol, TypeVar
 
+from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.workers.job import Job, Work
 from falconq_cluster.client.workers.leases import Source
 
@@ -69,6 +70,9 @@ class Host(Generic[Engine]):
 
     def started(self, work: Work, at: float) -> None:
         """Records, in the handler's thread, that the handler is called with this job or batch."""
+
+    def progressed(self, progress: Progress) -> None:
+        """Records, in the handler's thread, the latest progress of a job."""
 
     def ended(self, work: Work, error: BaseException | None) -> None:
         """Records that nothing of this work runs any more."""

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, TypeVar
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple, force_setattr, replace
 
 from falconq_cluster.client.answers import Lease, Message
 from falconq_cluster.client.calls.building import listed
 from falconq_cluster.client.calls.messages import NewMessage, encode_message, in_current_trace, new_message
-from falconq_cluster.client.calls.queues import Completion
+from falconq_cluster.client.calls.queues import Completion, Progress
+from falconq_cluster.client.results import PROGRESS_BYTES_MAX, check_storable
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -58,7 +59,7 @@ class Job(Message, Generic[Body], frozen=True):
         A job can forward up to 400 messages, all to one topic. With `keep_key` and `keep_priority`, those that have
         no partition key or priority of their own get this job's. The target must then have that level.
         """
-        if "forwarded" not in vars(self):
+        if "on_progress" not in vars(self):
             raise TypeError(f"job {self.id} is a copy, which no worker knows; call forward on the original")
         given = listed(messages, "messages", of_messages=True)
         before = self.forwarded or Forward(to, [])
@@ -80,13 +81,13 @@ class Job(Message, Generic[Body], frozen=True):
         """Gives this job the outcome that raising `error` would, so that a batch handler can go on with the others."""
         if not isinstance(error, Exception):
             raise TypeError(f"fail takes an exception, such as RejectMessage(reason), not {type(error).__name__}")
-        if "forwarded" not in vars(self):
+        if "on_progress" not in vars(self):
             raise TypeError(f"job {self.id} is a copy, which no worker knows; call fail on the original")
         vars(self)["failure"] = error
 
     def set_result(self, result: Any) -> None:
         """Gives this job the result that returning it would, as a batch handler must. It counts only after success."""
-        if "forwarded" not in vars(self):
+        if "on_progress" not in vars(self):
             raise TypeError(f"job {self.id} is a copy, which no worker knows; call set_result on the original")
         vars(self)["result"] = result
         if self.keeps_outcome:  # Encoding it now keeps later changes of the value out.
@@ -96,11 +97,28 @@ class Job(Message, Generic[Body], frozen=True):
                 completion = Completion(self.lease.id, result_error="encoding the result has raised SystemExit")
             vars(self)["completion"] = completion
 
+    def set_progress(self, value: Any) -> None:
+        """Reports how far the job is, as JSON of up to 1 KiB. Lookups show it, and the next try has it as `progress`.
+
+        This never blocks, and is not awaited. The worker sends the latest value once a second, and before the outcome.
+        Raises: TypeError or ValueError if JSON can't hold the value, or if it is too large.
+        """
+        if "on_progress" not in vars(self):
+            raise TypeError(f"job {self.id} is a copy, which no worker knows; call set_progress on the original")
+        try:
+            progress = Progress(self.lease.id, value)
+            check_storable(bytes(progress.progress), PROGRESS_BYTES_MAX, what="progress")
+        except RecursionError:
+            raise ValueError("the progress contains itself, or is nested too deeply") from None
+        force_setattr(self, "progress", value)
+        vars(self)["on_progress"](self, progress)
+
     @property
     def is_cancelled(self) -> bool:
-        """Whether the handler should end now: it has passed its time limit or a stop's `stop_s`, or lost its lease.
+        """Whether the handler should end now, as by raising `Cancelled`. An `async` handler is also cancelled.
 
-        What it then returns or raises is ignored. An `async` handler is also cancelled.
+        After `cancel_jobs`, a handler that returns still succeeds. After its time limit, a stop's `stop_s` or the loss
+        of its lease, what it returns or raises is ignored.
         """
         return "is_cancelled" in vars(self)
 
@@ -122,6 +140,8 @@ class Job(Message, Generic[Body], frozen=True):
         return forward
 
 
+OnProgress = Callable[[Job, Progress], None]
+"""Takes what a handler reports, in the handler's thread."""
 Work = Any
 """The argument of one call of the handler: a job, or a list of jobs for a batch handler."""
 
@@ -130,10 +150,10 @@ def jobs_of(work: Work) -> Sequence[Job]:
     return work if type(work) is list else (work,)
 
 
-def job_of(message: Message) -> Job:
+def job_of(message: Message, on_progress: OnProgress) -> Job:
     """Returns a pulled message as a job."""
     job: Job = Job(*astuple(message))
-    vars(job).update(vars(message), forwarded=None)
+    vars(job).update(vars(message), on_progress=on_progress)
     return job
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.workers.job import Job
@@ -80,6 +80,16 @@ class KeyOrder:
             self._leased_until[lease_id] = sent_at + self._lease_s
         for lease_id in self._leased_until.keys() & lost:
             self._leased_until[lease_id] = -math.inf
+
+    def take(self, lease_ids: Collection[str]) -> list[Job]:
+        """Removes and returns those of these messages that wait for their key."""
+        taken = []
+        for waiting in self._waiting.values():
+            for message in [each for each in waiting if lease_of(each) in lease_ids]:
+                waiting.remove(message)
+                del self._leased_until[lease_of(message)]
+                taken.append(message)
+        return taken
 
     def take_all_waiting(self) -> list[Job]:
         """Removes and returns every message whose handler has not begun."""

@@ -4,6 +4,9 @@ This module does no I/O. A driver calls `next_request`, sends the request, passe
 for `idle_s` when there is none. A worker's engine drives it from a task, and the task brokers drive it from a thread.
 
 Outcomes are retried until the cluster responds, so that an outage causes no needless redelivery.
+
+Progress has requests of its own, so that its refusal can't cost a job its outcome. An outcome waits for the last
+progress of its job, which a node takes only while the lease lasts.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import _thread
 import logging
 import math
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -18,9 +22,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from falconq_cluster.client.answers import FailedLease, Message, Settled
-from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, settle
+from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, Progress, settle
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import ProblemError, UnknownOutcome
+from falconq_cluster.client.errors import ProblemError, UnknownField, UnknownOutcome
 from falconq_cluster.client.workers.outcomes import Outcomes
 
 log = logging.getLogger("falconq.client")
@@ -30,8 +34,13 @@ PAUSE_S = 1.0
 EXTENSIONS_PER_LEASE = 4
 """A lease survives one failed extension, even if that request runs into its timeout."""
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 1.0, 30.0
+PROGRESS_S = 1.0
+"""The time between two reports of running jobs' progress."""
+NO_PROGRESS_S = 60.0
+"""A node that knows no progress gets none for this long. It may be upgraded at any time."""
 BACKLOG_BYTES_MAX = 512 * 1024
 """Leases are not extended while their results wait, so a worker with more than this to send takes no further jobs."""
+_LEASE_ID = re.compile(r"(\d+\.)(\d+)(\.\w+)")
 
 
 class Source(NamedTuple):
@@ -42,12 +51,13 @@ class Source(NamedTuple):
 
 
 class LeaseRequest(NamedTuple):
-    """A request that either settles `outcomes` or extends the leases in `extended`."""
+    """A request that settles `outcomes`, extends the leases in `extended`, or reports `progress`."""
 
     source: Source
     call: Call[Settled]
     outcomes: Outcomes | None = None
     extended: Sequence[str] = ()
+    progress: Sequence[Progress] = ()
 
 
 class Leases:
@@ -79,6 +89,11 @@ class Leases:
         self._extend_at = time.monotonic() + self._interval_s
         self._settle_at = math.inf
         self._has_just_settled = False
+        self._progress: dict[str, tuple[Source, Progress]] = {}
+        """The latest progress of each lease, until a node has responded to it."""
+        self._report_at = self._no_progress_until = -math.inf
+        self._hastened: list[str] = []
+        self._has_just_reported = self._has_warned_of_progress = False
         self.is_failing = False
         """Whether the last settlement has to be retried."""
 
@@ -110,6 +125,25 @@ class Leases:
             due_at = (time.monotonic() if since is None else since) + self._interval_s
             self._extend_at = min(self._extend_at, due_at) if self._held else due_at
             self._held.update(dict.fromkeys(lease_ids, source))
+
+    def report(self, progress: Progress) -> bool:
+        """Records the progress of a held lease. Returns whether `idle_s` may have become shorter."""
+        with self._lock:
+            if (source := self._held.get(progress.id)) is None or time.monotonic() < self._no_progress_until:
+                return False
+            is_first = not self._progress
+            self._progress[progress.id] = source, progress
+            return is_first
+
+    def hasten_progress(self, lease_id: str) -> bool:
+        """Makes the lease's progress due now, and returns whether there is any that the cluster does not know."""
+        with self._lock:
+            if has_progress := lease_id in self._progress:
+                self._hastened.append(lease_id)
+            return has_progress
+
+    def has_progress(self, lease_id: str) -> bool:
+        return lease_id in self._progress
 
     def finish(self, lease_id: str, error: BaseException | None) -> None:
         """Records an outcome, as `Outcomes.add` reads it. It is ignored if the lease is lost or already has one."""
@@ -158,6 +192,8 @@ class Leases:
     def take_acks(self, source: Source, only: Sequence[str] | None = None) -> list[str]:
         """Hands waiting acks to a pull, which must call `acks_sent`. With `only`, it gets all of those or none."""
         with self._lock:
+            if self._progress and not self._progress.keys().isdisjoint(self._outcomes[source].ack):
+                return []
             acks = self._outcomes[source].take_acks(only)
             if not any(self._outcomes.values()):
                 self._settle_at = math.inf
@@ -174,18 +210,25 @@ class Leases:
 
     def idle_s(self) -> float:
         """Returns the time until a request is due, unless `finish` is called before then."""
-        return max(min(self._extend_at, self._settle_at) - time.monotonic(), 0.0)
+        report_at = self._report_at if self._progress else math.inf
+        return max(min(self._extend_at, self._settle_at, report_at) - time.monotonic(), 0.0)
 
     def next_request(self) -> LeaseRequest | None:
-        """Returns a request that is due. Settlements and extensions take turns, so that neither can starve."""
+        """Returns a request that is due. Extensions, progress and settlements take turns, so that none can starve."""
         with self._lock:
             now = time.monotonic()
             if self._extend_at <= now and not self._extensions:
                 self._extend_at = now + self._interval_s
                 self._plan_extensions()
-            if self._settle_at <= now and not (self._extensions and self._has_just_settled):
+            if not (self._extensions and self._has_just_settled):
                 self._has_just_settled = True
-                return self._next_settlement()
+                may_report = self._progress and not (self._has_just_reported and self._settle_at <= now)
+                due = self._take_due_progress(now) if may_report else []
+                self._has_just_reported = bool(due)
+                if due:
+                    return self._progress_request(due)
+                if self._settle_at <= now:
+                    return self._next_settlement()
             self._has_just_settled = False
             if not self._extensions:
                 return None
@@ -198,6 +241,9 @@ class Leases:
         topic = request.source.topic
         if request.outcomes is not None:
             self._settled(request.source, request.outcomes, result)
+            return []
+        if request.progress:
+            self._reported(request, result)
             return []
         if isinstance(result, Exception):
             log.warning("Leases of topic %s could not be extended, and will be retried: %s", topic, result)
@@ -227,11 +273,14 @@ class Leases:
         # The source moves to the end, so that the others get their turn.
         self._outcomes[source] = self._outcomes.pop(source)
         taken = self._outcomes[source].take()
+        if self._progress and (unreported := [each for each in taken.lease_ids if each in self._progress]):
+            self._outcomes[source].parts.append(taken)
+            return self._progress_request(unreported)
         if not any(self._outcomes.values()):
             self._settle_at = math.inf
         call = settle(
             *source,
-            ack=taken.ack,
+            ack=as_ranges(taken.ack),
             nack=taken.nack,
             reject=taken.reject,
             release=taken.release,
@@ -240,6 +289,46 @@ class Leases:
         )
         # The parts of a refused request are queued here instead, so that extensions can go between them.
         return LeaseRequest(source, replace(call, divide=None), taken)
+
+    def _take_due_progress(self, now: float) -> list[str]:
+        if self._report_at <= now:
+            self._report_at = now + PROGRESS_S
+            return list(self._progress)
+        due, self._hastened = self._hastened[:LEASES_MAX], self._hastened[LEASES_MAX:]
+        return [each for each in due if each in self._progress]
+
+    def _progress_request(self, lease_ids: Sequence[str]) -> LeaseRequest:
+        entries = [self._progress[each] for each in lease_ids[:LEASES_MAX]]
+        source = entries[0][0]
+        progress = [each for its, each in entries if its == source]
+        return LeaseRequest(source, settle(*source, progress=progress), progress=progress)
+
+    def _reported(self, request: LeaseRequest, result: Settled | Exception) -> None:
+        """A lost lease is left to the next extension or to the outcome, which both report it."""
+        topic, now = request.source.topic, time.monotonic()
+        is_retried = isinstance(result, ProblemError) and is_transient(result)
+        with self._lock:
+            if is_retried:
+                self._report_at = now + PROGRESS_S
+                if self.has_outcomes:
+                    self._settle_at = now + min(PAUSE_S, self._interval_s)
+            else:
+                for sent in request.progress:
+                    # One that has changed meanwhile goes to the end, so that the others get their turn.
+                    if (latest := self._progress.pop(sent.id))[1] is not sent:
+                        self._progress[sent.id] = latest
+        if is_retried:
+            log.warning("The progress of jobs of topic %s will be sent later: %s", topic, result)
+            return
+        if isinstance(result, UnknownField):
+            self._no_progress_until, why = now + NO_PROGRESS_S, "the node has a release before 0.5.0"
+        elif isinstance(result, Exception):
+            why = str(result)
+        else:
+            why = next((each.detail for each in result.failed if each.code != "lease_lost"), "")
+        if why and not self._has_warned_of_progress:
+            self._has_warned_of_progress = True
+            log.warning("The progress of jobs of topic %s is not stored, and they go on without it: %s", topic, why)
 
     def _settled(self, source: Source, outcomes: Outcomes, result: Settled | Exception) -> None:
         result_bytes = outcomes.result_bytes
@@ -274,6 +363,23 @@ def lease_of(message: Message) -> str:
     """Returns the lease id of a pulled message."""
     assert message.lease is not None
     return message.lease.id
+
+
+def as_ranges(lease_ids: Sequence[str]) -> list[str]:
+    """Returns one id for each run of successive leases of a pull. A node reads a range as fast as a single id."""
+    joined: list[str] = []
+    start = 0
+    while start < len(lease_ids):
+        first, end = lease_ids[start], start + 1
+        if (match := _LEASE_ID.fullmatch(first)) is not None:
+            before, offset, after = match[1], int(match[2]) - start, match[3]
+            while end < len(lease_ids) and lease_ids[end] == f"{before}{offset + end}{after}":
+                end += 1
+            if end - start > 1:
+                first = f"{before}{offset + start}-{offset + end - 1}{after}"
+        joined.append(first)
+        start = end
+    return joined
 
 
 def _warn(failed: Iterable[FailedLease], topic: str, what: str) -> None:

@@ -13,16 +13,21 @@ import sys
 import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
 from itertools import pairwise
 from typing import Any
+from weakref import WeakKeyDictionary
 
 Offload = Future[Any] | asyncio.Task[Any] | asyncio.SubprocessTransport
 Offloads = dict[Offload, Executor | None]
 """The calls, tasks and subprocesses of one job. Each call has its pool."""
 
 current: ContextVar[Offloads | None] = ContextVar("falconq_offloads", default=None)
+caller: ContextVar[float | None] = ContextVar("falconq_caller", default=None)
+"""When the call of the handler has started. That tells the jobs apart which have `Common` offloads."""
+_callers: WeakKeyDictionary[Offload, float | None] = WeakKeyDictionary()
 
 
 class Common(Offloads):
@@ -61,20 +66,23 @@ def task_creator(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task[
     return create.args[0] if getattr(create, "func", None) is _create_task else create  # type: ignore[no-any-return]
 
 
-def have_ended(offloads: Offloads, *, with_tasks: bool = True) -> bool:
-    """Returns whether nothing runs any more, or waits to do so."""
+def have_ended(offloads: Offloads, *, with_tasks: bool = True, of_caller: float | None = None) -> bool:
+    """Returns whether nothing runs any more, or waits to do so. With `of_caller`, only that one's work counts."""
     counted = [each for each in offloads.copy() if with_tasks or not isinstance(each, asyncio.Task)]
-    return all(map(_is_done, counted)) and not _is_in_anyio(offloads)
+    if of_caller is not None:
+        counted = [each for each in counted if _callers.get(each) == of_caller]
+    return all(map(_is_done, counted)) and not _is_in_anyio(offloads, of_caller)
 
 
-def _is_in_anyio(offloads: Offloads) -> bool:
+def _is_in_anyio(offloads: Offloads, of_caller: float | None) -> bool:
     """Each of AnyIO's threads has the context of its call in a variable. Older versions keep it while they are idle."""
     if "anyio" not in sys.modules:
         return False
     for innermost in sys._current_frames().values():  # noqa: SLF001 (it is documented)
         for (callee, _), (frame, _) in pairwise(traceback.walk_stack(innermost)):
             is_busy = frame.f_code.co_qualname == "WorkerThread.run" and callee.f_code.co_qualname != "Queue.get"
-            if is_busy and isinstance(own := frame.f_locals.get("context"), Context) and own.get(current) is offloads:
+            own = frame.f_locals.get("context") if is_busy else None
+            if isinstance(own, Context) and own.get(current) is offloads and of_caller in (None, own.get(caller)):
                 return True
     return False
 
@@ -92,7 +100,7 @@ def _is_done(offload: Offload) -> bool:
 
 def _add(call: Future[Any], pool: Executor) -> Future[Any]:
     if (offloads := current.get()) is not None:
-        offloads[call] = pool
+        offloads[call], _callers[call] = pool, caller.get()
         call.add_done_callback(lambda done: offloads.pop(done, None))
     return call
 
@@ -126,4 +134,6 @@ async def _start_process(start: Callable[..., Awaitable[Any]], *args: Any, **kwa
             if not isinstance(each, Future | asyncio.Task):
                 del offloads[each]
         offloads[transport] = None
+        with suppress(TypeError):  # The transport of another event loop may allow no weak reference.
+            _callers[transport] = caller.get()
     return transport, protocol

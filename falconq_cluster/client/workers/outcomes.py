@@ -58,6 +58,10 @@ class Postpone(Exception):
         super().__init__(f"the message is postponed by {self.delay_s:g} s")
 
 
+class Cancelled(Exception):
+    """A handler raises this to end a job that `is_cancelled`. For any other job it is an ordinary failure."""
+
+
 CHOSEN_OUTCOMES = (RejectMessage, RetryLater, Postpone)
 """A handler raises these on purpose, so they are not logged."""
 

@@ -21,7 +21,7 @@ from falconq_cluster.client.calls.queues import next_batch, next_of_topics
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import problem_of
 from falconq_cluster.client.workers.compact import read_compact
-from falconq_cluster.client.workers.job import Job, job_of
+from falconq_cluster.client.workers.job import Job, OnProgress, job_of
 from falconq_cluster.client.workers.leases import EXTENSIONS_PER_LEASE, Source
 
 T = TypeVar("T")
@@ -64,10 +64,12 @@ class Pulls:
         timeout_s: float,
         parallel_count: int,
         on_no_room: Callable[[], None],
+        on_progress: OnProgress,
     ) -> None:
         """`parallel_count` pulls share the link. `on_no_room` is called for a refusal that is about to be retried."""
         self._ask, self._sources, self._is_spread = ask, sources, is_spread
         self._lease_ms, self._timeout_s, self._on_no_room = lease_ms, timeout_s, on_no_room
+        self._on_progress = on_progress
         self._transfer_s = min(lease_ms / 1000 / EXTENSIONS_PER_LEASE, timeout_s / 2)
         self._bytes_max = max(int(SLOW_LINK_BYTES_PER_S * self._transfer_s / parallel_count), 1)
         self.heard_at = -math.inf
@@ -102,8 +104,8 @@ class Pulls:
                 self._on_no_room()
                 raise problem_of(msgspec.json.decode(reply.body), status=reply.status)
             is_compact = reply.headers.get("content-type") == COMPACT["Content-Type"]
-            batch = read_compact(reply.body) if is_compact else call.read(reply)
-            jobs = [each if type(each) is Job else job_of(each) for each in batch.deliveries]
+            batch = read_compact(reply.body, self._on_progress) if is_compact else call.read(reply)
+            jobs = [each if type(each) is Job else job_of(each, self._on_progress) for each in batch.deliveries]
             is_limited = RATE_LIMITED in (reply.headers.get("falconq-reason"), *batch.reasons.values())
             return Pulled(jobs, batch.leases, bool(batch.failed), is_limited, len(reply.body))
 

@@ -52,7 +52,7 @@ class Duty:
     """What a runner calls."""
 
     handle: Callable[[Work], Any]
-    conclude: Callable[[Work, Exception | None], Exception | None]
+    conclude: Callable[[Work, Exception | None], BaseException | None]
     """Takes what a handler has raised, in its thread and context, and returns the outcome."""
     on_ended: Callable[[], None]
     """Is called, in the handler's thread, when a call has ended since the last `take_ended`."""
@@ -75,8 +75,8 @@ class Runner(ABC):
         """The calls in progress, by the `id` of their work."""
         self.lost: set[int] = set()
         """The same ids of the calls that were abandoned and have not ended."""
-        self.held: dict[int, Failed] = {}
-        """The failures of the calls that count as running only because of their offloads, by the same ids."""
+        self.held: dict[int, BaseException] = {}
+        """The outcomes of the calls that count as running only because of their offloads, by the same ids."""
         self.leftovers: dict[int, Offloads] = {}
         """The offloads of calls that have their outcome, by their own `id`. Whoever reads it removes the ended ones."""
         self._has_time_limit = duty.has_time_limit
@@ -164,28 +164,31 @@ class Runner(ABC):
     @abstractmethod
     def _frames(self, running: Running) -> list[FrameType]: ...
 
-    def _failure(self, work: Work, raised: BaseException) -> Exception | None:
+    def _failure(self, work: Work, raised: BaseException) -> BaseException | None:
         if os.getpid() != self._process_id:  # A process that the handler has forked must not go on as a worker.
             _exit_as_by(raised)
         return self._conclude(work, _as_outcome(raised))
 
     def _waits_for_offloads(self, work: Work, error: BaseException | None, own: Offloads) -> Generator[float]:
-        """Yields the pauses until a call that has a time limit may end.
+        """Yields the pauses until a call may end.
 
         A handler with a timeout of its own fails while its work goes on. That must not meet the retry, so the call
         lasts until the work has ended, or is given up at its time limit. That needs a supervisor, which can end it.
+        A cancelled job always waits for its work, so that the next job of its key does not run beside that.
         """
         key, failed_at = id(work), time.monotonic()
-        if isinstance(error, Failed) and self._host.is_supervised:
+        can_be_ended = isinstance(error, Failed) and self._has_time_limit and self._host.is_supervised
+        if error is not None and (can_be_ended or any(job.is_cancelled for job in jobs_of(work))):
             self.held[key] = error
             try:
                 while key in self.running:
-                    if offloads.have_ended(own, with_tasks=time.monotonic() - failed_at < TASKS_S):
+                    with_tasks = time.monotonic() - failed_at < TASKS_S
+                    if offloads.have_ended(own, with_tasks=with_tasks, of_caller=offloads.caller.get()):
                         break
                     yield LOOK_S
             finally:
                 del self.held[key]
-        if own:
+        if own and self._has_time_limit:
             self.leftovers[id(own)] = own
 
     def _end(self, work: Work, error: BaseException | None) -> bool:
@@ -271,7 +274,7 @@ class Threads(Runner):
             self._idle.append(None)
         self._calls.put(False)
 
-    def _outcome_of(self, work: Work, own: Offloads) -> Exception | None:
+    def _outcome_of(self, work: Work, own: Offloads) -> BaseException | None:
         try:
             if self._has_time_limit:
                 offloads.current.set(own)
@@ -294,7 +297,7 @@ class Tasks(Runner):
         offloads.follow(self._loop, with_tasks=duty.has_time_limit)
         self._create_task = offloads.task_creator(self._loop)
         self._common: Offloads | None = None if duty.has_time_limit else offloads.Common()
-        """Without a time limit, only a stop gives calls up, and all at once. Their offloads need not be told apart."""
+        """Without a time limit, only a stop gives calls up, and all at once. So they share their offloads."""
         self._context.run(offloads.current.set, self._common)
         self._thread_id = threading.get_ident()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -305,8 +308,12 @@ class Tasks(Runner):
         """When the loop was asked for a sign of life that it has not given yet."""
 
     def cancel(self, running: Running) -> None:
+        def cancel() -> None:
+            if id(running[0]) not in self.held:  # There the handler has ended, and the task waits for its work.
+                running[2].cancel()
+
         super().cancel(running)
-        self._in_loop(running[2].cancel)
+        self._in_loop(cancel)
 
     def blocked_s(self) -> float:
         now, asked_at = time.monotonic(), self._asked_at
@@ -374,6 +381,8 @@ class Tasks(Runner):
         now = time.monotonic()
         if (own := self._common) is None:
             offloads.current.set(own := {})
+        else:
+            offloads.caller.set(now)
         self._host.started(work, now)
         self.running[id(work)] = work, now, task, own
         error: BaseException | None = None
@@ -391,7 +400,7 @@ class Tasks(Runner):
                 raise
             error = self._failure(work, raised)
         finally:
-            if self._has_time_limit and (own or error is not None):
+            if error is not None or (self._has_time_limit and own):
                 await _pause(self._waits_for_offloads(work, error, own))
             if self._end(work, error):
                 self._leave(task)

@@ -186,7 +186,7 @@ class Watch:
                 text = "The worker of topic %s releases %s at its time limit, because another job has blocked its %s."
                 log.warning(text, self._topic, name, "pool" if is_starved else "event loop")
             return
-        if (failure := runner.held.get(id(running[0]))) is not None:
+        if isinstance(failure := runner.held.get(id(running[0])), Failed):
             text = f"{failure}; the handler has left work that exceeded its time limit of {limit_s:g} s"
             if self.give_up(running, Failed(text, traceback=failure.traceback)):
                 log.error("The work that %s of topic %s has left exceeded its time limit.", name, self._topic)
