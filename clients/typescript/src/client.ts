@@ -35,6 +35,7 @@ import type {
   Settlement,
 } from "./types.js";
 import { identityHeader } from "./worker/identity.js";
+import { messageTexts } from "./worker/job.js";
 import type { Handler, PullExtras, Pulled, Queue, Settings, WorkerOptions } from "./worker/types.js";
 import { Worker } from "./worker/worker.js";
 
@@ -129,6 +130,19 @@ export class Client {
     );
   }
 
+  /** Acknowledges up to 400 leases and publishes up to 400 messages to the topic `to`, atomically and exactly once. */
+  async forward(
+    topic: string,
+    consumer: string,
+    leaseIds: readonly string[],
+    to: string,
+    messages: readonly NewMessage[],
+    options: CallOptions = {},
+  ): Promise<Published[]> {
+    if (!Array.isArray(leaseIds)) throw new TypeError("leaseIds must be an array, such as [delivery.lease.id]");
+    return await this.#forward(consumerPath(topic, consumer), leaseIds, to, messageTexts(messages), options);
+  }
+
   /** Returns a worker that calls the handler for each message once it is `run`. */
   worker<T = unknown>(topic: string, consumer: string, handler: Handler<T>, options: WorkerOptions = {}): Worker<T> {
     const transport = this.#transport;
@@ -142,6 +156,7 @@ export class Client {
       timeoutMs: transport.timeoutMs,
       pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, headers }),
       settle: (settlement, call) => this.#settle(settlement, { ...call, path: `${path}/ack`, headers }),
+      forward: (id, to, texts, call) => this.#forward(path, [id], to, texts, call),
       settleTargets: () =>
         transport
           .targets()
@@ -345,6 +360,18 @@ export class Client {
       }
     }
     return changed;
+  }
+
+  async #forward(
+    path: string,
+    ack: readonly string[],
+    to: string,
+    texts: string[],
+    options: CallOptions,
+  ): Promise<Published[]> {
+    const json = `{"ack":${toJson(ack)},"topic":${toJson(to)},"messages":[${texts}]}`;
+    const { body } = await this.#transport.ask({ ...options, path: `${path}/forward`, json });
+    return (body as { results: Published[] }).results;
   }
 
   async #settle(settlement: Settlement, call: Call): Promise<Settled> {

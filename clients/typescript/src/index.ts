@@ -2,6 +2,6 @@ export { Client, type ClientOptions } from "./client.js";
 export { BatchError, FalconQError, ProxyError, UnknownOutcome, Unreachable } from "./errors.js";
 export { JobError, JobFailed, JobUnknown, NoResult, WaitTimeout } from "./jobs.js";
 export type * from "./types.js";
-export { Postpone, RejectMessage, RetryLater } from "./worker/outcomes.js";
-export type { Handler, Job, RunOptions, WorkerOptions } from "./worker/types.js";
+export { Cancelled, Postpone, RejectMessage, RetryLater } from "./worker/outcomes.js";
+export type { ForwardOptions, Handler, Job, RunOptions, WorkerOptions } from "./worker/types.js";
 export type { Worker } from "./worker/worker.js";

@@ -15,7 +15,7 @@ It prints one JSON object on each line, whose `event` is one of these:
 
 | event | when | other fields |
 |---|---|---|
-| `started`, `ended` | A handler begins, and it is about to return. | the message's `name`, and at first the `tenant` |
+| `started`, `ended` | A handler begins, and it is about to return. | `name`; at first `tenant`, `jobId`, `progress` |
 | `told`, `freed` | The step `heed` has ended, and the variable of `keep` was freed. | none |
 | `blocking` | A handler begins the step `block`. | none |
 | `log` | The worker logs at level `info` or above. | `level` (`info`, `warn` or `error`), `text`, `tenant` |
@@ -37,6 +37,10 @@ A message is `{"name": …, "steps": [[step, argument], …]}`, and its handler 
 | `freeze` | waits for the gate in a function named `freeze`, without yielding to the event loop. |
 | `offload` | waits for a thread of a pool, which waits for the gate. |
 | `heed` | waits until the job says that it is cancelled, and goes on. |
+| `count` | counts from the job's progress to this number, and reports each as its progress. |
+| `oversize` | reports a progress that is too large, and then one that is no JSON, and has a `refused` event for each. |
+| `forward` | forwards its name to this topic, with the job's key. |
+| `cancelled` | raises `Cancelled`. |
 | `tenant` | sets the tenant. |
 | `keep` | has a variable that reports when it is freed. |
 | `stop` | stops its worker. |
@@ -167,12 +171,16 @@ class Stage:
         self.client.put_topic(self.topic, NO_RETRY | (topic or {}))
         self.client.put_consumer(self.topic, CONSUMER, consumer)
 
-    def publish(self, *steps: Sequence[object], count: int = 1, size: int = 0, is_kept: bool = False) -> list[str]:
+    def publish(
+        self, *steps: Sequence[object], count: int = 1, size: int = 0, is_kept: bool = False, key: str | None = None
+    ) -> list[str]:
         """Publishes messages of about `size` bytes whose handlers take these steps, and returns their ids."""
         names = [f"m{len(self.names) + number}" for number in range(count)]
         self.names += names
         values = [{"name": name, "steps": steps, "padding": "x" * size} for name in names]
-        messages = [NewMessage(each, keep_outcome_ms=3_600_000 if is_kept else None) for each in values]
+        messages = [
+            NewMessage(each, partition_key=key, keep_outcome_ms=3_600_000 if is_kept else None) for each in values
+        ]
         return [each.id for each in self.client.publish_batch(self.topic, messages, atomic=True)]
 
     def start(self, *, mode: str = "run", program: dict[str, Any] | None = None, **options: object) -> Program:

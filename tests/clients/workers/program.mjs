@@ -4,7 +4,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { existsSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, Postpone, RejectMessage, RetryLater } from "falconq-cluster";
+import { Cancelled, Client, Postpone, RejectMessage, RetryLater } from "falconq-cluster";
 
 const { url, topic, consumer, mode, options, timeoutMs, tokenCalls, gate } = JSON.parse(process.argv[2]);
 const POLL_MS = 20;
@@ -60,6 +60,22 @@ const steps = {
     await once(signal, "abort");
     report("told");
   },
+  count(last, _, job) {
+    for (let number = job.progress ?? 0; number < last; number++) job.setProgress(number + 1);
+  },
+  oversize(_, __, job) {
+    for (const value of ["x".repeat(1024), new Map()]) {
+      try {
+        job.setProgress(value);
+      } catch {
+        report("refused");
+      }
+    }
+  },
+  forward: (to, _, job) => job.forward(to, [{ message: job.message.name }], { keepKey: true }),
+  cancelled() {
+    throw new Cancelled();
+  },
   tenant: (name) => tenants.enterWith(name),
   die: () => process.kill(process.pid, "SIGKILL"),
   raise(number) {
@@ -69,12 +85,13 @@ const steps = {
   reject: () => origin(0, () => new RejectMessage("it is hopeless")),
 };
 
-async function handle({ message, signal }) {
-  report("started", { name: message.name, tenant: tenant() });
+async function handle(job) {
+  const { message, signal, jobId, progress = null } = job;
+  report("started", { name: message.name, tenant: tenant(), jobId, progress });
   let result;
   for (const [step, argument] of message.steps) {
     if (step in results) result = results[step](argument);
-    else await steps[step](argument, signal);
+    else await steps[step](argument, signal, job);
   }
   report("ended", { name: message.name });
   return result;

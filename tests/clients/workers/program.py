@@ -17,7 +17,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 
-from falconq_cluster.client import AsyncClient, Client, Postpone, RejectMessage, RetryLater
+from falconq_cluster.client import AsyncClient, Cancelled, Client, Postpone, RejectMessage, RetryLater
 from falconq_cluster.supervisor import command
 
 KIND, ARGUMENT = sys.argv[-2], json.loads(sys.argv[-1])
@@ -89,7 +89,7 @@ def freeze():
         time.sleep(POLL_S)
 
 
-def take(step, argument=None):
+def take(job, step, argument=None):
     if step == "block":
         report("blocking")
     if step in ("sleep", "block"):
@@ -104,6 +104,19 @@ def take(step, argument=None):
         origin(0, RejectMessage("it is hopeless"))
     elif step == "offload":
         POOL.submit(freeze).result()
+    elif step == "count":
+        for number in range(job.progress or 0, argument):
+            job.set_progress(number + 1)
+    elif step == "oversize":
+        for value in ("x" * 1024, threading.Lock()):
+            try:
+                job.set_progress(value)
+            except (TypeError, ValueError):
+                report("refused")
+    elif step == "forward":
+        job.forward(argument, [job.message["name"]], keep_key=True)
+    elif step == "cancelled":
+        raise Cancelled
     elif step == "tenant":
         TENANT.set(argument)
     elif step == "stop":
@@ -116,7 +129,7 @@ def take(step, argument=None):
 
 def begin(job):
     """Returns the variable of the step `keep`."""
-    report("started", name=job.message["name"], tenant=TENANT.get())
+    report("started", name=job.message["name"], tenant=TENANT.get(), jobId=job.job_id, progress=job.progress)
     if ["keep"] in job.message["steps"]:
         weakref.finalize(kept := threading.Event(), report, "freed").atexit = False
         return kept
@@ -134,7 +147,7 @@ def handle(job):
                 time.sleep(POLL_S)
             report("told")
         else:
-            hang() if step == ["hang"] else take(*step)
+            hang() if step == ["hang"] else take(job, *step)
     report("ended", name=job.message["name"])
     return result_of(job)
 
@@ -165,7 +178,7 @@ async def handle_async(job):
         elif step in ("wait", "hang"):
             await (wait() if step == "wait" else hang())
         else:
-            take(step, *arguments)
+            take(job, step, *arguments)
     report("ended", name=job.message["name"])
     return result_of(job)
 

@@ -561,3 +561,77 @@ def test_nothing_is_leased_ahead_with(stage, case):
     link = stage.link()
     stage.assert_each_ran_once(stage.start(concurrency=2, program={"url": link.url}, **case.get("options", {})))
     assert max(link.pull_counts) == 2
+
+
+# A job has progress, can be cancelled, and can forward messages.
+
+
+@not_for(*SUPERVISED, because="The next scenario kills the child of a supervisor.")
+def test_a_worker_that_is_killed_halfway_is_followed_by_one_that_resumes_at_its_progress(stage):
+    stage.declare({"retry": {"minMs": 1, "maxMs": 1}})
+    [job_id] = stage.publish(["count", 50], ["freeze"], ["oversize"], ["count", 100], is_kept=True)
+    first = stage.start(leaseMs=LEASE_MS)
+    first.wait_for("its progress is stored", lambda: stage.client.job(stage.topic, job_id).progress == 50)
+    first.close()
+    stage.open_gate()
+
+    second = stage.start()
+    assert stage.client.wait(stage.topic, job_id).progress == 100
+    second.wait_for("its handler has ended", lambda: second.events("ended"))
+    assert [(each["jobId"], each["progress"]) for each in second.events("started")] == [(job_id, 50)]
+    assert len(second.events("refused")) == 2
+
+
+@not_for("threads", "asyncio", "typescript", "supervised_asyncio", because="This is the supervisor's part.")
+def test_the_last_progress_of_a_crashed_process_is_stored(stage):
+    [job_id] = stage.publish(["count", 5], ["sleep", 50], ["count", 7], ["die"])
+    stage.wait_until_settled(stage.start())
+    job = stage.client.job(stage.topic, job_id)
+    assert (job.status, job.progress) == ("retrying", 7)
+
+
+@not_for("supervised_asyncio", because="A supervisor treats both kinds of handler alike here.")
+def test_each_outcome_has_the_last_progress_and_a_cancelled_job_ends_unless_it_succeeds(stage):
+    target = f"{stage.topic}-next"
+    ends = {"failed": ["fail", 0], "forwarded": ["forward", target], "stray": ["cancelled"], "plain": ["sleep", 0]}
+    ids = {name: stage.publish(["count", 3], end, is_kept=True, key="k")[0] for name, end in ends.items()}
+    told = {"heeds": [["heed"], ["cancelled"]], "fails": [["heed"], ["fail", 0]], "returns": [["heed"]]}
+    ids |= {name: stage.publish(["count", 3], *steps, is_kept=True)[0] for name, steps in told.items()}
+    worker = stage.start(leaseMs=LEASE_MS, concurrency=len(ids))
+    worker.wait_for_starts(len(ids))
+
+    assert stage.client.cancel_jobs(stage.topic, CONSUMER, [ids[name] for name in told]).count == len(told)
+    stage.wait_until_settled(worker)
+
+    jobs = {name: stage.client.job(stage.topic, each) for name, each in ids.items()}
+    statuses = {"failed": "retrying", "forwarded": "acked", "stray": "retrying", "plain": "acked"}
+    statuses |= {"heeds": "cancelled", "fails": "cancelled", "returns": "acked"}
+    assert {name: (job.status, job.progress) for name, job in jobs.items()} == {
+        name: (status, 3) for name, status in statuses.items()
+    }
+    assert [(each.message, each.partition_key) for each in stage.client.peek(target).messages] == [("m1", "k")]
+    worker.wait_for("the other failures are logged", lambda: len(worker.logged()) >= 2)
+    assert [name for name, each in ids.items() if worker.logged(f"message {each} ")] == ["failed", "stray"]
+
+
+@not_for(*SUPERVISED, because="A supervisor has no part in a cancellation.")
+def test_a_cancelled_job_keeps_its_key_until_its_work_has_ended(stage, kind):
+    stage.declare(consumer={"ordering": "key", "messagesPerKey": 3})
+    [running] = stage.publish(["hang" if kind == "typescript" else "offload"], ["cancelled"], is_kept=True, key="k")
+    [waiting, _] = stage.publish(count=2, is_kept=True, key="k")
+    [witness] = stage.publish(["heed"], ["cancelled"], is_kept=True)
+    stage.publish(["offload"] if kind == "asyncio" else ["sleep", 0], key="other")  # Its thread is none of the witness's.
+    worker = stage.start(leaseMs=LEASE_MS, concurrency=5)
+    worker.wait_for_starts(3)
+
+    stage.client.cancel_jobs(stage.topic, CONSUMER, [running, waiting, witness])
+    with pytest.raises(JobFailed):
+        stage.client.wait(stage.topic, witness)
+    assert stage.client.job(stage.topic, running).status == "running"
+    assert set(worker.names("started")) == {"m0", "m3", "m4"}
+
+    stage.open_gate()
+    stage.wait_until_settled(worker)
+    worker.wait_for("the key's last job has run", lambda: "m2" in worker.names("ended"))
+    assert [stage.client.job(stage.topic, each).status for each in (running, waiting)] == ["cancelled"] * 2
+    assert "m1" not in worker.names("started")

@@ -12,10 +12,10 @@ from urllib.request import Request, urlopen
 import msgspec
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client, NewMessage, RejectMessage
+from falconq_cluster.client import AsyncClient, Cancelled, Client, NewMessage, RejectMessage
 from tests.cluster.support.relay import cut_at, relay
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 LONG_MS = 3_600_000
 _numbers = itertools.count()
@@ -181,3 +181,21 @@ def test_only_a_retry_with_the_same_id_gets_the_same_leases(node, client):
     assert [message for message, _ in pull("a" * 32, **retry)] == [6, 7]
     with pytest.raises(HTTPError, match="400"):
         pull("guessable")
+
+
+def test_a_batch_that_ends_for_a_cancelled_job_costs_the_others_no_try_and_keeps_their_progress(client):
+    topic, seen = topic_with(client, [NewMessage(each, keep_outcome_ms=LONG_MS) for each in "ab"]), []
+    worker = client.worker(topic, "c")
+
+    @worker.batch_handler
+    def handle(jobs):
+        seen.append([(job.message, job.progress, job.delivery_count) for job in jobs])
+        if len(jobs) == 2:
+            client.cancel_jobs(topic, "c", [jobs[0].job_id])
+            for job in jobs:
+                job.set_progress("half")
+            wait_for("the job is cancelled", lambda: jobs[0].is_cancelled)
+            raise Cancelled
+
+    assert worker.drain() == 1
+    assert seen == [[("a", None, 1), ("b", None, 1)], [("b", "half", 1)]]

@@ -1,7 +1,14 @@
 """The bookkeeping of a worker's leases."""
 
+import pytest
+
+from falconq_cluster.client import Progress, Unreachable
 from falconq_cluster.client.answers import FailedLease, Settled
-from falconq_cluster.client.workers.leases import Leases, Source
+from falconq_cluster.client.errors import UnknownField
+from falconq_cluster.client.workers.leases import Leases, Source, as_ranges
+from falconq_cluster.testing import make_job
+
+SOURCE = Source("jobs", "workers")
 
 
 def test_leases_that_fail_for_the_same_reason_share_one_warning(caplog):
@@ -16,3 +23,49 @@ def test_leases_that_fail_for_the_same_reason_share_one_warning(caplog):
         "A message of topic jobs may be redelivered (and 298 more): expired",
         "A message of topic jobs may be redelivered: purged",
     ]
+
+
+def test_only_successive_leases_of_one_pull_become_a_range():
+    ids = ["0.8.ab", "0.9.ab", "0.10.ab", "0.12.ab", "0.13.cd", "1.14.cd", "1.15.cd", "other"]
+    assert as_ranges(ids) == ["0.8-10.ab", "0.12.ab", "0.13.cd", "1.14-15.cd", "other"]
+
+
+def test_an_outcome_waits_for_its_last_progress_through_an_outage():
+    leases = Leases(30_000)
+    leases.hold(SOURCE, ["a"])
+    leases.report(Progress("a", 1))
+    leases.complete(leases.next_request(), Settled(1))
+    leases.report(Progress("a", 2))
+    leases.acknowledge(SOURCE, ["a"])
+    assert leases.take_acks(SOURCE) == []
+
+    bodies = []
+    for result in (Unreachable("no node responds"), Settled(1), Settled(1)):
+        leases.flush()
+        bodies.append((request := leases.next_request()).call.body)
+        leases.complete(request, result)
+
+    assert bodies == [b'{"progress":[{"id":"a","progress":2}]}'] * 2 + [b'{"ack":["a"]}']
+    assert leases.is_settled
+
+
+@pytest.mark.parametrize("refusal", [UnknownField("progress"), Settled(0, [FailedLease("a", "bad_request", "large")])])
+def test_refused_progress_warns_once_and_costs_no_outcome(refusal, caplog):
+    leases, acked = Leases(30_000), []
+    for name in "ab":
+        leases.hold(SOURCE, [name])
+        leases.report(Progress(name, 1))
+        leases.acknowledge(SOURCE, [name])
+        while request := leases.next_request():
+            acked += request.outcomes.ack if request.outcomes else []
+            leases.complete(request, refusal if request.progress else Settled(1))
+    assert (acked, len(caplog.messages)) == (["a", "b"], 1)
+
+
+def test_a_job_for_tests_has_progress_and_can_be_cancelled():
+    job = make_job("report", progress={"page": 2}, is_cancelled=True)
+    assert (job.progress, job.is_cancelled, job.job_id) == ({"page": 2}, True, job.id)
+    job.set_progress(3)
+    with pytest.raises(ValueError, match="the progress has 1025 bytes"):
+        job.set_progress("x" * 1023)
+    assert job.progress == 3

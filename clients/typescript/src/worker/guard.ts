@@ -3,10 +3,11 @@
  *
  * The event loop writes a heartbeat. While that is recent, the thread does nothing. Otherwise it extends the leases of
  * running jobs, acknowledges those that have succeeded, releases those that have not started, and fails those that are
- * beyond their time limit. One thread serves all workers of a process, and does not keep it alive.
+ * beyond their time limit. It sends their progress first. One thread serves all workers of a process, and does not keep it alive.
  */
 
 import { type LeaseTable, STATE, sharedMemory } from "./lease.js";
+import { PROGRESS_MS } from "./progress.js";
 import { builtin, process, type Thread } from "./runtime.js";
 import type { Options, Queue } from "./types.js";
 
@@ -14,14 +15,15 @@ const BEAT_MS = 100;
 
 /** This is text, because a bundler would lose a file, and would make a function refer to helpers of its own. */
 const SOURCE = String.raw`
-const { parentPort, workerData: { STATE, BEAT_MS, origin } } = require("node:worker_threads");
+const { parentPort, workerData: { STATE, BEAT_MS, PROGRESS_MS, origin } } = require("node:worker_threads");
 const now = () => Number(process.hrtime.bigint()) / 1e6 - origin;
 const warn = (text) => require("node:fs").writeSync(2, text + "\n");
 const workers = new Map();
 
-parentPort.on("message", ({ id, table, ...news }) => {
+parentPort.on("message", ({ id, table, progress, ...news }) => {
+  if (progress) return workers.get(id)?.progress.set(...progress);
   if (!news.targets) return workers.delete(id);
-  if (!workers.has(id)) watch(id, workers.set(id, { tables: [] }).get(id));
+  if (!workers.has(id)) watch(id, workers.set(id, { tables: [], progress: new Map(), reportAt: 0 }).get(id));
   Object.assign(workers.get(id), news).tables.push(...(table ? [{ ...table, lost: new Set() }] : []));
 });
 
@@ -30,6 +32,10 @@ async function watch(id, worker) {
     await new Promise((resolve) => setTimeout(resolve, BEAT_MS));
     if (!workers.has(id)) return;
     worker.tables = worker.tables.filter(({ states }) => states.some((state) => state !== STATE.done));
+    if (worker.progress.size > 0) {
+      const open = new Set(worker.tables.flatMap(({ ids, states }) => ids.filter((_, at) => states[at] !== STATE.done)));
+      for (const lease of worker.progress.keys()) if (!open.has(lease)) worker.progress.delete(lease);
+    }
     const [beat, at] = [worker.beat[0], now()];
     for (const table of [...worker.tables]) if (now() - worker.beat[0] > 2 * BEAT_MS) await standIn(worker, table);
     const isStuck = worker.beat[0] === beat && at - beat > worker.timeLimitMs + worker.exitAfterMs;
@@ -55,12 +61,14 @@ async function standIn(worker, { ids, states, until, startedAt, lost }) {
       due.push(index);
     }
   }
+  const isDue = at >= worker.reportAt || succeeded.length + late.length > 0;
+  if (isDue && worker.progress.size > 0) await report(worker);
   if (succeeded.length + release.length + late.length + due.length === 0) return;
   const error = late.length > 0 && "TimeoutError: the handler exceeded its time limit of " + timeLimitMs +
     " ms, and the event loop was blocked" + (await place());
   const extend = due.map((index) => ({ id: ids[index], leaseMs }));
   const ack = succeeded.map((index) => ids[index]);
-  const failed = await post(worker, { ack, release, extend, nack: late.map((id) => ({ id, error })) });
+  const failed = await post(worker, JSON.stringify({ ack, release, extend, nack: late.map((id) => ({ id, error })) }));
   if (!failed) return succeeded.forEach((index) => Atomics.compareExchange(states, index, STATE.acked, STATE.succeeded));
   for (const { id } of failed) lost.add(id);
   for (const index of due) if (!lost.has(ids[index])) until[index] = at + leaseMs;
@@ -70,13 +78,20 @@ async function standIn(worker, { ids, states, until, startedAt, lost }) {
   }
 }
 
+/** What is not stored here is left to the event loop, which sends it too, and warns of a refusal. */
+async function report(worker) {
+  const entries = [...worker.progress].map(([id, text]) => '{"id":"' + id + '","progress":' + text + "}");
+  worker.progress.clear();
+  worker.reportAt = now() + PROGRESS_MS;
+  while (entries.length > 0) await post(worker, '{"progress":[' + entries.splice(0, 400) + "]}", { isQuiet: true });
+}
+
 /** Returns the leases that have failed, or nothing if no node has responded. */
-async function post(worker, settlement) {
+async function post(worker, body, { isQuiet } = {}) {
   let cause;
   for (const { url, headers } of worker.targets) {
     try {
       const signal = AbortSignal.timeout(Math.max(Math.ceil(worker.leaseMs / 8), 1000));
-      const body = JSON.stringify(settlement);
       const response = await fetch(url, { method: "POST", headers, body, redirect: "manual", signal });
       cause = "a node responded with status " + response.status;
       const { details, failed = details?.failed } = await response.json().catch(() => ({}));
@@ -85,7 +100,7 @@ async function post(worker, settlement) {
       cause = error.cause?.message || error.message; // The next node may respond.
     }
   }
-  if (now() - (worker.warnedAt ?? -Infinity) < worker.warnAfterMs) return;
+  if (isQuiet || now() - (worker.warnedAt ?? -Infinity) < worker.warnAfterMs) return;
   worker.warnedAt = now();
   warn("The worker of " + worker.name + " is blocked, and its second thread can't keep its leases: " + cause +
     ". That thread does not use the program's dispatcher; for a private authority, set NODE_EXTRA_CA_CERTS.");
@@ -173,6 +188,11 @@ export class Guard {
     thread?.postMessage({ id: this.#id, table, targets, beat, name, leaseMs, timeLimitMs, warnAfterMs, exitAfterMs });
   }
 
+  /** A handler that blocks keeps the event loop from sending its progress. */
+  setProgress(leaseId: string, text: string): void {
+    thread?.postMessage({ id: this.#id, progress: [leaseId, text] });
+  }
+
   close(): void {
     clearInterval(this.#beating);
     thread?.postMessage({ id: this.#id });
@@ -187,7 +207,12 @@ export class Guard {
     try {
       const threads = builtin("worker_threads");
       if (!threads || !process) return null;
-      const workerData = { STATE, BEAT_MS, origin: Number(process.hrtime.bigint()) / 1e6 - performance.now() };
+      const workerData = {
+        STATE,
+        BEAT_MS,
+        PROGRESS_MS,
+        origin: Number(process.hrtime.bigint()) / 1e6 - performance.now(),
+      };
       const start = (execArgv: string[]) =>
         new threads.Worker(SOURCE, { eval: true, execArgv, env: { ...process?.env, NODE_OPTIONS: "" }, workerData });
       const started = startWithOptions(start);

@@ -3,20 +3,22 @@
  *
  * - Jobs start in the order of their delivery. Those that find no free handler soon are released.
  * - The jobs of an ordered key run one after the other, and the rest is released if one fails.
+ * - A cancelled job keeps its lease and its place until its handler has ended.
  * - A handler beyond its time limit can't be ended. Its delivery fails, and another handler takes its place.
  */
 
 import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
+import { jobOf } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
-import { isDeliberate, outcomeOfError, outcomeOfResult } from "./outcomes.js";
+import { isAbort, isDeliberate, outcomeOfError, outcomeOfResult } from "./outcomes.js";
 import { Pacer } from "./pacing.js";
 import type { LeaseAhead } from "./pull-size.js";
 import { inCopiesOfContext } from "./runtime.js";
 import { Awaits, callHandler } from "./stacks.js";
 import type { Suspects } from "./suspects.js";
-import type { Handler, Job, Options } from "./types.js";
+import type { Handler, Options } from "./types.js";
 
 /** A job that was leased ahead is released after it has waited this long for a free handler. */
 const AHEAD_WAIT_MS = 50;
@@ -179,7 +181,8 @@ export class Handlers<T> {
       if (held !== undefined) await held;
       else if (performance.now() >= job.lease.until) {
         if (!(await this.#around.leases.confirm(job.lease)) && jobs[0] === job) break;
-      } else if (!job.lease.become("running")) break;
+      } else if (job.lease.isCancelled) this.#release(jobs.splice(0, 1));
+      else if (!job.lease.become("running")) break;
       else if (!(await this.#inOwnContext(() => this.#handle(jobs.shift() as Leased<T>, sequence)))) break;
     }
     this.#vacate(sequence);
@@ -201,7 +204,7 @@ export class Handlers<T> {
     const { keepsOutcome } = delivery;
     const awaits = Number.isFinite(options.timeLimitMs) ? Awaits.ifAffordable() : undefined;
     const running = { delivery, lease, sequence, awaits, startedAt: performance.now(), warnAtMs: options.warnAfterMs };
-    const call = () => callHandler(this.#handler, jobOf(delivery, lease));
+    const call = () => callHandler(this.#handler, jobOf(delivery, lease, leases));
     this.#running.add(running);
     this.#checkLater(running);
     try {
@@ -209,15 +212,19 @@ export class Handlers<T> {
       if (value instanceof Error || isDeliberate(value)) throw value;
       // A handler that was told to end may have returned before its work was done.
       if (lease.isAborted) leases.release(lease);
-      else if (leases.finish(lease, keepsOutcome ? this.#complete(lease, delivery, value) : { ack: [lease.id] })) {
+      else if (
+        lease.forwarded
+          ? await this.#forward(running, lease.forwarded, value)
+          : leases.finish(lease, keepsOutcome ? this.#complete(lease, delivery, value) : { ack: [lease.id] })
+      ) {
         this.succeededCount++;
         return true;
       }
     } catch (error) {
-      if (lease.isAborted) leases.release(lease);
+      if (lease.isAborted || (lease.isCancelled && isAbort(error))) leases.release(lease);
       else {
         leases.finish(lease, outcomeOfError(lease.id, error));
-        if (!isDeliberate(error)) this.#logFailure(delivery, error);
+        if (!isDeliberate(error) && !lease.isCancelled) this.#logFailure(delivery, error);
       }
     } finally {
       if (this.#forget(running))
@@ -231,6 +238,29 @@ export class Handlers<T> {
       }
     }
     return false;
+  }
+
+  /** The job keeps its place until the response, so that the next message of its key waits for it. */
+  async #forward(
+    running: Running<T>,
+    { to, texts }: NonNullable<Lease["forwarded"]>,
+    value: unknown,
+  ): Promise<boolean> {
+    const { name, leases, options } = this.#around;
+    const { lease, delivery } = running;
+    clearTimeout(running.timer);
+    if (delivery.keepsOutcome && value !== undefined && value !== null) {
+      options.logger.warn(`The result of message ${delivery.id} is not stored, because its job forwards messages.`);
+    }
+    try {
+      if (delivery.ordering) await leases.flush(); // It must not overtake the ack of an earlier job of its key.
+      return await leases.forward(lease, to, texts);
+    } catch (error) {
+      if (leases.finish(lease, outcomeOfError(lease.id, error))) {
+        options.logger.error(`Message ${delivery.id} of ${name} could not be forwarded.`, error);
+      }
+      return false;
+    }
   }
 
   #logFailure(delivery: Delivery<T>, error: unknown): void {
@@ -291,17 +321,6 @@ export class Handlers<T> {
     running.awaits?.close();
     return this.#running.delete(running);
   }
-}
-
-function jobOf<T>(delivery: Delivery<T>, lease: Lease): Job<T> {
-  const set = (value: AbortSignal) => Object.defineProperty(job, "signal", { value, writable: true });
-  const job = Object.defineProperty(delivery, "signal", {
-    get: () => lease.signal,
-    set,
-    enumerable: true,
-    configurable: true,
-  });
-  return job as Job<T>;
 }
 
 function seconds(ms: number): string {

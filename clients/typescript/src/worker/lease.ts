@@ -51,6 +51,12 @@ export function orderingKey({ ordering, partitionID, partitionKey }: Delivery): 
 
 export class Lease {
   readonly id: string;
+  /** Whether the handler's outcome no longer counts. */
+  isAborted = false;
+  /** Whether the job was cancelled. It then ends, unless its handler succeeds. */
+  isCancelled = false;
+  /** The target and the JSON of the messages that are published with the acknowledgement. */
+  forwarded: { to: string; texts: string[] } | undefined;
   readonly #table: LeaseTable;
   readonly #index: number;
   /** This is made when it is first needed, because a signal costs more than the rest of a quick job. */
@@ -84,11 +90,17 @@ export class Lease {
     return this.#controller.signal;
   }
 
-  get isAborted(): boolean {
-    return this.#controller?.signal.aborted ?? false;
+  abort(reason: Error): void {
+    this.isAborted = true;
+    this.#signal(reason);
   }
 
-  abort(reason: Error): void {
+  cancel(reason: Error): void {
+    this.isCancelled = true;
+    this.#signal(reason);
+  }
+
+  #signal(reason: Error): void {
     this.#controller ??= new AbortController();
     this.#controller.abort(reason);
   }

@@ -15,7 +15,8 @@ import type { CallOptions, Logger, Settled, Settlement } from "../types.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
 import type { Guard } from "./guard.js";
 import { Lease, newTable } from "./lease.js";
-import { forOlderNodes, hasTraceback, withoutDetails, withoutTracebacks } from "./outcomes.js";
+import { Cancelled, forOlderNodes, hasTraceback, withoutDetails, withoutTracebacks } from "./outcomes.js";
+import { Progress } from "./progress.js";
 import type { Options, Queue } from "./types.js";
 
 /** The number of leases that one request can take or settle. */
@@ -56,6 +57,9 @@ export class Leases {
   readonly #guard: Guard;
   /** The leases that have no outcome yet and are not known to be lost. */
   readonly #held = new Set<Lease>();
+  /** Those of them that a forward may have settled. */
+  readonly #forwarding = new Set<Lease>();
+  readonly #progress: Progress;
   /** The outcomes that wait for a request, oldest first. */
   #outcomes: Outcome[] = [];
   /** The number of outcomes that wait or are being sent. */
@@ -76,6 +80,7 @@ export class Leases {
     this.#leaseMs = leaseMs;
     this.#logger = logger;
     this.#guard = guard;
+    this.#progress = new Progress(queue, logger, this.#closed.signal);
     this.#timer = setInterval(() => void this.#extendDue(), leaseMs / EXTENSIONS_PER_LEASE / 2);
   }
 
@@ -112,6 +117,27 @@ export class Leases {
     return true;
   }
 
+  setProgress(lease: Lease, text: string): void {
+    if (!lease.isOpen) return;
+    this.#progress.set(lease, text);
+    this.#guard.setProgress(lease.id, text);
+  }
+
+  /** Acknowledges the lease with its forwarded messages, and returns whether it was still held. */
+  async forward(lease: Lease, to: string, texts: string[]): Promise<boolean> {
+    if (this.#progress.has(lease)) await this.#progress.send([lease]).catch(() => {}); // The work is done.
+    if (!this.#held.has(lease)) return false;
+    this.#forwarding.add(lease);
+    try {
+      await this.#queue.forward(lease.id, to, texts, { signal: this.#closed.signal });
+    } finally {
+      this.#forwarding.delete(lease);
+    }
+    this.#held.delete(lease);
+    lease.forget();
+    return true;
+  }
+
   /** Returns the message to the cluster, which does not count that as a failure. */
   release(lease: Lease): void {
     this.finish(lease, { release: [lease.id] });
@@ -125,7 +151,9 @@ export class Leases {
   takeAcks(countMax: number): CarriedAcks {
     const taken: Outcome[] = [];
     const rest: Outcome[] = [];
-    for (const each of this.#outcomes) (each.settlement.ack && taken.length < countMax ? taken : rest).push(each);
+    for (const each of this.#outcomes) {
+      (each.settlement.ack && taken.length < countMax && !this.#progress.has(each.lease) ? taken : rest).push(each);
+    }
     this.#outcomes = rest;
     if (taken.length > 0) this.#endLinger();
     const end = (failed?: Settled["failed"]) => {
@@ -198,13 +226,17 @@ export class Leases {
     const leaseMs = this.#leaseMs;
     const until = performance.now() + leaseMs;
     try {
-      const { failed } = await this.#queue.settle({ extend: leases.map(({ id }) => ({ id, leaseMs })) }, options);
+      const { failed, cancelled } = await this.#queue.settle(
+        { extend: leases.map(({ id }) => ({ id, leaseMs })) },
+        options,
+      );
       const failures = new Map(failed.map((failure) => [failure.id, failure]));
       const lost = [];
       for (const lease of leases) {
         const failure = failures.get(lease.id);
+        if (cancelled?.includes(lease.id)) lease.cancel(new Cancelled());
         if (!failure) lease.until = until;
-        else if (lease.isOpen) {
+        else if (lease.isOpen && this.#held.has(lease) && !this.#forwarding.has(lease)) {
           this.#held.delete(lease);
           lease.forget();
           lease.abort(new FalconQError(failure.code, failure.detail));
@@ -226,6 +258,8 @@ export class Leases {
       const { settlement, count } = nextRequest(this.#outcomes);
       const sent = this.#outcomes.splice(0, count);
       try {
+        if (sent.some(({ lease }) => this.#progress.has(lease)))
+          await this.#progress.send(sent.map(({ lease }) => lease));
         const { failed } = await this.#settle(settlement, { signal });
         const repeated = new Set(sent.filter(isRepeated).map(({ lease }) => lease.id));
         const lost = failed.filter(({ id }) => !repeated.has(id));

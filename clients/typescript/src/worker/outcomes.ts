@@ -52,6 +52,24 @@ export class Postpone extends Error {
   }
 }
 
+/** The reason of a cancelled job's signal. Throwing it ends that job. For any other job it is an ordinary failure. */
+export class Cancelled extends Error {
+  override name = "Cancelled";
+
+  constructor(message = "the job was cancelled") {
+    super(message);
+  }
+}
+
+/** Whether the error says only that the handler has ended for its signal, as `fetch` and timers do. */
+export function isAbort(error: unknown): boolean {
+  try {
+    return ["Cancelled", "AbortError"].includes((error as Error).name);
+  } catch {
+    return false;
+  }
+}
+
 /** Whether the handler has chosen this outcome, so that it needs no line in the log. */
 export function isDeliberate(error: unknown): boolean {
   return chosenBy(error) !== undefined;

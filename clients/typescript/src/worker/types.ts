@@ -1,11 +1,31 @@
 /** What a program gives to a worker and gets from it, and what a worker needs of its client. */
 
 import type { Call, Target } from "../transport.js";
-import type { CallOptions, Delivery, Logger, PullOptions, Settled, Settlement } from "../types.js";
+import type { CallOptions, Delivery, Logger, NewMessage, PullOptions, Settled, Settlement } from "../types.js";
 
 export interface Job<T = unknown> extends Delivery<T> {
-  /** This is aborted when the lease is lost, at the `timeLimitMs`, and when a stop has waited for `stopTimeoutMs`. */
+  /**
+   * This is aborted when the lease is lost, at the `timeLimitMs`, and when a stop has waited for `stopTimeoutMs`.
+   * It is also aborted, with a `Cancelled`, after `cancelJobs`. Only then does a handler that returns still succeed.
+   */
   signal: AbortSignal;
+  /**
+   * Reports how far the job is, as JSON of up to 1 KiB. Lookups show it, and the next try has it as `progress`.
+   * The worker sends the latest value once a second, and before the outcome.
+   */
+  setProgress(value: unknown): void;
+  /**
+   * Has the worker publish up to 400 messages to one topic, atomically with this job's acknowledgement.
+   * Nothing is sent until the handler returns, so this is not awaited. If the handler throws, nothing is published.
+   */
+  forward(to: string, messages: readonly NewMessage[], options?: ForwardOptions): void;
+}
+
+export interface ForwardOptions {
+  /** Whether messages without a partition key get that of the job. */
+  keepKey?: boolean;
+  /** Whether messages without a priority get that of the job. The target must have that level. */
+  keepPriority?: boolean;
 }
 
 /**
@@ -76,6 +96,8 @@ export interface Queue<T = unknown> {
   timeoutMs: number;
   pull(options: PullOptions & Pick<Settlement, "ack">, extras: PullExtras): Promise<Pulled<T>>;
   settle(settlement: Settlement, options: CallOptions): Promise<Settled>;
+  /** Acknowledges the lease, and publishes the messages that have this JSON. */
+  forward(leaseId: string, to: string, texts: string[], options: CallOptions): Promise<unknown>;
   /** Returns where another thread can post a settlement. */
   settleTargets(): Target[];
   readTopic(options: CallOptions): Promise<Settings>;

@@ -1,0 +1,54 @@
+/** The delivery as a handler gets it. */
+
+import { toJson } from "../json.js";
+import type { Delivery, NewMessage } from "../types.js";
+import type { Lease } from "./lease.js";
+import type { Leases } from "./leases.js";
+import { progressText } from "./progress.js";
+import type { ForwardOptions, Job } from "./types.js";
+
+export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases): Job<T> {
+  const set = (value: AbortSignal) => Object.defineProperty(job, "signal", { value, writable: true });
+  const job = Object.defineProperty(delivery, "signal", {
+    get: () => lease.signal,
+    set,
+    enumerable: true,
+    configurable: true,
+  }) as Job<T>;
+  job.setProgress = (value) => {
+    leases.setProgress(lease, progressText(value));
+    job.progress = value;
+  };
+  job.forward = (to, messages, options) => addForward(delivery, lease, to, messages, options);
+  return job;
+}
+
+/** Returns the JSON of each message. */
+export function messageTexts(messages: readonly NewMessage[]): string[] {
+  const isMessage = (each: unknown) => typeof each === "object" && each !== null && "message" in each;
+  if (!Array.isArray(messages) || !messages.every(isMessage)) {
+    throw new TypeError("messages must be an array such as [{ message: 1 }]");
+  }
+  return Array.from(messages, (each, index) => toJson(each, `the message at index ${index}`));
+}
+
+function addForward(
+  delivery: Delivery,
+  lease: Lease,
+  to: string,
+  messages: readonly NewMessage[],
+  { keepKey, keepPriority }: ForwardOptions = {},
+): void {
+  if (lease.forwarded && lease.forwarded.to !== to) {
+    throw new Error(`job ${delivery.id} is already forwarded to ${lease.forwarded.to}, and can have only one target`);
+  }
+  const kept = (own: NewMessage) => ({
+    ...own,
+    partitionKey: own.partitionKey ?? ((keepKey && own.partitionID == null && delivery.partitionKey) || undefined),
+    priority: own.priority ?? (keepPriority ? delivery.priority : undefined),
+  });
+  // Encoding them now throws in the handler, and keeps later changes of the values out.
+  const given = messageTexts(messages);
+  const texts = keepKey || keepPriority ? messageTexts(messages.map(kept)) : given;
+  if (texts.length > 0) lease.forwarded = { to, texts: [...(lease.forwarded?.texts ?? []), ...texts] };
+}
