@@ -620,7 +620,9 @@ def test_a_cancelled_job_keeps_its_key_until_its_work_has_ended(stage, kind):
     [running] = stage.publish(["hang" if kind == "typescript" else "offload"], ["cancelled"], is_kept=True, key="k")
     [waiting, _] = stage.publish(count=2, is_kept=True, key="k")
     [witness] = stage.publish(["heed"], ["cancelled"], is_kept=True)
-    stage.publish(["offload"] if kind == "asyncio" else ["sleep", 0], key="other")  # Its thread is none of the witness's.
+    stage.publish(
+        ["offload"] if kind == "asyncio" else ["sleep", 0], key="other"
+    )  # Its thread is none of the witness's.
     worker = stage.start(leaseMs=LEASE_MS, concurrency=5)
     worker.wait_for_starts(3)
 
