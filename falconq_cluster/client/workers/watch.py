@@ -85,8 +85,8 @@ class Watch:
         running = self._runner.running.copy()
         self._log_long(running, now)
         leftovers = self._runner.leftovers
-        for key, each in leftovers.copy().items():
-            if not any(isinstance(one, Future) and not one.done() for one in each.copy()):
+        for key, left in leftovers.copy().items():
+            if not any(isinstance(one, Future) and not one.done() for one in left.copy()):
                 del leftovers[key]
         due: list[Ended] = []
         if limit_s is not None and running:
