@@ -61,6 +61,7 @@ const steps = {
     report("told");
   },
   count(last, _, job) {
+    structuredClone({ ...job, signal: undefined }); // A handler may post its job to another thread.
     for (let number = job.progress ?? 0; number < last; number++) job.setProgress(number + 1);
   },
   oversize(_, __, job) {

@@ -15,12 +15,14 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases): J
     enumerable: true,
     configurable: true,
   }) as Job<T>;
-  job.setProgress = (value) => {
+  const setProgress: Job["setProgress"] = (value) => {
     leases.setProgress(lease, progressText(value));
     job.progress = value;
   };
-  job.forward = (to, messages, options) => addForward(delivery, lease, to, messages, options);
-  return job;
+  const forward: Job["forward"] = (to, messages, options) => addForward(delivery, lease, to, messages, options);
+  // These are not enumerable, because a job with a function could not be posted to another thread.
+  Object.defineProperty(job, "setProgress", { value: setProgress, writable: true });
+  return Object.defineProperty(job, "forward", { value: forward, writable: true });
 }
 
 /** Returns the JSON of each message. */
