@@ -136,6 +136,6 @@ class StepLookups:
         return self._lookups.follow(self._of_step(request, source.topic, job_id))
 
 
-def _rank_of_step(state: JobState) -> float:
+def _rank_of_step(state: JobState) -> int:
     """A step that no consumer was meant to run is no success either."""
     return rank_of(replace(state, is_abandoned=state.status == "skipped"))

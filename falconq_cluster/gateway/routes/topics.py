@@ -201,7 +201,8 @@ DELETE_OUTCOMES = HttpOperation(
     tag="Topics",
     role=Role.MANAGE,
     text="Their results go, and for jobs whose messages are gone all else too, so that their ids become unknown. Jobs "
-    "that have not ended keep their outcomes, and a dead job keeps its history while it has a dead letter.",
+    "that have not ended keep their outcomes, and a dead job keeps its history while its message or dead letter is "
+    "stored.",
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="The deletion has begun.", body=OutcomesDeletedAnswer),),
     problems=("topic_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),

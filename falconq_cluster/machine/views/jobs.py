@@ -347,7 +347,8 @@ class _Message:
         if consumer is None or at is None or self.only_for not in (0, keys.consumer_hash(name)):
             return False
         ends = (self._end_in(row) for row in self._ends.values()) if self._run is not None else ()
-        if any(0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))):
+        is_later = consumer.created_ms >= self.facts.published_ms  # Later times may follow a step back of the clock.
+        if is_later and any(0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))):
             return False  # It came too late to change what has become of the job.
         return was_owed(self._views.store.rows, self._topic, consumer, (at.partition, at.level, at.offset))
 
@@ -601,9 +602,9 @@ def _of_death(consumer: str, dead: DeadRow) -> JobState:
     )
 
 
-def rank_of(state: JobState) -> float:
+def rank_of(state: JobState) -> int:
     """The state with the lowest rank stands for several. A job that was abandoned is no success."""
-    return ORDER.index("acked") - 0.5 if state.is_abandoned else ORDER.index(state.status)
+    return 2 * ORDER.index("acked") - 1 if state.is_abandoned else 2 * ORDER.index(state.status)
 
 
 def _as_skipped(state: JobState) -> JobState:

@@ -223,6 +223,20 @@ def test_a_death_keeps_its_facts_if_the_consumer_skips_the_redrive():
     assert dead.started_ms
 
 
+def test_small_dead_letters_of_an_ordered_key_do_not_overtake_large_ones():
+    jobs = Jobs()
+    node, settings = jobs.node, ConsumerSettings(ordering=Ordering.KEY)
+    node.result(SetBatchingConsumer(0, "t", "c", settings, messages_per_key=50))
+    for number in range(30):
+        record = pack_record(b"%d" % number + b" " * (100_000 if number % 2 else 100), "k")
+        node.result(AppendManyKept(0, "t", [Part(0, 0, 1, record)], False, keeps_ms=[0]))
+    items = [SettleItem(SettleKind.REJECT, *each, bytes(16)) for each in jobs.pull(bytes_max=1 << 23)]
+    assert node.result(Settle(0, "t", "c", items)).ok_count == 30
+    for _ in range(10):
+        node.command(Expire([("t", "c")], []))
+    assert [int(each.message) for each in node.views.peek("t.dead", partition=0, offset=0, count=30)] == [*range(30)]
+
+
 def test_a_consumer_that_starts_after_a_job_does_not_change_its_outcome():
     jobs = Jobs(retention=Retention(ms=60_000))
     (job,) = jobs.publish(delay_ms=10)

@@ -543,11 +543,16 @@ def dead_letter(
     *,
     is_first_free: bool = False,
 ) -> None:
-    """Moves the message to the dead letters; if the entry has no room, marks it for a later one."""
+    """Moves the message to the dead letters; if the entry has no room, marks it for a later one.
+
+    The dead letters of an ordered consumer keep the order of their deaths, because a redrive repeats that.
+    """
+    first = consumer.in_flight.first_dead() if tx.keeps_facts and consumer.config.ordering else None
+    is_behind = first is not None and (first.partition, first.offset) != position
     leave_run(tx, topic, consumer, position)
     consumer.in_flight.put(*position, dead)
     held = consumer.in_flight.get(*position)
-    if held is not None and not dead_lettering.take(held, is_first_free=is_first_free):
+    if held is not None and (is_behind or not dead_lettering.take(held, is_first_free=is_first_free)):
         _wait_again(tx, topic, consumer, position, dead)
 
 
