@@ -348,7 +348,9 @@ class _Message:
             return False
         ends = (self._end_in(row) for row in self._ends.values()) if self._run is not None else ()
         is_later = consumer.created_ms >= self.facts.published_ms  # Later times may follow a step back of the clock.
-        if is_later and any(0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))):
+        if is_later and any(
+            0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))
+        ):
             return False  # It came too late to change what has become of the job.
         return was_owed(self._views.store.rows, self._topic, consumer, (at.partition, at.level, at.offset))
 
