@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import asdict
 
-from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Producer, PublishBatch
+from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Producer, PublishBatch, Unique
 from falconq_cluster.machine.format.records import iter_records
 
 
@@ -29,6 +29,7 @@ class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
     idempotency_key: str | None = None
     producer: Producer | None = None
     expected_last_offset: int | None = None
+    unique: Unique | None = None
     ignores_content: bool = False
 
 

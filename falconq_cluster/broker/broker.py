@@ -273,6 +273,11 @@ class Broker:
         """Returns a job with all its later steps, if need be after waiting for their end."""
         return await self._steps.look_up(request, check_topic)
 
+    async def unique_job(self, topic: str, unique_key: str, deadline_ms: int) -> MessageId:
+        """Returns the id of the latest job that any node has acknowledged for this key."""
+        await self.confirm_read(deadline_ms)
+        return self._messages.latest_of(topic, unique_key)
+
     async def change_message(self, request: ChangeRequest) -> JobLookup:
         """Updates a message that was never delivered; returns it as it is when the update is applied."""
         return await self._messages.change(request)

@@ -13,7 +13,15 @@ from dataclasses import dataclass, field
 from falconq_cluster.broker.topic_counts import TopicCounts, add_to, name_of
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import Appended, AppendedKeyed, AppendedMany, BatchPosition, Duplicate
+from falconq_cluster.machine.commands.append import (
+    Appended,
+    AppendedKeyed,
+    AppendedMany,
+    AppendedUnique,
+    BatchPosition,
+    Duplicate,
+    Uniqueness,
+)
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.commands.codec import OPERATION_BYTES_MAX, Result
 from falconq_cluster.machine.commands.deliver import Leased, Range, SettleItem, SettleKind
@@ -122,6 +130,7 @@ class BrokerMetrics:
     published_counts: dict[str, int] = field(default_factory=_no_messages)
     """Messages appended for clients of this node, by the name of their priority."""
     duplicate_count: int = 0
+    merged_count: int = 0
     """Publishes that repeated an earlier one."""
     delivered_counts: dict[str, int] = field(default_factory=_no_messages)
     """Messages delivered to clients of this node, by the name of their priority."""
@@ -175,7 +184,9 @@ class BrokerMetrics:
             if result.appended is None:
                 return
             result = result.appended
-        if isinstance(result, Appended):
+        if type(result) is AppendedUnique and result.uniqueness is not Uniqueness.CREATED:
+            self.merged_count += 1
+        elif isinstance(result, Appended):
             self.count_published(result.topic, [result], config_of(result.topic))
         elif isinstance(result, AppendedMany):
             self.count_published(result.topic, result.places, config_of(result.topic))

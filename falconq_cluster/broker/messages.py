@@ -24,7 +24,7 @@ from falconq_cluster.broker.jobs.reports import delayed_report, not_found, repor
 from falconq_cluster.broker.jobs.search import Search
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.broker.publish.partitioner import level_of
-from falconq_cluster.errors import FalconQError, detached
+from falconq_cluster.errors import FalconQError, detached, quoted
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.deliver import LeaseSettled, RetryJobs
 from falconq_cluster.machine.commands.edit import (
@@ -33,6 +33,7 @@ from falconq_cluster.machine.commands.edit import (
     EditOperation,
     MessageChanged,
 )
+from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
 
@@ -122,6 +123,16 @@ class Messages:
 
         async with self._advising(topic, message, deadline_ms):
             return await self._edit(topic, message, operation, cancelled, deadline_ms)
+
+    def latest_of(self, topic: str, unique_key: str) -> MessageId:
+        """Returns the id of the key's latest job in this node's state. Raises: topic_not_found, message_not_found."""
+        views = self._engine.views()
+        if (refused := misplaced(views.state, topic)) is not None:
+            raise FalconQError(refused.code, refused.detail)
+        known_topic(views, topic)
+        if (found := views.messages.latest_of(topic, unique_key)) is None:
+            raise FalconQError("message_not_found", f"topic {topic!r} knows no job with the key {quoted(unique_key)}")
+        return MessageId(*found)
 
     def delayed(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[JobLookup], bool]:
         """One page of the topic's delayed messages, and whether more follow. Raises: topic_not_found."""

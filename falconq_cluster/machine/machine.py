@@ -14,7 +14,14 @@ from typing import assert_never
 import msgspec
 
 from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
-from falconq_cluster.machine.commands.append import Append, AppendEach, AppendKeyed, AppendMany, ReleaseDelayed
+from falconq_cluster.machine.commands.append import (
+    Append,
+    AppendEach,
+    AppendKeyed,
+    AppendMany,
+    AppendUnique,
+    ReleaseDelayed,
+)
 from falconq_cluster.machine.commands.base import Done, Refused, Unsupported
 from falconq_cluster.machine.commands.capacity import WithinCapacity, limits_within
 from falconq_cluster.machine.commands.cluster import (
@@ -114,6 +121,7 @@ from falconq_cluster.machine.operations.sqs.moves import redrive_from_queue
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.operations.topics import delete_topic, set_topic
+from falconq_cluster.machine.operations.unique import append_unique
 from falconq_cluster.machine.rolling_hash import DIGEST_BYTES, hash_of_entry, hash_of_positions
 from falconq_cluster.machine.state.loading import read_state
 from falconq_cluster.machine.state.state import State
@@ -351,6 +359,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return pull(tx, operation)
         case QueueCommand():
             return manage_queue(tx, operation)
+        case AppendUnique():
+            return append_unique(tx, operation)
         case AppendMany():
             return append_many(tx, operation)
         case AckAndAppend():

@@ -279,6 +279,14 @@ class Transaction:
                 return key if found is None else max(key, found)
         return found
 
+    def last_key_of_ids(self, start: bytes, stop: bytes) -> bytes | None:
+        """A faster `last_key` for the positions of earlier entries' ids, which only edits and releases change."""
+        return self.last_key(start, stop) if self.edit_bytes else self.last_stored_key(start, stop)
+
+    def last_stored_key(self, start: bytes, stop: bytes) -> bytes | None:
+        """The same without the changes of this entry."""
+        return next(iter(self.reader.scan_keys(start, stop, reverse=True)), None)
+
     def delete(self, key: bytes) -> None:
         self.changes.append((key, None))
 

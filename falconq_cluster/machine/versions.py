@@ -128,6 +128,8 @@ JOB_FACTS_VERSION = 11
 """A job keeps its first id, and a kept one its key, tries and steps. It can have progress, and be cancelled running."""
 OUTCOME_ROOM_VERSION = 11
 """Outcomes and histories count toward all limits of bytes and can be deleted, and tombstones soon become gaps."""
+UNIQUE_JOBS_VERSION = 11
+"""A publish with a unique key keeps or replaces the job of that key which still waits."""
 READ_LETTERS_VERSION = 11
 """A dead letter can be redriven or deleted although a consumer of its topic has received it."""
 

@@ -66,6 +66,7 @@ class NodeMetrics:
         for priority, count in counted.delivered_counts.items():
             metrics.delivered(priority).inc(self._grown(f"delivered {priority}", count))
         metrics.duplicates.inc(self._grown("duplicates", counted.duplicate_count))
+        metrics.merged.inc(self._grown("merged", counted.merged_count))
         metrics.acked.inc(self._grown("acked", counted.acked_count))
         metrics.nacked.inc(self._grown("nacked", counted.nacked_count))
         metrics.rejected.inc(self._grown("rejected", counted.rejected_count))

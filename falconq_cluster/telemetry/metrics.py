@@ -118,6 +118,9 @@ class Metrics:
         self.duplicates = self._counter(
             "falconq_duplicate_publishes_total", "Publishes on this node that repeated an earlier one."
         )
+        self.merged = self._counter(
+            "falconq_merged_publishes_total", "Publishes on this node that kept or replaced the job of a unique key."
+        )
         self.delivered = self._by("priority", "falconq_delivered_messages_total", "Messages delivered by this node.")
         self.acked = self._counter("falconq_acked_messages_total", "Leased messages acknowledged through this node.")
         self.nacked = self._counter(

@@ -26,6 +26,7 @@ from falconq_cluster.machine.commands.append import (
     AppendEachKept,
     AppendMany,
     AppendManyKept,
+    AppendUnique,
     DedupeId,
     Part,
     ReleaseDelayed,
@@ -409,6 +410,9 @@ def _job_facts(machine: Machine) -> Iterator[AnyOperation]:
     yield SettleJobs(0, "facts", "c", [SettleItem(SettleKind.RELEASE, 0, 1, NONCE)], [b""], workers)
     step = AppendManyKept(0, "facts", parts, False, dedupe_id=DedupeId("step", 0, bytes(16)), keeps_ms=[0])
     yield ForwardJobs(0, "facts", "c", [(0, 4, NONCE)], step, workers)
+    for part in (Part(0, 0, 1, records("6")), Part(0, 0, 1, records("7"), delay_ms=10**10)):
+        head = 0, "facts", [part], False, (), DedupeId(f"unique-{part.delay_ms}", 0, bytes(16))
+        yield AppendUnique(*head, keeps_ms=[part.delay_ms], unique_key="u", replaces=True, replace_within_ms=1000)
     yield DeleteOutcomes(0, "facts")
     yield SetKeptSchedule(0, "facts", "nightly", *NIGHTLY, None, 5, keep_ms=60_000)
 

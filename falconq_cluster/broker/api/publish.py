@@ -13,7 +13,7 @@ from msgspec.structs import astuple
 
 from falconq_cluster.broker.api.token_quota import KeyName
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import key_in_batch
+from falconq_cluster.machine.commands.append import Uniqueness, key_in_batch
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, RecordError, pack_record
 
 Priority = str | int | None
@@ -25,6 +25,14 @@ class Producer(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     id: str
     sequence: int
+
+
+class Unique(msgspec.Struct, frozen=True, gc=False):
+    """These are the fields of `AppendUnique`."""
+
+    unique_key: str
+    replaces: bool
+    replace_within_ms: int
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -46,6 +54,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A producer deduplicates by sequence, and excludes an idempotency key."""
     expected_last_offset: int | None = None
     """The message is appended only if this is the last offset of `partition`, or -1 and the partition is empty."""
+    unique: Unique | None = None
     ignores_content: bool = False
     """Any message with the same idempotency key counts as a retry. Otherwise a different one is refused."""
 
@@ -155,6 +164,8 @@ class Published(msgspec.Struct, frozen=True, gc=False):
     """Whether an earlier publish appended the message."""
     level: int | None = None
     """The number of the priority."""
+    uniqueness: Uniqueness | None = None
+    """Only a message with a unique key has this, and it is alone in its range."""
 
 
 class PublishedRange(msgspec.Struct, frozen=True, gc=False):
@@ -169,7 +180,7 @@ class PublishedRange(msgspec.Struct, frozen=True, gc=False):
         count = len(self.indexes)
         if count == 1:
             return [self.first]
-        topic, partition, offset, priority, first_id, index, time_ms, due_ms, duplicate, level = astuple(self.first)
+        topic, partition, offset, priority, first_id, index, time_ms, due_ms, duplicate, level, _ = astuple(self.first)
         head, _, start = first_id.partition(".")
         offsets = [None] * count if offset is None else range(offset, offset + count)
         return [

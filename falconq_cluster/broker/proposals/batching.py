@@ -3,7 +3,7 @@
 Rules:
 - Single appends are merged only if they differ in nothing but their records and expire at the same time, so that one
   decision of the machine is right for each of them. So delayed ones are merged only far from their limits.
-- Deduplicated appends are never merged.
+- Deduplicated and unique appends are never merged.
 - Messages of one (topic, partition, level) keep the order of their submission.
 """
 
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.waiters import Waiter
-from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, AppendManyKept, Part
+from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, AppendManyKept, AppendUnique, Part
 from falconq_cluster.machine.commands.base import TopicRequest
 from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
 from falconq_cluster.machine.commands.codec import ClientOperation
@@ -134,7 +134,7 @@ def _single(operation: ClientOperation) -> Append | Part | None:
     """The message of an append that may be merged with its like: the append itself, or its only part."""
     if isinstance(operation, Append):
         return operation if operation.count == 1 and type(operation) is Append else None
-    if not isinstance(operation, AppendMany) or len(operation.parts) > 1:
+    if not isinstance(operation, AppendMany) or len(operation.parts) > 1 or type(operation) is AppendUnique:
         return None
     part = operation.parts[0]
     return part if part.count == 1 and not operation.expected and operation.dedupe_id is None else None

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 
 import msgspec
+from msgspec.structs import asdict, astuple
 
 from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Priority, PublishBatch
 from falconq_cluster.broker.limits import BrokerLimits
@@ -30,6 +31,7 @@ from falconq_cluster.machine.commands.append import (
     AppendKeyed,
     AppendMany,
     AppendManyKept,
+    AppendUnique,
     DedupeId,
     Part,
 )
@@ -205,7 +207,7 @@ class Plan:
 
     def _shape(self, options: Options) -> _Shape:
         timing = options.delay_ms, options.ttl_ms, options.due_ms, options.expires_ms
-        is_alone = options.producer is not None or options.expected_last_offset is not None
+        is_alone = (options.producer or options.unique) is not None or options.expected_last_offset is not None
         kind = timing, options.partition is None, options.idempotency_key is not None, is_alone, options.keep_outcome_ms
         shape = self._shapes.get(kind)
         if shape is None:
@@ -266,11 +268,14 @@ class Plan:
                 )
             return AppendEach(*fields, keys=keys, digests=digests, sizes=sizes, timing=shape.timing)
         expected = self._expected(indexes[:1])
-        needs_parts = bool(expected or shape.keep_ms) or shape.timing != _UNTIMED
+        unique = batch.options.get(indexes[0], NO_OPTIONS).unique
+        needs_parts = bool(expected or shape.keep_ms or unique) or shape.timing != _UNTIMED
         dedupe_id = self._dedupe_id(indexes[0], run.level, needs_digest=needs_parts)
         if needs_parts:
             parts = [Part(*part, *shape.timing)]
             append = AppendMany(NO_DEADLINE, batch.topic, parts, may_create, expected, dedupe_id, routed_by)
+            if unique is not None:
+                return AppendUnique(*astuple(append), keeps_ms=[shape.keep_ms], **asdict(unique))
             return _keeping(append, [shape.keep_ms]) if shape.keep_ms else append
         return Append(*fields) if dedupe_id is None else AppendDeduped(*fields, dedupe_id=dedupe_id)
 
@@ -332,7 +337,7 @@ class Plan:
 
 
 def _keeping(append: AppendMany, keeps_ms: list[int]) -> AppendManyKept:
-    return AppendManyKept(*msgspec.structs.astuple(append), keeps_ms=keeps_ms)
+    return AppendManyKept(*astuple(append), keeps_ms=keeps_ms)
 
 
 def _names_partitions(batch: PublishBatch) -> bool:

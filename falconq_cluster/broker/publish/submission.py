@@ -16,7 +16,14 @@ from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, err
 from falconq_cluster.broker.publish.planner import Plan, Planned, Planner
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError, detached
-from falconq_cluster.machine.commands.append import Appended, AppendedKeyed, AppendedMany, AppendMany, Duplicate
+from falconq_cluster.machine.commands.append import (
+    Appended,
+    AppendedKeyed,
+    AppendedMany,
+    AppendedUnique,
+    AppendMany,
+    Duplicate,
+)
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
 from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
@@ -28,6 +35,8 @@ OPERATION_WORK = 20
 """An operation costs as much as this many messages."""
 OUTSTANDING_MAX = 1_000
 """A batch has at most this many operations without an outcome. Applying them at once takes about 10 ms."""
+
+_APPENDED = Appended, AppendedMany
 
 Done = Callable[[PublishResult | FalconQError], None]
 """The callback of a publish. An error instead of a result applies to all messages."""
@@ -172,7 +181,7 @@ class Submission:
 
     def _record(self, result: Result | FalconQError, log_index: int, indexes: Sequence[int]) -> None:
         """Adds the outcome of the messages of one operation to the batch's result."""
-        if type(result) is Appended or isinstance(result, AppendedMany):
+        if isinstance(result, _APPENDED):
             self._add_ranges(result, log_index, indexes)
         elif isinstance(result, AppendedKeyed):
             others = result.others
@@ -196,7 +205,9 @@ class Submission:
     ) -> None:
         """`first_index` is the first part of the ids if an earlier publish has appended the messages."""
         id_index = first_index or log_index + self._engine.views().state.imports.id_shift
-        start = 0
+        index, uniqueness, start = min(log_index, id_index), None, 0
+        if type(appended) is AppendedUnique:
+            id_index, index, uniqueness = appended.id_index, log_index, appended.uniqueness
         for part in appended.places if isinstance(appended, AppendedMany) else (appended,):
             first = Published(
                 appended.topic,
@@ -204,11 +215,12 @@ class Submission:
                 None if part.due_ms else part.base_offset,
                 self._plan.config.levels[part.level],
                 f"{id_index}.{appended.first_id + start}",
-                min(log_index, id_index),
+                index,
                 appended.timestamp_ms,
                 part.due_ms or None,
                 first_index > 0,
                 part.level,
+                uniqueness,
             )
             self._result.ranges.append(PublishedRange(first, indexes[start : start + part.count]))
             start += part.count

@@ -8,24 +8,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
-from falconq_cluster.broker.api.publish import Options, Producer, PublishBatch
+from falconq_cluster.broker.api.publish import Options, Producer, PublishBatch, Unique
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import IDEMPOTENCY_KEY, NAME_SCHEMA, NUMBER_MAX, PARTITION_MAX, Text, describe
 from falconq_cluster.gateway.parsing.bodies import decode_struct, decode_whole_floats, too_deep
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.raw import read_times
+from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
 from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
-from falconq_cluster.machine.format.records import JOB_ID
+from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, read_headers, write_headers
 from falconq_cluster.machine.format.sqs_messages import SYSTEM_HEADERS
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 
 PARTITION_KEY_CHARS_MAX = 256
-_BROKER_HEADERS = SYSTEM_HEADERS | {JOB_ID}
+_BROKER_HEADERS = SYSTEM_HEADERS | {JOB_ID, UNIQUE_KEY}
+REPLACE_WITHIN_MS = 3_600_000
 HEADER_COUNT_MAX = 64
 HEADER_NAME_CHARS_MAX = 128
 HEADER_VALUE_CHARS_MAX = 4096
@@ -122,10 +124,24 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
             "at most `keep_outcome_ms_max`."
         ),
     ] = None
+    unique_key: Annotated[
+        Annotated[str, msgspec.Meta(min_length=1, max_length=UNIQUE_KEY_CHARS_MAX)] | None,
+        describe("While a job with this key waits for its first delivery, no second one is created."),
+    ] = None
+    if_waiting: Annotated[
+        Literal["keep", "replace"] | None,
+        describe("Whether the waiting job of `uniqueKey` stays as it is, which is the default, or gets this content."),
+    ] = None
+    replace_within_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)] | None,
+        describe("A job that was created this long ago is not replaced, and another is created; default: one hour."),
+    ] = None
 
 
 _FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)
-_INTEGER_FIELDS = frozenset(("priority", "partitionID", "delayMs", "ttlMs", "expectedLastOffset", "keepOutcomeMs"))
+_INTEGER_FIELDS = frozenset(
+    ("priority", "partitionID", "delayMs", "ttlMs", "expectedLastOffset", "keepOutcomeMs", "replaceWithinMs")
+)
 _publish_decoder = msgspec.json.Decoder(PublishBody)
 _name_decoder = msgspec.json.Decoder(str)
 _fields_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -177,7 +193,11 @@ def read_message(
     body = read_publish(data, depth_max=depth_max)
     options = read_options(body, batch, key=key, allows_two_partitions=allows_two_partitions)
     headers = bytes(body.headers) if body.headers else None
-    batch.add(bytes(body.message), body.priority, body.partition_key, None if headers == b"null" else headers, options)
+    if headers == b"null":
+        headers = None
+    if body.unique_key is not None:
+        headers = write_headers(read_headers(headers) | {UNIQUE_KEY: body.unique_key})
+    batch.add(bytes(body.message), body.priority, body.partition_key, headers, options)
 
 
 def read_options(
@@ -203,8 +223,9 @@ def read_options(
         raise bad_field("producer", text)
     if producer is not None and (key or batch.idempotency_key):
         raise bad_field("producer", "the request has both an 'Idempotency-Key' and a 'producer'; give one of them")
+    unique = _read_unique(body, batch) if body.unique_key or body.if_waiting or body.replace_within_ms else None
     if body.partition is None and not (
-        key or producer or body.delay_ms or body.ttl_ms or due_ms or expires_ms or body.keep_outcome_ms
+        unique or key or producer or body.delay_ms or body.ttl_ms or due_ms or expires_ms or body.keep_outcome_ms
     ):
         return None
     return Options(
@@ -217,7 +238,21 @@ def read_options(
         idempotency_key=key,
         producer=producer,
         expected_last_offset=body.expected_last_offset,
+        unique=unique,
     )
+
+
+def _read_unique(body: PublishBody, batch: PublishBatch) -> Unique:
+    if body.replace_within_ms and body.if_waiting != "replace":
+        raise bad_field("replaceWithinMs", "'replaceWithinMs' applies only if 'ifWaiting' is \"replace\"; add that")
+    if body.unique_key is None:
+        raise bad_field("ifWaiting", "'ifWaiting' applies to the job of a 'uniqueKey'; add that")
+    if batch.is_atomic:
+        text = "an atomic batch or a forward can't have a 'uniqueKey'; publish that message by itself"
+        raise bad_field("uniqueKey", text)
+    if body.expected_last_offset is not None:
+        raise bad_field("uniqueKey", "fields 'uniqueKey' and 'expectedLastOffset' exclude each other; send one of them")
+    return Unique(body.unique_key, body.if_waiting == "replace", body.replace_within_ms or REPLACE_WITHIN_MS)
 
 
 def read_publish(data: bytes, *, depth_max: int) -> PublishBody:

@@ -9,6 +9,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal
 
 import msgspec
 
@@ -17,6 +18,7 @@ from falconq_cluster.broker.api.publish import Published, PublishedRange
 from falconq_cluster.broker.api.response import NO_HEADERS, Response
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.rendering.shapes import COMMITTED, BatchResultsAnswer, Problem, PublishAnswer, RangeAnswer
+from falconq_cluster.machine.commands.append import Uniqueness
 from falconq_cluster.times import rfc3339
 
 REPLAYED = {"Idempotency-Replayed": "true"}
@@ -27,6 +29,14 @@ _encoder = msgspec.json.Encoder()
 def encode(response: object) -> bytes:
     """The response as JSON with a line break, so that terminals show the next prompt on a line of its own."""
     return _encoder.encode(response) + b"\n"
+
+
+_UNIQUE: dict[Uniqueness | None, Literal["created", "kept", "replaced"] | msgspec.UnsetType] = {
+    None: msgspec.UNSET,
+    Uniqueness.CREATED: "created",
+    Uniqueness.KEPT: "kept",
+    Uniqueness.REPLACED: "replaced",
+}
 
 
 def published_response(published: Published) -> Response:
@@ -40,7 +50,7 @@ def created_response(published: Published) -> Response:
     headers = dict(REPLAYED) if published.duplicate else {}
     if published.id is not None:
         headers["Location"] = f"/v1/topics/{published.topic}/messages/{published.id}"
-    status = 200 if published.duplicate else 201
+    status = 200 if published.duplicate or published.uniqueness not in (None, Uniqueness.CREATED) else 201
     body = encode(_published(published))
     return Response(body, status=status, index=published.index, headers=headers, about=published)
 
@@ -77,6 +87,7 @@ def _published(published: Published) -> PublishAnswer:
         None if published.timestamp_ms is None else rfc3339(published.timestamp_ms),
         published.duplicate,
         None if published.due_ms is None else rfc3339(published.due_ms),
+        _UNIQUE[published.uniqueness],
     )
 
 

@@ -7,7 +7,7 @@ For all of them:
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -46,6 +46,10 @@ class PublishAnswer(msgspec.Struct, frozen=True, rename="camel"):
         str | None,
         describe("When it enters its level and gets its offset; null if it was not delayed.", format="date-time"),
     ]
+    unique: Annotated[
+        Literal["created", "kept", "replaced"] | msgspec.UnsetType,
+        describe("What a publish with a `uniqueKey` has done. Unless it is `created`, `id` is an earlier job's."),
+    ] = msgspec.UNSET
 
 
 class MessageAnswer(msgspec.Struct, frozen=True, rename="camel"):

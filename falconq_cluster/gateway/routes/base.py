@@ -19,7 +19,7 @@ import msgspec
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError, bad_field
-from falconq_cluster.gateway.declarations import CONSISTENCY, LINEARIZABLE, MIN_INDEX, SHARD
+from falconq_cluster.gateway.declarations import CONSISTENCY, LINEARIZABLE, MIN_INDEX, SHARD, Parameter
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.limits import GatewayLimits
@@ -141,9 +141,10 @@ def prefers(request: Request, preference: str) -> bool:
     return any(each.partition(";")[0] == preference for each in preferences)
 
 
-def next_page(request: Request, limit: int, after: str | None) -> dict[str, str]:
-    """Returns the `Link` header for the page after this value, or no header if `after` is None."""
-    return {} if after is None else link_to(request, {"max": limit, "after": after})
+def next_page(request: Request, limit: int, after: str | None, *filters: Parameter) -> dict[str, str]:
+    """Returns the `Link` header for the next page with the same filters, or no header if `after` is None."""
+    kept = {each.name: text for each in filters if (text := request.parameters.text(each)) is not None}
+    return {} if after is None else link_to(request, {**kept, "max": limit, "after": after})
 
 
 def link_to(request: Request, parameters: Mapping[str, int | str]) -> dict[str, str]:

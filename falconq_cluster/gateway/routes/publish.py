@@ -156,7 +156,7 @@ PUBLISH = HttpOperation(
             headers=("Location",),
         ),
         HttpReply(
-            text="This is a retry: an earlier publish appended the message.",
+            text="This is a retry, or the waiting job of the `uniqueKey` was kept or replaced.",
             body=PublishAnswer,
             headers=("Idempotency-Replayed", "Location"),
         ),

@@ -224,7 +224,7 @@ class BatchRoutes(Routes):
         if (
             prefers(request, "return=minimal")
             and not result.errors
-            and not any(each.duplicate or each.due_ms for each in firsts)
+            and not any(each.duplicate or each.due_ms or each.uniqueness for each in firsts)
         ):
             return Response(answers.encode_ranges(result.ranges), index=index, headers=MINIMAL, about=about)
         results = result.each()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import ClassVar
 
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refused, TopicRequest
-from falconq_cluster.machine.versions import APPEND_EACH_VERSION, JOBS_VERSION
+from falconq_cluster.machine.versions import APPEND_EACH_VERSION, JOBS_VERSION, UNIQUE_JOBS_VERSION
 
 DEDUPE_KEYS_MAX = 4
 """Keys that one deduplicated append writes beside its messages: its own row, the one that it replaces, and two of a
@@ -16,6 +17,9 @@ DROPPED_MAX = 4
 """Generations that are over and that an append with many keys drops to make room."""
 KEYED_COUNT_MAX = 256
 """Messages of one append with many keys: each writes one to the store."""
+UNIQUE_KEY_CHARS_MAX = 256
+_UNIQUE_KEYS = 24
+"""A replacement writes the keys of an edit, the row of its key, two timers, and the pages of a kept outcome."""
 _DEDUPE_BYTES = 128
 """Remembered of a deduplicated append, beside its name."""
 _PART_BYTES = 64
@@ -164,7 +168,7 @@ class Duplicate(msgspec.Struct, frozen=True, tag=True):
     """The append repeats one that was applied before; nothing was changed."""
 
     topic: str
-    first: Appended | AppendedMany | None
+    first: Appended | AppendedUnique | AppendedMany | None
     """Result of the first append; None when only a later sequence of the producer is remembered."""
     first_index: int
     """Log index at which it was appended; 0 when `first` is None."""
@@ -235,6 +239,39 @@ class AppendManyKept(AppendMany, frozen=True, kw_only=True, tag=152):
     def keys_written(self, partitions: int) -> KeysWritten:
         pages = sum(_page_keys(part.count) for part, keep_ms in zip(self.parts, self.keeps_ms, strict=False) if keep_ms)
         return KeysWritten(AppendMany.keys_written(self, partitions).own + pages)
+
+
+class AppendUnique(AppendManyKept, frozen=True, kw_only=True, tag=187):
+    """Append one message, unless a job with its unique key still waits."""
+
+    since: ClassVar[int] = UNIQUE_JOBS_VERSION
+    unique_key: str
+    replaces: bool
+    """Whether the message takes the place of a waiting job's. Otherwise that job is kept as it is."""
+    replace_within_ms: int
+    """A job that was created this long ago is no longer replaced."""
+
+    def size_bytes(self) -> int:
+        return AppendMany.size_bytes(self) + 8 * len(self.unique_key) + _PART_BYTES
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        return KeysWritten(AppendMany.keys_written(self, partitions).own + _UNIQUE_KEYS)
+
+
+class Uniqueness(IntEnum):
+    """What a publish with a unique key has done."""
+
+    CREATED = 1
+    KEPT = 2
+    REPLACED = 3
+
+
+class AppendedUnique(Appended, frozen=True, kw_only=True, tag=True):
+    """The job of the unique key is at this position."""
+
+    uniqueness: Uniqueness
+    id_index: int
+    """The first part of the job's id."""
 
 
 class BatchPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):

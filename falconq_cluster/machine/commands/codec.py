@@ -23,9 +23,11 @@ from falconq_cluster.machine.commands.append import (
     Appended,
     AppendedKeyed,
     AppendedMany,
+    AppendedUnique,
     AppendKeyed,
     AppendMany,
     AppendManyKept,
+    AppendUnique,
     Duplicate,
     ReleaseDelayed,
 )
@@ -102,6 +104,7 @@ ClientOperation = (
     | AppendEachKept
     | AppendMany
     | AppendManyKept
+    | AppendUnique
     | EditOperation
     | Pull
     | PullExisting
@@ -176,6 +179,7 @@ class Header(msgspec.Struct, frozen=True):
 Result = (
     Refused
     | Appended
+    | AppendedUnique
     | AppendedMany
     | AppendedKeyed
     | Duplicate

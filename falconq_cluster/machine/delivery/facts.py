@@ -19,6 +19,7 @@ from falconq_cluster.machine.format.job_rows import (
     PAGE_SIZE,
     FactsRow,
     JobRun,
+    JobsRow,
     NotesRow,
     Steps,
     TriesRow,
@@ -31,6 +32,7 @@ from falconq_cluster.machine.transaction import Transaction
 Messages = tuple[int, int, int]
 """A partition, an offset and a count."""
 NO_NOTES = NotesRow()
+_OF_CONSUMERS = keys.JOB_ENDS, keys.JOB_TRIES
 
 
 def note_published(
@@ -47,6 +49,30 @@ def note_published(
                 facts.keys.append((number % PAGE_SIZE, key))
         if job_id:
             facts.job_ids.append((first % PAGE_SIZE, job_id))
+
+
+def note_content(
+    tx: Transaction, topic: TopicState, job: tuple[int, int], published_ms: int, key: bytes | None
+) -> None:
+    """Records the key of a unique job whose content was replaced, or whose outcome is kept from now on."""
+    facts, member = _facts(tx, topic, job[0], job[1] >> PAGE_BITS), job[1] % PAGE_SIZE
+    facts.published_ms = facts.published_ms or max(published_ms, 1)
+    facts.keys = [each for each in facts.keys if each[0] != member] + ([] if key is None else [(member, key)])
+
+
+def has_been_tried(tx: Transaction, topic: TopicState, log_index: int, number: int) -> bool:
+    """Whether an earlier entry has delivered this kept job to any consumer."""
+    pages = keys.job_range(keys.JOB_TRIES, topic.number, log_index, number >> PAGE_BITS)
+    found = tx.reader.scan_keys(*pages) if topic.outcomes.message_count else ()
+    return any(tx.job_pages.read(key, TriesRow).of(number) for key in found)
+
+
+def is_being_forgotten(tx: Transaction, topic: TopicState, log_index: int, number: int) -> bool:
+    """Whether the page of this id is deleted, and some of its ends or tries may not be yet."""
+    page = topic.number, log_index, number >> PAGE_BITS
+    if tx.job_pages.read(keys.job_key(keys.JOBS, *page), JobsRow).runs:
+        return False
+    return any(next(iter(tx.reader.scan_keys(*keys.job_range(each, *page))), None) for each in _OF_CONSUMERS)
 
 
 def note_try(

@@ -54,6 +54,18 @@ def keep_outcomes(tx: Transaction, topic: TopicState, run: JobRun) -> None:
     tx.count_outcomes(topic, run.count, run.count * OUTCOME_BYTES)
 
 
+def keep_longer(tx: Transaction, topic: TopicState, wanted: JobRun) -> bool:
+    """Keeps the outcome of an earlier entry's message for at least `wanted.keep_ms`. Returns whether it is kept."""
+    runs = _runs_of_ids(tx, topic, wanted.log_index, wanted.number, 1)
+    if not runs and wanted.keep_ms:
+        keep_outcomes(tx, topic, wanted)
+    for run in (each for each in runs if each.keep_ms < wanted.keep_ms):
+        _take_positions(tx, topic, run)
+        run.keep_ms = wanted.keep_ms
+        _add_positions(tx, topic, run)
+    return bool(runs or wanted.keep_ms)
+
+
 def note_moved(tx: Transaction, topic: TopicState, first_id: tuple[int, int], to: BatchPosition) -> None:
     """Follows messages that have entered a level when they were due, or that an edit has moved or delayed."""
     for run in _runs_of_ids(tx, topic, *first_id, to.count):

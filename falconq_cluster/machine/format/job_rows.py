@@ -21,6 +21,8 @@ OUTCOME_BYTES = 64
 """This much counts toward limits for each message whose outcome is kept, and again for each result."""
 HISTORY_BYTES = 160
 """This much counts for a `DeadRow` and its timer, beside its texts."""
+UNIQUE_BYTES = 96
+"""This much counts for a `UniqueRow` and its timer, beside their keys."""
 NO_RESULT = b"\0"
 """This begins a stored result that is a sentence about why there is none. No JSON begins with it."""
 
@@ -254,6 +256,25 @@ def page_size(_key: bytes, value: bytes) -> int:
 def within_page(_key: bytes, _value: bytes) -> int:
     """The size of a page of jobs stands for this pair too."""
     return 0
+
+
+class UniqueRow(Row, frozen=True):
+    """The latest job of a unique key."""
+
+    log_index: int
+    number: int
+    partition: int
+    offset: int
+    """Where its last publish has put it, or -1 for a delay. An edit or its due time may have moved it since."""
+    published_ms: LogTimeMs
+    first_ms: ElapsedMs
+    """These are the times at which it was created."""
+    check_ms: ElapsedMsOrZero = 0
+    """The time of its timer."""
+
+
+def unique_size(key: bytes, _value: bytes) -> int:
+    return UNIQUE_BYTES + 2 * len(key)
 
 
 def result_size(_key: bytes, value: bytes) -> int:

@@ -190,6 +190,9 @@ JOB_TRIES = _table(
 JOB_NOTES = _table(
     0x4C, "notes of a job", Owner.TOPIC, "index:Q number:I consumer", job_rows.NotesRow, since=11, room=Room.OUTCOMES
 )
+UNIQUE = _table(
+    0x4D, "unique key", Owner.TOPIC, "key", job_rows.UniqueRow, since=11, room=Room.OUTCOMES, size=job_rows.unique_size
+)
 SCHEDULE = _table(0x50, "schedule", Owner.TOPIC, "name", rows.ScheduleRow, since=9, room=Room.OVERHEAD)
 SCHEDULE_MESSAGE = _table(0x51, "message of a schedule", Owner.TOPIC, "name", since=9, room=Room.OVERHEAD)
 DEDUPE = _table(
@@ -324,6 +327,8 @@ class KeptKind(IntEnum):
     RESULT = 1
     DEAD_JOB = 2
     PAGE = 3
+    UNIQUE_KEY = 4
+    """The timer has the key in place of a consumer."""
 
 
 class Kept(NamedTuple):
@@ -557,6 +562,10 @@ def read_job_consumer(key: bytes) -> str:
 
 def job_positions_key(topic: int, partition: int, page: int) -> bytes:
     return JOB_POSITIONS + _JOB_POSITIONS.pack(topic, partition, page)
+
+
+def unique_key(topic: int, key: str) -> bytes:
+    return topic_range(UNIQUE, topic)[0] + key.encode()
 
 
 def kept_key(topic: int, kept: Kept) -> bytes:

@@ -29,6 +29,8 @@ NO_KEY = 0xFFFF
 NO_HEADERS = 0xFFFFFFFF
 BINARY = b"\0"
 """Precedes the bytes of a binary message; no JSON begins with it."""
+UNIQUE_KEY = "falconq-unique-key"
+"""This header has the `uniqueKey` of the message's publish. Only the gateway sets it."""
 JOB_ID = "falconq-job-id"
 """In this header, a dead letter or a redriven message has the id of its publish. No publisher can set it."""
 

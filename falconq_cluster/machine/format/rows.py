@@ -747,7 +747,7 @@ class DedupeRow(Row, frozen=True):
     first_id: int
     places: bytes = b""
     """For an AppendMany with several parts: msgpack of their positions. The fields above then describe the first
-    part."""
+    part. For an AppendUnique: msgpack of its `Uniqueness`."""
     due_ms: LogTimeMs = 0
     """Due time of delayed messages; `base_offset` is -1 then."""
     until_ms: ElapsedMsOrZero = 0

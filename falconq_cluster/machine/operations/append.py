@@ -178,19 +178,9 @@ def append_many(
     `is_new`: the caller knows that it is no repeat, so a result that is remembered for its key gives way.
     """
     topic = tx.state.topics.get(operation.topic)
-    if tx.is_expired(operation.not_after_ms):
-        return _expired(tx, operation.not_after_ms)
     if operation.dedupe_id and (due_ms := fifo_due_ms(tx, topic, (operation.dedupe_id.name,))) is not None:
         operation = replace(operation, parts=[replace(part, delay_ms=0, due_ms=due_ms) for part in operation.parts])
-    keeps_ms = operation.keeps_ms if isinstance(operation, AppendManyKept) else [0] * len(operation.parts)
-    answer = (
-        _refusal(tx, operation, topic)
-        or _refusal_of_parts(tx, operation, topic)
-        or _refusal_of_keeps(keeps_ms, len(operation.parts))
-        or _first_result(tx, operation, topic, is_new=is_new)
-        or refusal_of_delays(tx, operation.parts, topic)
-        or _refusal_of_expectation(operation, topic)
-    )
+    keeps_ms, answer = _keeps_ms(operation), refusal_of_many(tx, operation, topic, is_new=is_new)
     if answer is None and topic is not None and _has_size_limit(topic):
         kept_count = sum(part.count for part, keep_ms in zip(operation.parts, keeps_ms, strict=True) if keep_ms)
         answer = refusal_of_full(tx, topic, operation.parts, kept_count)
@@ -208,6 +198,26 @@ def append_many(
     if operation.dedupe_id is not None:
         remember(tx, operation, operation.dedupe_id, topic, appended)
     return appended
+
+
+def refusal_of_many(
+    tx: Transaction, operation: AppendMany, topic: TopicState | None, *, is_new: bool = False
+) -> Duplicate | Refused | None:
+    """Returns the result of an append that is a repeat, or is refused for any reason but a full topic."""
+    if tx.is_expired(operation.not_after_ms):
+        return _expired(tx, operation.not_after_ms)
+    return (
+        _refusal(tx, operation, topic)
+        or _refusal_of_parts(tx, operation, topic)
+        or _refusal_of_keeps(_keeps_ms(operation), len(operation.parts))
+        or _first_result(tx, operation, topic, is_new=is_new)
+        or refusal_of_delays(tx, operation.parts, topic)
+        or _refusal_of_expectation(operation, topic)
+    )
+
+
+def _keeps_ms(operation: AppendMany) -> list[int]:
+    return operation.keeps_ms if isinstance(operation, AppendManyKept) else [0] * len(operation.parts)
 
 
 def _first_result(

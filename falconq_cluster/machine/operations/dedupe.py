@@ -23,10 +23,12 @@ from falconq_cluster.machine.commands.append import (
     Append,
     Appended,
     AppendedMany,
+    AppendedUnique,
     AppendMany,
     BatchPosition,
     DedupeId,
     Duplicate,
+    Uniqueness,
 )
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.events import KeysExpired
@@ -46,6 +48,9 @@ DIGEST_BYTES = 16
 KEY_REUSED = "key_reused"
 """Refusal of an append whose key was used for another one."""
 _DEFAULTS = TopicConfig()
+_places_decoder: msgspec.msgpack.Decoder[list[BatchPosition] | Uniqueness] = msgspec.msgpack.Decoder(
+    list[BatchPosition] | Uniqueness
+)
 _EMPTY_HASH = blake2b(digest_size=DIGEST_BYTES)
 
 
@@ -111,17 +116,19 @@ def remember(
     if known is not None:
         # The topic's window may be shorter now than the producer was promised at its last append.
         until_ms = max(until_ms, known.row.until_ms)
+    unique = appended if isinstance(appended, AppendedUnique) else None
+    places = positions if unique is None else unique.uniqueness
     row = DedupeRow(
-        made_ms=tx.log_time_ms,
+        made_ms=appended.timestamp_ms,
         sequence=dedupe_id.sequence,
-        log_index=tx.id_index,
+        log_index=tx.id_index if unique is None else unique.id_index,
         digest=_digest(operation, dedupe_id),
         partition=first.partition,
         level=first.level,
         base_offset=first.base_offset,
         count=first.count,
         first_id=appended.first_id,
-        places=msgspec.msgpack.encode(positions) if positions else b"",
+        places=msgspec.msgpack.encode(places) if places else b"",
         due_ms=first.due_ms,
         until_ms=until_ms,
     )
@@ -245,9 +252,9 @@ def _repeated(operation: Append | AppendMany, dedupe_id: DedupeId, row: DedupeRo
             f"{what} {dedupe_id.name!r} was used for another message, with the id {row.log_index}.{row.first_id}, in "
             f"partition {row.partition}; give each message a unique one",
         )
-    if row.places:
-        positions = msgspec.msgpack.decode(row.places, type=list[BatchPosition])
-        many = AppendedMany(operation.topic, positions, row.first_id, row.made_ms)
+    places = _places_decoder.decode(row.places) if row.places else None
+    if isinstance(places, list):
+        many = AppendedMany(operation.topic, places, row.first_id, row.made_ms)
         return Duplicate(operation.topic, many, row.log_index)
     first = Appended(
         topic=operation.topic,
@@ -259,6 +266,8 @@ def _repeated(operation: Append | AppendMany, dedupe_id: DedupeId, row: DedupeRo
         timestamp_ms=row.made_ms,
         due_ms=row.due_ms,
     )
+    if places is not None:
+        first = AppendedUnique(*msgspec.structs.astuple(first), uniqueness=places, id_index=row.log_index)
     return Duplicate(operation.topic, first, row.log_index)
 
 

@@ -9,7 +9,6 @@ Rules:
 
 from __future__ import annotations
 
-import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.append import BatchPosition, Part
@@ -37,20 +36,19 @@ from falconq_cluster.machine.operations.delayed.waiting import (
 )
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.operations.retention import note_expiring
-from falconq_cluster.machine.operations.splitting import Piece, find_placed, note_edit, store_piece, take_apart
+from falconq_cluster.machine.operations.splitting import (
+    Piece,
+    StoredMessage,
+    find_placed,
+    note_edit,
+    store_piece,
+    stored_at,
+    take_apart,
+)
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION, READ_LETTERS_VERSION, SINGLE_REDRIVE_VERSION
-
-
-class StoredMessage(msgspec.Struct, frozen=True, gc=False):
-    """The position of a message in its level."""
-
-    partition: PartitionState
-    level: int
-    batch: RecordBatch
-    offset: int
 
 
 def find_stored(tx: Transaction, topic: TopicState, operation: EditOperation) -> StoredMessage | Refused:
@@ -81,15 +79,6 @@ def not_found(operation: EditOperation, why: str = "it never existed, or is no l
     """The refusal for a missing message, with the reason."""
     message_id = f"{operation.log_index}.{operation.number}"
     return Refused("message_not_found", f"topic {operation.topic!r} has no message {message_id}: {why}")
-
-
-def stored_at(tx: Transaction, partition: PartitionState, offset: int) -> StoredMessage | None:
-    """The retained message at the offset; None if there is none."""
-    for number, level in enumerate(partition.levels):
-        batch = None if level.is_trimmed(offset) else level.batch_holding(tx.reader, offset)
-        if batch is not None and not batch.is_gap:
-            return StoredMessage(partition, number, batch, offset)
-    return None
 
 
 def ordinal_of(tx: Transaction, found: StoredMessage) -> int:
@@ -157,7 +146,7 @@ def cancel_message(tx: Transaction, operation: CancelMessage) -> Done | Refused:
     topic = tx.state.topics[operation.topic]
     waiting = find_waiting(tx.last_key, topic, operation.log_index, operation.number)
     if waiting is not None:
-        if (refusal := _no_room(tx, len(_row(tx, waiting).records))) is not None:
+        if (refusal := no_room_to_edit(tx, len(_row(tx, waiting).records))) is not None:
             return refusal
         take_out(tx, topic, waiting, operation.number)
     else:
@@ -202,7 +191,7 @@ def _refusal_of_change(tx: Transaction, operation: ChangeMessage) -> Refused | N
     return None
 
 
-def _no_room(tx: Transaction, size: int) -> Refused | None:
+def no_room_to_edit(tx: Transaction, size: int) -> Refused | None:
     """Why the entry can't rewrite this many more bytes; its first batch may have any size (P12)."""
     if tx.edit_bytes and tx.edit_bytes + size > tx.limits.edit_bytes_max:
         return Refused("overloaded", "too many messages of large batches are being changed; retry a little later")
@@ -237,7 +226,7 @@ def _change_delayed(
         # It is already due and keeps its position among the due messages.
         due_ms = waiting.due_ms
     if (level, due_ms) != (row.level, waiting.due_ms):
-        refusal = _no_room(tx, len(row.records))
+        refusal = no_room_to_edit(tx, len(row.records))
         if refusal is not None:
             return refusal
         own = replace(take_out(tx, topic, waiting, operation.number), level=level)
@@ -285,7 +274,27 @@ def take_stored(
         # Any consumer, also one that was just deleted, may have received it.
         is_read = bool(topic.consumers) or any(isinstance(event, ConsumerUnlinked) for event in tx.events)
         where = found.partition, found.level, found.batch, found.offset
-        return _no_room(tx, found.batch.size) or take_from_level(tx, topic, *where, is_read=is_read)
+        return no_room_to_edit(tx, found.batch.size) or take_from_level(tx, topic, *where, is_read=is_read)
+    if isinstance(blocked := blocked_consumers(tx, topic, found), Refused):
+        return blocked
+    if len(blocked) > tx.blocked_left:
+        text = f"for {len(blocked)} consumers the message is blocked by others of its key or partition"
+        return Refused("overloaded", f"{text}; retry when fewer consumers are blocked")
+    refusal = no_room_to_edit(tx, found.batch.size)
+    if refusal is None and is_stored_again and topic.quotas.stored_bytes:
+        refusal = refusal_of_moved(tx, topic, _size_of(tx, found))  # The tombstone keeps the old size.
+    if refusal is not None:
+        return refusal
+    tx.blocked_left -= len(blocked)
+    for consumer in sorted(blocked, key=lambda consumer: consumer.number):
+        held = consumer.in_flight.get(found.partition.number, found.offset)
+        assert held is not None
+        drop_in_flight(tx, topic, consumer, held)
+    return take_from_level(tx, topic, found.partition, found.level, found.batch, found.offset)
+
+
+def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) -> list[ConsumerState] | Refused:
+    """Returns the consumers that hold the message back for its order, or a refusal if one may have received it."""
     position = found.partition.number, found.level, found.offset
     # The others skip a message for one consumer at once, which must not keep it from being cancelled.
     receivers = [each for each in topic.consumers.values() if not found.batch.is_skipped_by(each.name, tx.log_time_ms)]
@@ -297,20 +306,7 @@ def take_stored(
     if any(isinstance(event, ConsumerUnlinked) and event.topic == topic.name for event in tx.events):
         # A message that this entry delivered to it is read only after the entry is applied.
         return Refused("overloaded", "a consumer of the topic was just moved or deleted; retry")
-    if len(blocked) > tx.blocked_left:
-        text = f"for {len(blocked)} consumers the message is blocked by others of its key or partition"
-        return Refused("overloaded", f"{text}; retry when fewer consumers are blocked")
-    refusal = _no_room(tx, found.batch.size)
-    if refusal is None and is_stored_again and topic.quotas.stored_bytes:
-        refusal = refusal_of_moved(tx, topic, _size_of(tx, found))  # The tombstone keeps the old size.
-    if refusal is not None:
-        return refusal
-    tx.blocked_left -= len(blocked)
-    for consumer in sorted(blocked, key=lambda consumer: consumer.number):
-        held = consumer.in_flight.get(position[0], position[2])
-        assert held is not None
-        drop_in_flight(tx, topic, consumer, held)
-    return take_from_level(tx, topic, found.partition, found.level, found.batch, found.offset)
+    return blocked
 
 
 def _is_taken(tx: Transaction, consumers: list[ConsumerState], found: StoredMessage) -> bool:

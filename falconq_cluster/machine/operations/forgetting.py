@@ -1,4 +1,4 @@
-"""Forgetting: results, pages of jobs and histories are deleted when their time is over.
+"""Forgetting: results, pages of jobs, histories and unique keys are deleted when their time is over.
 
 The leader's ApplyRetention does this for the topics that it names, in the order of the timers (P12, P25). It has a
 fixed rate, which clients can exceed. So while it is behind, an entry that sets timers also runs the topic's due ones.
@@ -29,6 +29,7 @@ from falconq_cluster.machine.format.keys import Kept, KeptKind
 from falconq_cluster.machine.format.rows import Sweep
 from falconq_cluster.machine.operations.dead_letters.history import check_history, drop_needless
 from falconq_cluster.machine.operations.preamble import refused_early
+from falconq_cluster.machine.operations.unique_rows import check_row, drop_needless_row
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction
@@ -79,6 +80,9 @@ def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
             keys_left -= len(rows.get(key) or b"") // _BYTES_PER_KEY
         elif timer.kind == KeptKind.DEAD_JOB:
             check_history(tx, topic, timer)
+            keys_left -= _HISTORY_KEYS
+        elif timer.kind == KeptKind.UNIQUE_KEY:
+            check_row(tx, topic, timer)
             keys_left -= _HISTORY_KEYS
         elif (keys_left := _forget_page(tx, topic, timer, keys_left)) < 1:
             break  # The timer stays, because ends may be left.
@@ -206,6 +210,8 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
         job = row.job(timer.number)
         is_deleted = job is None or timer.until_ms - job.keep_ms <= sweep.ended_ms
         cost += len(rows.get(key) or b"") // _BYTES_PER_KEY
+    elif timer.kind == KeptKind.UNIQUE_KEY:
+        is_deleted, cost = drop_needless_row(tx, topic, timer.consumer), cost + _HISTORY_KEYS
     elif timer.kind == KeptKind.PAGE and row.runs and row.is_finished and timer.until_ms > tx.elapsed_ms:
         # Before cluster version 11 a purge left no time, so its jobs have that of their erasure.
         timed = (run for run in row.runs if run.removal is not Removal.PURGED or topic.purged_ms)

@@ -323,6 +323,11 @@ def is_far_over_size(topic: TopicState) -> bool:
     return topic.config.overflow != REJECT and any(_over_size(topic, SLACK_COUNT, SLACK_BYTES))
 
 
+def is_near_dropping(topic: TopicState) -> bool:
+    """Whether the topic has used half of its slack, so that more tombstones could cost it live messages."""
+    return topic.config.overflow != REJECT and any(_over_size(topic, SLACK_COUNT // 2, SLACK_BYTES // 2))
+
+
 def _is_over_age(state: State, level: LevelState, retention: Retention, now_ms: int) -> bool:
     """Whether the level's oldest message has reached the maximum age. The level must retain one."""
     return 0 < retention.ms <= state.clock.age_ms(level.first_ms, now_ms)

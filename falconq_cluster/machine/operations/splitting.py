@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.machine.format import keys
@@ -12,10 +13,28 @@ from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import BatchHeader, cut_records, pack_batch, read_batch
 from falconq_cluster.machine.format.rows import PlacedRow
 from falconq_cluster.machine.operations.delayed.waiting import LastKey
-from falconq_cluster.machine.state.levels import LevelState
+from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import EXACT_SIZES_VERSION, MOVED_IDS_VERSION
+
+
+class StoredMessage(msgspec.Struct, frozen=True, gc=False):
+    """The position of a message in its level."""
+
+    partition: PartitionState
+    level: int
+    batch: RecordBatch
+    offset: int
+
+
+def stored_at(tx: Transaction, partition: PartitionState, offset: int) -> StoredMessage | None:
+    """The retained message at the offset; None if there is none."""
+    for number, level in enumerate(partition.levels):
+        batch = None if level.is_trimmed(offset) else level.batch_holding(tx.reader, offset)
+        if batch is not None and not batch.is_gap:
+            return StoredMessage(partition, number, batch, offset)
+    return None
 
 
 class Piece(NamedTuple):

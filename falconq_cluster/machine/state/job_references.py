@@ -18,6 +18,7 @@ from falconq_cluster.machine.format.job_rows import (
     NotesRow,
     PositionsRow,
     TriesRow,
+    UniqueRow,
 )
 from falconq_cluster.machine.format.keys import Kept, KeptKind
 from falconq_cluster.machine.format.rows import TopicRow, decode_row
@@ -55,6 +56,11 @@ class JobReferences:
                 timer = Kept(row.check_ms, KeptKind.DEAD_JOB, *keys.read_job_key(key), keys.read_job_consumer(key))
                 if not self._has(timer):
                     yield "its timer is missing"
+            case UniqueRow():
+                name = key.removeprefix(keys.unique_key(self._topic, "")).decode()
+                self._counts["unique keys"] += 1
+                if not self._has(Kept(row.check_ms, KeptKind.UNIQUE_KEY, 0, 0, name)):
+                    yield "its timer is missing"
             case _:
                 yield from self._see_timer(key)
 
@@ -65,6 +71,7 @@ class JobReferences:
             ("jobs whose outcomes are to be kept", counts["messages"], totals.message_count),
             ("bytes of outcomes", counts["bytes"], totals.size_bytes),
             ("histories", counts["histories"], self._history_count),
+            ("unique keys", counts["unique keys"], counts["unique timers"]),
             ("positions of jobs", counts["positions"], counts["stored messages"]),
             ("dead jobs whose outcomes are kept", counts["deaths"], counts["counted deaths"]),
         ):
@@ -125,6 +132,7 @@ class JobReferences:
         if not 0 < self._totals.next_ms <= timer.until_ms:
             yield f"its topic expects the first timer at {self._totals.next_ms}"
         self._counts["page timers"] += timer.kind == KeptKind.PAGE
+        self._counts["unique timers"] += timer.kind == KeptKind.UNIQUE_KEY
 
     def _page(self, log_index: int, page: int) -> JobsRow | None:
         value = self._reader.get(keys.job_key(keys.JOBS, self._topic, log_index, page))

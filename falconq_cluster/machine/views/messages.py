@@ -13,7 +13,7 @@ import msgspec
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobRun, JobsRow
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobRun, JobsRow, UniqueRow
 from falconq_cluster.machine.format.keys import RecordBatch, Waiting
 from falconq_cluster.machine.format.records import as_json, iter_records, read_batch_header, skip_records
 from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row
@@ -159,6 +159,11 @@ class MessageViews:
         if waiting is None:
             return None
         return next(self._members(waiting, number), None)
+
+    def latest_of(self, topic: str, unique_key: str) -> tuple[int, int] | None:
+        """Returns the id of the latest job with this unique key, which may be gone."""
+        value = self._reader.get(keys.unique_key(self._state.topics[topic].number, unique_key))
+        return None if value is None else ((row := decode_row(value, UniqueRow)).log_index, row.number)
 
     def delayed_from(self, name: str, log_index: int, number: int) -> Iterator[MessageView]:
         """The topic's delayed messages from this id on, in the order of their ids. The topic must exist."""

@@ -63,6 +63,8 @@ async def _prepare(rig: Rig, target: str, headers: dict[str, str]) -> None:
     redrive, delete = broker.selections.redrive, broker.selections.delete
     broker.selections.redrive = lambda selection, **options: redrive(replace(selection, ids=[dead]), **options)
     broker.selections.delete = lambda selection: delete(replace(selection, ids=[dead]))
+    if target.endswith("/unique"):
+        await send("POST", f"{ORDERS}/messages", {"message": 1, "uniqueKey": "doc-7"})
     if target.endswith("/steps"):
         kept = await send("POST", f"{ORDERS}/messages", {"message": 1, "keepOutcomeMs": 60_000})
         job, look_up = MessageId.of(kept["id"]), broker._steps.look_up

@@ -22,6 +22,7 @@ SHOWN = RUNNING | {
     "keepOutcomeMs": None,
     "resultCount": 0,
     "jobId": ANY,
+    "uniqueKey": None,
     "hasMessage": True,
     "publishedAt": TIME,
     "forwardedBy": None,

@@ -49,6 +49,7 @@ REPEATS = [
     (Sent("POST", f"{TOPIC}/consumers/c/jobs/retry", {"ids": ["DIED"]}), "failed"),
     (Sent("POST", f"{TOPIC}/consumers/c/jobs/give-up", {"ids": ["RUNNING"]}), "failed"),
     (Sent("POST", f"{TOPIC}/consumers/c/jobs/cancel", {"ids": ["RUNNING"]}), SAME),
+    (Sent("DELETE", f"{TOPIC}/unique?key=u"), "message_not_found"),
     (Sent("DELETE", f"{TOPIC}/outcomes"), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/ack", {"ack": ["LEASE"]}), "lease_lost"),
     (Sent("POST", "/v1/cluster/leader", {"to": "n3"}), SAME),
@@ -83,6 +84,7 @@ async def prepared() -> tuple[Http, dict[str, str]]:
     first, second = (await http.ask(Sent("POST", PULL, {"max": 2})))["deliveries"]
     rejected = await http.ask(Sent("POST", f"{TOPIC}/consumers/c/ack", {"reject": [{"id": first["lease"]["id"]}]}))
     assert rejected["ok"] == 1
+    await http.ask(Sent("POST", f"{TOPIC}/messages", {"message": 4, "uniqueKey": "u"}))
     await http.ask(Sent("POST", "/v1/tokens", {"name": "known", "roles": ["consume:t"]}))
     await http.ask(Sent("PUT", f"{TOPIC}/schedules/s", {"cron": "@yearly", "message": 1}))
     version = (await http.ask(Sent("GET", TOPIC)))["version"]

@@ -10,6 +10,7 @@ from falconq_cluster.machine.commands.append import (
     AppendEachKept,
     AppendMany,
     AppendManyKept,
+    AppendUnique,
     DedupeId,
     Part,
     ReleaseDelayed,
@@ -258,6 +259,10 @@ JOB_OPERATIONS = [
     (
         RedriveInOrder(1000, "t", [RedriveMessageToFailed(1000, "t", 7, 2, 1, 9)]),
         "94ccb8cd03e8a1749197cc9dcd03e8a17407020109",
+    ),
+    (
+        AppendUnique(1000, "t", KEPT.parts, True, keeps_ms=[7], unique_key="u", replaces=True, replace_within_ms=9),
+        "9cccbbcd03e8a1749198010201c4010100000000c390c0009107a175c309",
     ),
     (DeleteOutcomes(1000, "t"), "93ccb9cd03e8a174"),
 ]

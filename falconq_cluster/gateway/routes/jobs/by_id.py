@@ -1,4 +1,4 @@
-"""The routes that look up, change and cancel one job: /v1/topics/{topic}/messages/{id}."""
+"""The routes that look up, change and cancel one job, by its id or its unique key."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Name,
     Number,
+    Text,
     describe,
     page_size,
 )
@@ -43,6 +44,8 @@ from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import JobFields, for_publisher, job_fields
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.routes.base import Backend, Routes, check_token, next_page, refuse_body
+from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
+from falconq_cluster.machine.format.records import UNIQUE_KEY, read_headers
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.machine.views.delivery_state import MessageState
 from falconq_cluster.machine.views.jobs import ORDER
@@ -128,6 +131,7 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
     forwarded_by: Annotated[JobAddressAnswer | None, describe("The job of which this kept one is a step.")]
     headers: Headers
     partition_key: Annotated[str | None, describe("Key that determined its partition. A kept outcome keeps it.")]
+    unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish; null if `hasMessage` is false.")]
     state: Annotated[str, describe("Delivery state for the requested consumer, or for all together.", enum=STATES)]
     ahead: Annotated[
         int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
@@ -190,6 +194,7 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
         timestamp=_time(message.timestamp_ms),
         headers=msgspec.Raw(message.headers or b"null"),
         partition_key=message.partition_key,
+        unique_key=read_headers(message.headers).get(UNIQUE_KEY),
         state=message.state,
         ahead=message.ahead,
         waits_for=message.waits_for,
@@ -278,6 +283,24 @@ MESSAGE: dict[str, HttpOperation] = {
         problems=("request_timeout", "body_too_large", *_PROBLEMS_OF_CHANGES),
     ),
 }
+KEY = Text(name="key", text="The `uniqueKey`.", pattern=r"[\s\S]", is_required=True, example="doc-7")
+UNIQUE: dict[str, HttpOperation] = {
+    "GET": dataclasses.replace(
+        MESSAGE["GET"],
+        id="getUniqueJob",
+        summary="Get the latest job of a unique key",
+        text="It responds like the lookup of that job's id. The read is always linearizable.",
+        parameters=(KEY, *MESSAGE["GET"].parameters),
+    ),
+    "DELETE": dataclasses.replace(
+        MESSAGE["DELETE"],
+        id="deleteUniqueJob",
+        summary="Cancel the latest job of a unique key, if it was never delivered",
+        text="A retry may cancel a job that was published in between.",
+        parameters=(KEY,),
+        problems=(*MESSAGE["DELETE"].problems, "index_not_reached"),
+    ),
+}
 
 
 def wait_parameter(most: int) -> Number:
@@ -303,8 +326,28 @@ class SingleMessageRoutes(Routes):
 
     def routes(self) -> list[Route]:
         lookup = dataclasses.replace(MESSAGE["GET"], parameters=(*MESSAGE["GET"].parameters, self._wait))
+        by_key = dataclasses.replace(UNIQUE["GET"], parameters=(*UNIQUE["GET"].parameters, self._wait))
         methods = ("GET", "HEAD", "PATCH", "DELETE")
-        return [Route(methods, "/v1/topics/{topic}/messages/{id}", self.message, MESSAGE | {"GET": lookup})]
+        return [
+            Route(methods, "/v1/topics/{topic}/messages/{id}", self.message, MESSAGE | {"GET": lookup}),
+            Route(("GET", "HEAD", "DELETE"), "/v1/topics/{topic}/unique", self.unique, UNIQUE | {"GET": by_key}),
+        ]
+
+    async def unique(self, request: Request) -> Response:
+        """Reads or cancels the latest job of a unique key, by method."""
+        topic, key = request.topic, request.parameters.text(KEY)
+        if not key or len(key) > UNIQUE_KEY_CHARS_MAX:
+            text = f"parameter 'key' must be a unique key of 1 to {UNIQUE_KEY_CHARS_MAX} characters, as in ?key=doc-7"
+            raise bad_field("key", text)
+        try:
+            message = await self._service.unique_job(topic, key, request.deadline_ms)
+        except FalconQError as error:
+            if request.method != "DELETE":
+                check_may_learn(request.caller, topic, error)
+            raise
+        if request.method == "DELETE":
+            return await self._cancel(request, topic, message)
+        return await self._look_up(request, request.parameters, topic, message, KEY)
 
     async def message(self, request: Request) -> Response:
         """Reads, changes or cancels one message, by method."""
@@ -318,7 +361,9 @@ class SingleMessageRoutes(Routes):
             case _:
                 return await self._look_up(request, query, topic, message)
 
-    async def _look_up(self, request: Request, query: Query, topic: str, message: MessageId) -> Response:
+    async def _look_up(
+        self, request: Request, query: Query, topic: str, message: MessageId, *filters: Text
+    ) -> Response:
         consumer, after = query.name(CONSUMER), query.name(AFTER)
         if consumer is not None and after is not None:
             raise bad_field("after", "parameters 'after' and 'consumer' exclude each other; send one of them")
@@ -345,7 +390,8 @@ class SingleMessageRoutes(Routes):
         check_token(request)
         if is_publisher:
             found = _for_publisher(found)
-        return _response(found, next_page(request, limit, found.consumers[-1].consumer if found.has_more else None))
+        after = found.consumers[-1].consumer if found.has_more else None
+        return _response(found, next_page(request, limit, after, *filters))
 
     async def _change(self, request: Request, topic: str, message: MessageId) -> Response:
         body = await self._read_body(request, MessageChangeBody)

@@ -40,7 +40,7 @@ from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import Headers
-from falconq_cluster.gateway.routes.base import READ, Routes, refuse_body
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.gateway.routes.jobs.selections import (
     ERROR,
@@ -51,7 +51,6 @@ from falconq_cluster.gateway.routes.jobs.selections import (
     Ids,
     Scanned,
     action_response,
-    next_filtered_page,
     page_token,
     read_filter,
     read_page_token,
@@ -257,7 +256,7 @@ class DeadLetterRoutes(Routes):
             page = await self._service.dead_letters(asked)
             shown_page = _shown_page(page)
             body = encode(shown_page)
-        headers = next_filtered_page(request, asked.limit, shown_page.following, CONSUMER, KEY, ERROR)
+        headers = next_page(request, asked.limit, shown_page.following, CONSUMER, KEY, ERROR)
         return Response(body, index=page.index, headers=headers)
 
     async def redrive(self, request: Request) -> Response:

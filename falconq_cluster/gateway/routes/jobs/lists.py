@@ -33,7 +33,7 @@ from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import duration_ms
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer, WorkerAnswer, shown_running_job, shown_worker
-from falconq_cluster.gateway.routes.base import READ, Routes
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page
 from falconq_cluster.gateway.routes.jobs.selections import (
     ERROR,
     KEY,
@@ -41,7 +41,6 @@ from falconq_cluster.gateway.routes.jobs.selections import (
     Ids,
     Scanned,
     action_response,
-    next_filtered_page,
     page_token,
     read_filter,
     read_page_token,
@@ -336,7 +335,7 @@ def _read_position(text: str | None) -> ListPosition:
 
 
 def _page_response(request: Request, limit: int, page: JobPageAnswer, index: int) -> Response:
-    headers = next_filtered_page(request, limit, page.next, STATUS, KEY, ERROR)
+    headers = next_page(request, limit, page.next, STATUS, KEY, ERROR)
     return Response(encode(page), index=index, headers=headers)
 
 

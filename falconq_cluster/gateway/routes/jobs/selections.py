@@ -14,12 +14,11 @@ from falconq_cluster.broker.api.job_lists import SELECTION_MAX, ActionResult, Se
 from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.errors import FalconQError, bad_field, quoted
-from falconq_cluster.gateway.declarations import MESSAGE_ID_PATTERN, Parameter, Text, describe
+from falconq_cluster.gateway.declarations import MESSAGE_ID_PATTERN, Text, describe
 from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.base import link_to
 from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.machine.views.job_lists import JobFilter
 
@@ -77,12 +76,6 @@ def read_filter(request: Request) -> JobFilter:
     if (error := request.parameters.text(ERROR)) == "":
         raise bad_field(ERROR.name, "parameter 'error' is empty, and would match everything; give a text, or omit it")
     return JobFilter(request.parameters.text(KEY), error or "")
-
-
-def next_filtered_page(request: Request, limit: int, after: str | None, *filters: Parameter) -> dict[str, str]:
-    """Returns the `Link` header for the next page with the same filters, or no header if `after` is None."""
-    kept = {each.name: text for each in filters if (text := request.parameters.text(each)) is not None}
-    return {} if after is None else link_to(request, {**kept, "max": limit, "after": after})
 
 
 def shown_failures(result: ActionResult) -> list[FailedJobAnswer]:

@@ -52,7 +52,8 @@ def note_death(
 ) -> None:
     """`row` is the message's last one, with the reason. A cancelled message has no `dead_topic`, and no letter."""
     keep_ms = next((run.keep_ms for run, _, _ in runs_at(tx, topic, message.partition, message.offset, 1)), 0)
-    if keep_ms and _read(tx, topic, message.log_index, message.number, consumer.name) is None:
+    before = _read(tx, topic, message.log_index, message.number, consumer.name) if keep_ms else None
+    if keep_ms and (before is None or not before.keep_ms):
         count_dead(tx, topic, message.log_index, message.number, 1)
     dead = DeadRow(
         message=message,
@@ -175,10 +176,7 @@ def _may_be_there(tx: Transaction, topic: TopicState | None, message: Stored) ->
         batch = topic.partitions[message.partition].levels[message.level].batch_holding(tx.reader, message.offset)
         if batch is not None and not batch.is_cancelled:
             return True
-
-    def last_key(start: bytes, stop: bytes) -> bytes | None:
-        return next(iter(tx.reader.scan_keys(start, stop, reverse=True)), None)
-
+    last_key = tx.last_key_of_ids if tx.keeps_facts else tx.last_stored_key
     ids = message.log_index, message.number
     return find_waiting(last_key, topic, *ids) is not None or find_placed(last_key, topic.number, *ids) is not None
 

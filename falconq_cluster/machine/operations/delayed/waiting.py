@@ -77,14 +77,14 @@ def refusal_of_more(tx: Transaction, topic: TopicState | None, count: int) -> Re
     return Refused("delayed_full", detail, {"retryAfterMs": wait_ms})
 
 
-def delay(tx: Transaction, topic: TopicState, part: Part) -> BatchPosition:
-    """Stores the part as delayed messages. The caller has validated it."""
+def delay(tx: Transaction, topic: TopicState, part: Part, first_id: tuple[int, int] | None = None) -> BatchPosition:
+    """Stores the part as delayed messages, with `first_id` if they have ids already. The caller has validated it."""
     due_ms = due_ms_of(tx, part)
     ttl_ms = part.expires_ms - due_ms if part.expires_ms else part.ttl_ms
-    waiting = Waiting(due_ms, topic.number, tx.id_index, tx.message_count, part.count)
+    waiting = Waiting(due_ms, topic.number, *(first_id or (tx.id_index, tx.message_count)), part.count)
     until_ms = until_ms_of(tx, part.delay_ms)
     wait(tx, topic, waiting, DelayedRow(part.partition, part.level, part.records, ttl_ms, until_ms))
-    tx.message_count += part.count
+    tx.message_count += 0 if first_id else part.count
     return BatchPosition(part.partition, part.level, -1, part.count, due_ms)
 
 

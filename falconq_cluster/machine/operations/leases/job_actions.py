@@ -30,9 +30,10 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     Mover,
 )
 from falconq_cluster.machine.operations.dead_letters.history import note_death
-from falconq_cluster.machine.operations.edit import ordinal_of, stored_at
+from falconq_cluster.machine.operations.edit import ordinal_of
 from falconq_cluster.machine.operations.leases.pull_and_settle import dead_letter
 from falconq_cluster.machine.operations.preamble import advance, refused_early
+from falconq_cluster.machine.operations.splitting import stored_at
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction

@@ -31,8 +31,11 @@ from falconq_cluster.machine.commands.append import (
     Appended,
     AppendedKeyed,
     AppendedMany,
+    AppendedUnique,
     AppendMany,
+    AppendUnique,
     ReleaseDelayed,
+    Uniqueness,
 )
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.cluster import SetClockBack
@@ -243,6 +246,8 @@ class Topic:
     """By schedule, the position of its last message before the present operation, and whether it has noted the id."""
     jobs: dict[tuple[int, int], Job] = field(default_factory=dict)
     """All ids that it ever had."""
+    unique: dict[str, tuple[Job, int]] = field(default_factory=dict)
+    """By unique key, its latest job and the elapsed time of that job's creation."""
     redrives_to_failed: bool = False
     deleted_ms: int = -1
     """The elapsed time of the last deletion of its outcomes."""
@@ -409,6 +414,9 @@ class Model:
 
     def _follow_result(self, operation, result):
         match operation:
+            case AppendUnique():
+                if isinstance(result, AppendedUnique):
+                    self._follow_unique(self.topics[operation.topic], operation, result)
             case Append() | AppendMany():
                 self._accept(operation, result)
             case AckAndAppend() if isinstance(result, Appended | AppendedMany):
@@ -512,6 +520,33 @@ class Model:
             return keep_ms if is_kept else 0
         return keep_ms
 
+    def _follow_unique(self, topic, operation, result):
+        """A key has one waiting job, until that is too old to be replaced. Only a waiting job takes a publish in."""
+        now_ms, (job, first_ms) = self._tx.log_time_ms, topic.unique.get(operation.unique_key, (None, 0))
+        old = job and topic.with_id(job.message.id)
+        is_over = operation.replaces and self._tx.elapsed_ms >= first_ms + operation.replace_within_ms
+        is_waiting = old is not None and (
+            old.id in topic.delayed
+            or (not 0 < old.expires_ms <= now_ms and all(old in each.waiting for each in topic.consumers.values()))
+        )
+        if result.uniqueness is Uniqueness.CREATED:
+            may_be_passed = is_waiting and (old.has_expired or (job.keep_ms and job.was_delivered))
+            assert not is_waiting or is_over or may_be_passed, f"{operation} has made a second job beside {old}"
+            self._accept(operation, result)
+            topic.unique[operation.unique_key] = topic.jobs[result.id_index, result.first_id], self._tx.elapsed_ms
+            return
+        assert is_waiting, f"{operation} was merged into {old}, which does not wait"
+        assert (is_over, (result.id_index, result.first_id)) == (False, old.id)
+        assert (result.uniqueness is Uniqueness.REPLACED) == operation.replaces
+        job.was_kept_late = job.was_kept_late or (job.was_delivered and not job.keep_ms)
+        job.keep_ms = max(job.keep_ms, *operation.keeps_ms)
+        self.outcomes.changed[job] = None
+        if operation.replaces:
+            self._take_out(topic, CancelMessage(0, operation.topic, *old.id, 0, 0))
+            self._accept(operation, result)
+        else:
+            assert (result.level, result.base_offset) == (old.level, -1 if old.id in topic.delayed else old.offset)
+
     def _accept(self, operation, result, default_keep_ms=0):
         """Notes the messages that a publish confirms."""
         skipped = {}
@@ -522,6 +557,7 @@ class Model:
         places = result.places if isinstance(result, AppendedMany) else [result]
         parts = operation.parts if isinstance(operation, AppendMany) else [operation]
         topic, number, now_ms = self.topics[operation.topic], result.first_id, self._tx.log_time_ms
+        id_index = getattr(result, "id_index", self._tx.id_index)
         is_fifo_send = topic.is_queue and self._version >= FIFO_DELAYS_VERSION and _has_fifo_key(operation)
         keeps_ms = getattr(operation, "keeps_ms", [getattr(operation, "keep_ms", 0)] * len(parts))
         for part, place, keep_ms in zip(parts, places, keeps_ms, strict=True):
@@ -533,7 +569,7 @@ class Model:
             records = [record for index, record in enumerate(iter_records(part.records)) if index not in skipped]
             assert len(records) == place.count
             for index, record in enumerate(records):
-                message = Message((self._tx.id_index, number), record.message, record.key, part.partition, part.level)
+                message = Message((id_index, number), record.message, record.key, part.partition, part.level)
                 message.has_ttl, message.due_ms = bool(ttl_ms or expires_ms), place.due_ms
                 message.until_ms = self._until_ms(delay_ms)
                 message.offset = -1 if place.due_ms else place.base_offset + index

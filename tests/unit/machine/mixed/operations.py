@@ -113,6 +113,18 @@ def publish_with_outcomes(w, kind):
     return plain and _with_outcomes(w, plain)
 
 
+@generates(append.AppendUnique, weight=10)
+def publish_unique(w, kind):
+    if w.is_backlog_long:
+        return None
+    partition, records = w.records()
+    part = append.Part(partition, w.level(), 1, records[0], *w.timing())
+    dedupe_id = _dedupe_id(w, b"") if w.pick(True, False) else None
+    fields = *w.head(), [part], w.often("implicit topics"), (), dedupe_id, w.config.partitions
+    unique = {"unique_key": w.pick("u", "u", "ü"), "replaces": w.pick(True, True, False)}
+    return kind(*fields, keeps_ms=[w.pick(0, 0, *KEEPS_MS)], replace_within_ms=w.pick(300, 10**6, 10**6), **unique)
+
+
 def _with_outcomes(w, plain):
     return append.AppendManyKept(**asdict(plain), keeps_ms=[w.pick(0, *KEEPS_MS) for _ in plain.parts])
 

@@ -74,6 +74,9 @@ class Job:
     acked_by: set[str] = field(default_factory=set)
     first_ended_ms: float = math.inf
     """The log time at which the first consumer has ended it."""
+    was_delivered: bool = False
+    was_kept_late: bool = False
+    """Whether a unique job had run, and waited again after a seek, when a publish asked to keep its outcome."""
     removal: str = ""
     removed_ms: int = 0
     death: tuple[Job, str] | None = None
@@ -114,7 +117,7 @@ class Outcomes:
         if message.is_gone:
             return
         job = topic.jobs[message.id]
-        job.tries[name].started_ms, job.tries[name].worker = tx.log_time_ms, None
+        job.tries[name].started_ms, job.tries[name].worker, job.was_delivered = tx.log_time_ms, None, True
         if name in job.deaths:
             job.deaths[name].is_replayed = True
 

@@ -1,0 +1,169 @@
+"""Unique jobs: a publish with a unique key keeps or replaces the job of that key which still waits.
+
+Rules (P28):
+- A job waits while it could be cancelled, that is, until a consumer has received or passed it. Each publish checks
+  that, so nothing has to release a key. A row only names the key's latest job (`unique_rows.py`).
+- A replacement keeps the id, and goes to the back as an edit does. The longest `keepOutcomeMs` holds.
+- The idempotency key is checked first, so a retried request never overwrites newer content.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import astuple, replace
+
+from falconq_cluster.machine.commands.append import (
+    UNIQUE_KEY_CHARS_MAX,
+    Appended,
+    AppendedUnique,
+    AppendUnique,
+    BatchPosition,
+    Duplicate,
+    Part,
+    Uniqueness,
+)
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.delivery.facts import has_been_tried, is_being_forgotten, note_content
+from falconq_cluster.machine.delivery.outcomes import keep_longer, note_moved
+from falconq_cluster.machine.delivery.replays import note_edited
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import JobRun, UniqueRow
+from falconq_cluster.machine.format.keys import Waiting
+from falconq_cluster.machine.format.records import BATCH_HEADER_BYTES, RecordError, record_keys, skip_records
+from falconq_cluster.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.machine.operations.append import append_many, refusal_of_many, store
+from falconq_cluster.machine.operations.clock import SHIFTING
+from falconq_cluster.machine.operations.dedupe import remember
+from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, take_out
+from falconq_cluster.machine.operations.edit import blocked_consumers, no_room_to_edit, take_stored
+from falconq_cluster.machine.operations.retention import is_near_dropping, refusal_of_full
+from falconq_cluster.machine.operations.splitting import StoredMessage
+from falconq_cluster.machine.operations.unique_rows import locate, read_row, write_row
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+_BEHIND = Refused("overloaded", "the topic is still freeing the room of earlier jobs; retry a little later")
+
+
+def append_unique(tx: Transaction, operation: AppendUnique) -> AppendedUnique | Duplicate | Refused:
+    """Keeps, replaces or creates the job of the key, or changes nothing."""
+    topic = tx.state.topics.get(operation.topic)
+    if (answer := _refusal(operation, topic) or refusal_of_many(tx, operation, topic)) is not None:
+        return answer
+    row = None if topic is None else read_row(tx, topic, operation.unique_key)
+    if row is not None and operation.replaces and tx.elapsed_ms >= row.first_ms + operation.replace_within_ms:
+        row = None
+    found = None if topic is None or row is None else _waiting_job(tx, topic, row)
+    if isinstance(found, Refused):
+        return found
+    if topic is None or row is None or found is None:
+        result = _create(tx, operation, topic)
+    else:
+        result = _merge(tx, operation, topic, row, found)
+    if operation.dedupe_id is not None and not isinstance(result, Refused):
+        remember(tx, operation, operation.dedupe_id, tx.state.topics[operation.topic], result)
+    return result
+
+
+def _refusal(operation: AppendUnique, topic: TopicState | None) -> Refused | None:
+    if topic is not None and (topic.is_dead_letters or topic.sqs is not None):
+        kind = "holds dead letters" if topic.is_dead_letters else "is an SQS queue"
+        return Refused("bad_request", f"topic {topic.name!r} {kind}, so its messages can't have a 'uniqueKey'")
+    is_single = [part.count for part in operation.parts] == [1] and not operation.expected
+    if not is_single or not 1 <= len(operation.unique_key) <= UNIQUE_KEY_CHARS_MAX:
+        return Refused("bad_request", f"a unique job is one message with a key of 1 to {UNIQUE_KEY_CHARS_MAX} letters")
+    try:
+        record_keys(operation.parts[0].records, 0)
+    except RecordError as error:
+        return Refused("bad_request", str(error))
+    return None
+
+
+def _waiting_job(tx: Transaction, topic: TopicState, row: UniqueRow) -> Waiting | StoredMessage | Refused | None:
+    found = locate(tx, topic, row, tx.last_key)
+    if isinstance(found, StoredMessage):
+        if found.batch.is_expired(tx.log_time_ms):
+            return None
+        if isinstance(refusal := blocked_consumers(tx, topic, found), Refused):
+            return None if refusal.code == "already_delivered" else refusal
+    # After a seek a job waits again, but its callers must not get the outcome of the earlier run.
+    return None if found is None or has_been_tried(tx, topic, row.log_index, row.number) else found
+
+
+def _create(tx: Transaction, operation: AppendUnique, topic: TopicState | None) -> AppendedUnique | Refused:
+    # The key's row takes room as an outcome does.
+    refusal = None if topic is None else refusal_of_full(tx, topic, operation.parts, 1)
+    result = refusal or append_many(tx, replace(operation, dedupe_id=None))
+    if isinstance(result, Refused):
+        return result
+    assert isinstance(result, Appended)
+    position = result.partition, result.base_offset
+    row = UniqueRow(tx.id_index, result.first_id, *position, tx.log_time_ms, tx.elapsed_ms)
+    write_row(tx, tx.state.topics[operation.topic], operation.unique_key, row, result.due_ms)
+    return AppendedUnique(*astuple(result), uniqueness=Uniqueness.CREATED, id_index=tx.id_index)
+
+
+def _merge(
+    tx: Transaction, operation: AppendUnique, topic: TopicState, row: UniqueRow, found: Waiting | StoredMessage
+) -> AppendedUnique | Refused:
+    job_id, (part,), (keep_ms,) = (row.log_index, row.number), operation.parts, operation.keeps_ms
+    if keep_ms and is_being_forgotten(tx, topic, *job_id):
+        return _BEHIND
+    if operation.replaces:
+        if (refusal := _take(tx, topic, part, found, is_kept=keep_ms > 0)) is not None:
+            return refusal
+        position, record = _put(tx, topic, part, job_id), part.records
+        moved = replace(row, partition=position.partition, offset=position.base_offset)
+        write_row(tx, topic, operation.unique_key, moved, position.due_ms)
+    else:
+        if keep_ms and (refusal := refusal_of_full(tx, topic, [], 1) or no_room_to_edit(tx, len(part.records))):
+            return refusal
+        position, record = _position_and_record(tx, found)
+    run = JobRun(*job_id, 1, keep_ms, position.partition, position.level, position.base_offset)
+    if keep_longer(tx, topic, run):
+        note_content(tx, topic, job_id, row.published_ms, record_keys(record, 0)[0])
+    where = position.partition, position.level, position.base_offset, 1, row.number
+    return AppendedUnique(
+        topic.name,
+        *where,
+        tx.log_time_ms if operation.replaces else row.published_ms,
+        position.due_ms,
+        uniqueness=Uniqueness.REPLACED if operation.replaces else Uniqueness.KEPT,
+        id_index=row.log_index,
+    )
+
+
+def _take(
+    tx: Transaction, topic: TopicState, part: Part, found: Waiting | StoredMessage, *, is_kept: bool
+) -> Refused | None:
+    """Takes the old content out of the topic, unless there is no room for the new one beside its tombstone."""
+    if tx.state.clock.shift is not None:
+        return SHIFTING
+    if (refusal := refusal_of_full(tx, topic, [part], int(is_kept))) is not None:
+        return refusal
+    if isinstance(found, Waiting):
+        if (refusal := no_room_to_edit(tx, len(part.records))) is None:
+            take_out(tx, topic, found, found.first_id)
+        return refusal
+    if topic.tombstone_count and is_near_dropping(topic):
+        return _BEHIND
+    taken = take_stored(tx, topic, found)
+    return taken if isinstance(taken, Refused) else None
+
+
+def _put(tx: Transaction, topic: TopicState, part: Part, job_id: tuple[int, int]) -> BatchPosition:
+    note_edited(tx, topic, *job_id)
+    if not due_ms_of(tx, part):
+        return store(tx, topic, part, job_id)
+    position = delay(tx, topic, part, job_id)
+    note_moved(tx, topic, job_id, position)
+    return position
+
+
+def _position_and_record(tx: Transaction, found: Waiting | StoredMessage) -> tuple[BatchPosition, bytes]:
+    if isinstance(found, Waiting):
+        delayed = decode_row(tx.latest(keys.delayed_key(found)), DelayedRow)
+        return BatchPosition(delayed.partition, delayed.level, -1, 1, found.due_ms), delayed.records
+    value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
+    start = skip_records(value, BATCH_HEADER_BYTES, found.offset - found.batch.base)
+    record = value[start : skip_records(value, start, 1)]
+    return BatchPosition(found.partition.number, found.level, found.offset, 1), record

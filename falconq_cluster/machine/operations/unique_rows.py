@@ -1,0 +1,81 @@
+"""The rows of unique keys. Each names the latest job of its key, and stays while anything is known of that job.
+
+A job is removed in many ways, so a timer checks that at growing intervals (P28). Nothing is in memory.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.delivery.outcomes import set_timer
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobsRow, UniqueRow
+from falconq_cluster.machine.format.keys import Kept, KeptKind, Waiting
+from falconq_cluster.machine.format.rows import PlacedRow, decode_row, encode_row
+from falconq_cluster.machine.operations.delayed.waiting import LastKey, find_waiting
+from falconq_cluster.machine.operations.splitting import StoredMessage, find_placed, stored_at
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+CHECK_MS_MIN = 10_000
+CHECK_MS_MAX = 86_400_000
+_CHECK_FACTOR = 3
+"""The next check is after this many times the job's age."""
+
+
+def read_row(tx: Transaction, topic: TopicState, key: str) -> UniqueRow | None:
+    value = tx.key_store.rows.get(keys.unique_key(topic.number, key))
+    return None if value is None else decode_row(value, UniqueRow)
+
+
+def write_row(tx: Transaction, topic: TopicState, key: str, row: UniqueRow, due_ms: int) -> None:
+    """Stores the row of a new or replaced job. A new one gets its first check soon after it is due."""
+    if not row.check_ms:
+        if (old := read_row(tx, topic, key)) is not None:
+            tx.key_store.rows.delete(keys.kept_key(topic.number, _timer(key, old)))
+        wait_ms = min(CHECK_MS_MIN + max(due_ms - tx.log_time_ms, 0), CHECK_MS_MAX)
+        row = replace(row, check_ms=tx.elapsed_ms + wait_ms)
+        set_timer(tx, topic, _timer(key, row))
+    tx.put_outcome(topic, keys.unique_key(topic.number, key), encode_row(row))
+
+
+def locate(tx: Transaction, topic: TopicState, row: UniqueRow, last_key: LastKey) -> Waiting | StoredMessage | None:
+    """Returns where the row's message is now, even if it has expired, or None if it has left the topic."""
+    if row.offset >= 0 and (found := _live_at(tx, topic, row.partition, row.offset)) is not None:
+        return found
+    if (waiting := find_waiting(last_key, topic, row.log_index, row.number)) is not None:
+        return waiting
+    if (key := find_placed(last_key, topic.number, row.log_index, row.number)) is None:
+        return None
+    placed = decode_row(tx.latest(key) if tx.edit_bytes else tx.stored(key), PlacedRow)
+    return _live_at(tx, topic, placed.partition, placed.base + row.number - keys.read_placed_key(key).first_id)
+
+
+def check_row(tx: Transaction, topic: TopicState, timer: Kept) -> None:
+    """Deletes the row of this timer, or sets its next timer if it is still needed."""
+    if not drop_needless_row(tx, topic, timer.consumer) and (row := read_row(tx, topic, timer.consumer)) is not None:
+        wait_ms = min(max(_CHECK_FACTOR * (tx.elapsed_ms - row.first_ms), CHECK_MS_MIN), CHECK_MS_MAX)
+        row = replace(row, check_ms=tx.elapsed_ms + wait_ms)
+        set_timer(tx, topic, _timer(timer.consumer, row))
+        write_row(tx, topic, timer.consumer, row, 0)
+
+
+def drop_needless_row(tx: Transaction, topic: TopicState, key: str) -> bool:
+    """Deletes the row if neither its message nor its outcome is there. The caller deletes its timer."""
+    row = read_row(tx, topic, key)
+    if row is not None:
+        page = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, row.log_index, row.number >> PAGE_BITS), JobsRow)
+        is_new = row.log_index == tx.id_index
+        if is_new or page.job(row.number) is not None or locate(tx, topic, row, tx.last_key_of_ids) is not None:
+            return False
+    tx.put_outcome(topic, keys.unique_key(topic.number, key), None)
+    return True
+
+
+def _live_at(tx: Transaction, topic: TopicState, partition: int, offset: int) -> StoredMessage | None:
+    found = stored_at(tx, topic.partitions[partition], offset) if partition < len(topic.partitions) else None
+    return None if found is None or found.batch.is_cancelled else found
+
+
+def _timer(key: str, row: UniqueRow) -> Kept:
+    return Kept(row.check_ms, KeptKind.UNIQUE_KEY, 0, 0, key)

@@ -1,0 +1,116 @@
+"""A publish with a unique key keeps or replaces the job of that key which still waits, over a real broker."""
+
+from urllib.parse import quote
+
+import pytest
+
+from tests.unit.gateway.rig import ask, running_gateway
+
+pytestmark = pytest.mark.rule("P28")
+TOPIC = "/v1/topics/orders"
+KEY = "doc/../7 ü"
+BY_KEY = f"{TOPIC}/unique?key={quote(KEY, safe='')}"
+HOUR = 3_600_000
+
+
+@pytest.fixture
+async def rig():
+    async with running_gateway() as running:
+        yield running
+
+
+async def publish(rig, message, key=None, **fields):
+    body, headers = {"message": message, "uniqueKey": KEY} | fields, {"Idempotency_Key": key} if key else {}
+    status, shown, _ = await ask(rig, "POST", f"{TOPIC}/messages", body, **headers)
+    assert status == (201 if shown["unique"] == "created" and not shown["duplicate"] else 200)
+    return shown["unique"], shown["id"]
+
+
+async def pull(rig, consumer="c"):
+    return (await ask(rig, "POST", f"{TOPIC}/consumers/{consumer}/pull", {"max": 100}))[1].get("deliveries", [])
+
+
+async def messages(rig):
+    return [each["message"] for each in await pull(rig)]
+
+
+@pytest.mark.parametrize("delay_ms", [0, HOUR])
+async def test_a_waiting_job_is_kept_or_replaced_under_its_id(rig, delay_ms):
+    _, name = await publish(rig, 1, delayMs=delay_ms)
+    assert await publish(rig, 2) == ("kept", name)
+    assert (await ask(rig, "GET", BY_KEY))[1]["message"] == 1
+    assert await publish(rig, 3, ifWaiting="replace", priority="high", partitionKey="p") == ("replaced", name)
+    shown = (await ask(rig, "GET", f"{TOPIC}/messages/{name}"))[1]
+    assert [shown[each] for each in ("message", "priority", "partitionKey", "uniqueKey")] == [3, "high", "p", KEY]
+    assert await messages(rig) == [3]
+
+
+async def test_a_publish_during_a_run_or_a_retry_makes_another_job(rig):
+    _, first = await publish(rig, 1)
+    (running,) = await pull(rig)
+    unique, second = await publish(rig, 2, ifWaiting="replace")
+    assert (unique, second != first) == ("created", True)
+    await ask(rig, "POST", f"{TOPIC}/consumers/c/ack", {"nack": [{"id": running["lease"]["id"], "delayMs": 0}]})
+    assert await publish(rig, 3, ifWaiting="replace") == ("replaced", second)
+    assert await messages(rig) == [1, 3]
+
+
+async def test_a_retried_request_does_not_overwrite_newer_content(rig):
+    _, name = await publish(rig, 1, "a", ifWaiting="replace")
+    await publish(rig, 2, "b", ifWaiting="replace")
+    await publish(rig, 3, "c", ifWaiting="replace")
+    assert await publish(rig, 1, "a", ifWaiting="replace") == ("created", name)
+    assert await publish(rig, 2, "b", ifWaiting="replace") == ("replaced", name)
+    assert await messages(rig) == [3]
+
+
+async def test_all_callers_get_one_result_for_as_long_as_any_has_asked(rig):
+    _, name = await publish(rig, 1, partitionKey="p")
+    for keep_ms in (HOUR, 2 * HOUR, 1):
+        await publish(rig, 2, keepOutcomeMs=keep_ms)
+    (running,) = await pull(rig)
+    await ask(rig, "POST", f"{TOPIC}/consumers/c/ack", {"complete": [{"id": running["lease"]["id"], "result": 7}]})
+    await ask(rig, "POST", f"{TOPIC}/consumers/c/seek", {"to": "earliest"})
+    assert (await publish(rig, 3, ifWaiting="replace"))[0] == "created"
+    await ask(rig, "POST", f"{TOPIC}/purge")
+    shown = (await ask(rig, "GET", f"{TOPIC}/messages/{name}"))[1]
+    assert [shown[each] for each in ("result", "keepOutcomeMs", "partitionKey")] == [7, 2 * HOUR, "p"]
+
+
+@pytest.mark.parametrize(("method", "path"), [("DELETE", BY_KEY), ("POST", f"{TOPIC}/purge?delayed=true")])
+@pytest.mark.parametrize("delay_ms", [0, HOUR])
+async def test_a_job_that_is_gone_leaves_no_lock(rig, method, path, delay_ms):
+    await publish(rig, 1, delayMs=delay_ms)
+    assert (await ask(rig, method, path))[0] == 200
+    assert (await ask(rig, "GET", BY_KEY))[1]["code"] == "message_not_found"
+    assert (await publish(rig, 2))[0] == "created"
+    assert await messages(rig) == [2]
+
+
+async def test_a_batch_applies_its_messages_in_order_and_reports_each(rig):
+    body = [{"message": n, "uniqueKey": "ab"[n % 2], "ifWaiting": "replace"} for n in range(4)] + [{"message": 9}]
+    results = (await ask(rig, "POST", f"{TOPIC}/messages:batch", body, Prefer="return=minimal"))[1]["results"]
+    assert [each.get("unique") for each in results] == ["created", "created", "replaced", "replaced", None]
+    assert await messages(rig) == [2, 3, 9]
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "words"),
+    [
+        ("messages", {"message": 1, "ifWaiting": "keep"}, "applies to the job of a 'uniqueKey'"),
+        ("messages", {"message": 1, "uniqueKey": "a", "replaceWithinMs": 5}, "applies only if"),
+        ("messages", {"message": 1, "uniqueKey": ""}, "'uniqueKey' is invalid"),
+        ("messages", {"message": 1, "uniqueKey": "a", "ifWaiting": "skip"}, "'ifWaiting' is invalid"),
+        ("messages", {"message": 1, "uniqueKey": "a", "partitionID": 0, "expectedLastOffset": -1}, "exclude"),
+        ("messages:batch?atomic=true", [{"message": 1, "uniqueKey": "a"}], "an atomic batch"),
+    ],
+)
+async def test_what_is_not_supported_is_refused_clearly(rig, path, body, words):
+    status, shown, _ = await ask(rig, "POST", f"{TOPIC}/{path}", body)
+    assert (status, words in shown["detail"]) == (400, True), shown
+
+
+async def test_an_sqs_queue_has_no_unique_jobs(rig):
+    await ask(rig, "PUT", "/v1/topics/queue/sqs-queue", {})
+    status, shown, _ = await ask(rig, "POST", "/v1/topics/queue/messages", {"message": 1, "uniqueKey": "a"})
+    assert (status, "is an SQS queue" in shown["detail"]) == (400, True)

@@ -1,0 +1,87 @@
+"""Unique jobs take little room, drop nothing and starve no job."""
+
+import pytest
+
+from falconq_cluster.machine.commands.append import AppendUnique, Part, Uniqueness
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.operations.retention import SLACK_COUNT
+from falconq_cluster.machine.stored_settings import REJECT, Retention, TopicConfig
+from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
+from tests.unit.machine.helpers import node_of_version, problems_of
+
+pytestmark = pytest.mark.rule("P28")
+
+
+def unique(message, key="k", within_ms=10**9, **timing):
+    part = Part(0, 0, 1, pack_record(b"%d" % message), **timing)
+    return AppendUnique(0, "t", [part], False, keeps_ms=[0], unique_key=key, replaces=True, replace_within_ms=within_ms)
+
+
+def node_with(**config):
+    node = node_of_version()
+    node.add_topic("t", TopicConfig(**config))
+    return node
+
+
+def upkeep(node, after_ms=0):
+    node.now_ms += after_ms
+    for _ in range(4):
+        node.command(remove_settled_now(node.machine, "t", node.now_ms))
+        node.command(trim_now(node.machine, ["t"], node.now_ms))
+    assert problems_of(node) == []
+
+
+@pytest.mark.parametrize("delay_ms", [0, 10**6])
+def test_many_replacements_behind_another_job_leave_the_topic_small(delay_ms):
+    node = node_with()
+    node.publish("first")
+    before = len(node.everything())
+    for start in range(0, 400, 20):
+        node.command(*(unique(number, delay_ms=delay_ms) for number in range(start, start + 20)))
+        upkeep(node)
+    topic = node.machine.state.topics["t"]
+    assert topic.retained_count + topic.delayed_count == 2
+    assert len(node.everything()) <= before + 6
+
+
+def test_constant_updates_do_not_starve_a_job():
+    node = node_with()
+    results = []
+    for number in range(5):
+        results.append(node.result(unique(number, within_ms=250, delay_ms=200)).uniqueness)
+        node.now_ms += 100
+    assert [each is Uniqueness.CREATED for each in results] == [True, False, False, True, False]
+
+
+def test_a_replacement_in_a_full_topic_is_refused_or_drops_nothing():
+    node = node_with(retention=Retention(messages=2), overflow=REJECT)
+    node.publish("first")
+    node.result(unique(1))
+    assert node.result(unique(2)).code == "topic_full"
+    assert node.consume() == ["first", "1"]
+
+    node = node_with(retention=Retention(messages=2))
+    node.publish("first")
+    results = [each for _ in range(30) for each in node.command(*map(unique, range(100))).results]
+    assert getattr(results[-1], "code", "") == "overloaded"
+    assert node.machine.state.topics["t"].retained_count < SLACK_COUNT
+    node.command(trim_now(node.machine, ["t"], node.now_ms))
+    for _ in range(10):
+        upkeep(node)
+    assert node.result(unique(7)).uniqueness is Uniqueness.REPLACED
+    upkeep(node)
+    assert node.consume() == ["first", "7"]
+
+
+def test_a_key_is_forgotten_soon_after_its_job():
+    node = node_with(retention=Retention(acked=True))
+    node.command(*(unique(number, str(number)) for number in range(10)))
+    node.consume(9)
+    upkeep(node)
+    upkeep(node, 11_000)
+    assert [key[-1:] for key, _ in node.everything() if key[:1] == keys.UNIQUE] == [b"9"]
+    node.consume()
+    upkeep(node)
+    upkeep(node, 40_000)
+    assert node.machine.state.topics["t"].outcomes.size_bytes == 0
