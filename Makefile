@@ -25,7 +25,7 @@ endef
 .PHONY: help run test test-all quick prove prove-fixed fuzz chaos partitions power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: tutorial first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
-.PHONY: typescript-types
+.PHONY: typescript-types django-tasks
 .PHONY: deploy kube-chaos kube-test
 
 $(BIN)/python:
@@ -177,6 +177,9 @@ tutorial: $(VENV)/.installed ## The tutorial and the manual's Python, each with 
 
 interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more
 	$(BIN)/python -m tests.interpreters $(ARGS)
+
+django-tasks: $(VENV)/.installed ## Fresh Django projects follow the guide, and are compared with django-tasks-db; needs the package index
+	$(BIN)/python -m pytest -q tests/django_tasks/projects.py $(ARGS)
 
 audit: .venv-audit/.installed ## Known weaknesses in the code and in what the image is made of, and a bill of materials in build/
 	.venv-audit/bin/python tools/audit.py $(ARGS)

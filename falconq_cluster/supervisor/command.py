@@ -82,11 +82,16 @@ def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(
         "falconq worker",
         description="Run the Python workers of an application.",
-        argument_default=argparse.SUPPRESS,
         allow_abbrev=False,
     )
     made.add_argument("names", nargs="+", metavar="MODULE:NAME", help=HELP["names"])
-    made.add_argument("--reload", action="store_true", help=HELP["reload"])
+    add_options(made)
+    return made
+
+
+def add_options(to: argparse.ArgumentParser) -> None:
+    """Adds the keyword arguments of `run`. Those that are not given are absent from the parser's result."""
+    to.add_argument("--reload", action="store_true", default=argparse.SUPPRESS, help=HELP["reload"])
     for name, kind, metavar in (
         ("processes", int, "N"),
         ("max_jobs", int, "N"),
@@ -95,8 +100,8 @@ def parser() -> argparse.ArgumentParser:
         ("app_dir", Path, "DIR"),
         ("log_level", str, "LEVEL"),
     ):
-        made.add_argument(f"--{name.replace('_', '-')}", type=kind, metavar=metavar, help=HELP[name])
-    return made
+        flag = f"--{name.replace('_', '-')}"
+        to.add_argument(flag, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -1,1 +1,1 @@
-"""The brokers for Dramatiq and Taskiq, and the code that they share with the Celery transport."""
+"""The brokers for Dramatiq and Taskiq, the backend for Django's Tasks, and the code that they share with Celery's."""

@@ -1,0 +1,154 @@
+"""A task as a message, and a job as a `TaskResult`."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import datetime
+from typing import Any
+
+import msgspec
+from django.conf import settings
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from falconq_cluster.client import JobInfo, NoResult
+from falconq_cluster.client.tracebacks import describe
+from falconq_cluster.tasks.django.api import InvalidTask, base, normalize_json
+
+Status = base.TaskResultStatus
+
+QUEUE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,31}")
+SECRET_CHARS = 12
+RESULT_ID = re.compile(rf"({QUEUE_NAME.pattern})-([0-9]{{1,14}})-([0-9]{{1,5}})-([A-Za-z0-9]{{{SECRET_CHARS}}})")
+"""A result's id has its queue, the two numbers of its job's id, and its secret. Django allows 63 characters."""
+_ERROR = re.compile(r"(\w+(?:\.[\w<>]+)+)(?:: |$)")
+_NO_EXCEPTION = "falconq_cluster.client.JobFailed"
+_STATUSES = {
+    **dict.fromkeys(("delayed", "waiting", "retrying"), Status.READY),
+    "running": Status.RUNNING,
+    "acked": Status.SUCCESSFUL,
+}
+
+
+class Call(msgspec.Struct, frozen=True, rename="camel"):
+    """The message of an enqueued task. Workers must be able to read those of all earlier releases."""
+
+    task: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    priority: int
+    run_after: datetime | None
+    enqueued_at: datetime
+    secret: str
+    """The random part of the result's id. Applications put these ids into URLs, and a job's id can be guessed."""
+
+    def load(self, queue_name: str, alias: str) -> Any:
+        """Returns the task. Raises: ImportError, and InvalidTask if the name is that of anything else."""
+        task = import_string(self.task)
+        if not isinstance(task, base.Task):
+            raise InvalidTask(f"{self.task} is not a task")
+        return task.using(priority=self.priority, queue_name=queue_name, run_after=self.run_after, backend=alias)
+
+
+class Result(base.TaskResult):
+    """A `TaskResult` whose `return_value` raises `NoResult` if the cluster has not stored it."""
+
+    @property
+    def return_value(self) -> Any:
+        if isinstance(value := super().return_value, NoResult):
+            raise value
+        return value
+
+
+def new_result(task: Any, call: Call, job_id: str) -> Result:
+    """Returns the result of a task that has not started."""
+    return Result(
+        task=task,
+        id=f"{task.queue_name}-{job_id.replace('.', '-')}-{call.secret}",
+        status=Status.READY,
+        enqueued_at=call.enqueued_at,
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=call.args,
+        kwargs=call.kwargs,
+        backend=task.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def update(result: Result, **fields: Any) -> None:
+    """Changes a frozen result, as Django's own backends do."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def result_of(task: Any, call: Call, job: JobInfo) -> Result:
+    """Returns the result that a lookup shows."""
+    result, started_at = new_result(task, call, job.job_id), _moment(job.started_at)
+    update(
+        result,
+        status=_STATUSES.get(job.status, Status.FAILED),
+        started_at=started_at,
+        last_attempted_at=started_at,
+        finished_at=_moment(job.ended_at),
+        errors=_errors_of(job),
+        worker_ids=worker_ids(job.tries or 0, *((job.worker.host, job.worker.pid) if job.worker else ())),
+    )
+    if job.status == "acked":
+        try:
+            update(result, _return_value=job.result)
+        except NoResult as error:
+            update(result, _return_value=NoResult(str(error)))
+    return result
+
+
+def worker_ids(attempts: int, host: str | None = None, pid: int | None = None) -> list[str]:
+    """Django counts the attempts by this list. Only the last worker is known, so the others are empty."""
+    return [""] * (attempts - 1) + [f"{host}:{pid}" if host else ""] if attempts else []
+
+
+def as_json(value: Any) -> Any:
+    """Returns the value as it will arrive. Raises: TypeError or ValueError if JSON can't hold it."""
+    return json.loads(json.dumps(normalize_json(value), allow_nan=False))
+
+
+def class_path(error: BaseException) -> str:
+    return f"{type(error).__module__}.{type(error).__qualname__}"
+
+
+def error_text(error: BaseException) -> str:
+    """Returns the exception as a job stores it, which begins with the whole path of its class."""
+    path, text = class_path(error), describe(error)
+    if name := re.match(rf"({re.escape(path)}|{re.escape(type(error).__qualname__)})(?=: |$)", text):
+        return path + text[name.end() :]
+    return f"{path}: {text}"
+
+
+def _errors_of(job: JobInfo) -> list[Any]:
+    """Returns the last error, if there was one. A failure without an exception counts as `JobFailed`."""
+    frames = None
+    if job.lease_expired:
+        text = "its worker has died or lost the connection"
+    elif job.status == "dead" and job.reason and job.reason != "maxDeliveries":
+        text, frames = job.reason, None if job.error else job.traceback  # An earlier error keeps its traceback.
+    elif job.status not in _STATUSES and not (job.status == "dead" and job.error):
+        text = f"the status of its job is {job.status}"
+    elif not (text := job.error or job.earlier_error or ""):
+        return []
+    else:
+        frames = job.traceback
+    if not (found := _ERROR.match(text)):
+        text = f"{_NO_EXCEPTION}: {text}"
+    start = f"Traceback (most recent call last):\n{frames}\n" if frames else ""
+    traceback = f"{start}{text.removeprefix('builtins.')}\n"
+    return [base.TaskError(exception_class_path=found[1] if found else _NO_EXCEPTION, traceback=traceback)]
+
+
+def _moment(text: str | None) -> datetime | None:
+    if text is None:
+        return None
+    moment = datetime.fromisoformat(text)
+    return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())

@@ -1,0 +1,82 @@
+"""Runs tasks in a child of `manage.py falconq_worker`, each in a thread, and sends Django's signals."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import socket
+import time
+import traceback
+from functools import partial
+from typing import Any
+
+import django
+from django.db import close_old_connections
+from django.utils import timezone
+
+from falconq_cluster.client import Job, Postpone, RejectMessage, RetryLater, Worker
+from falconq_cluster.client.tracebacks import traceback_of
+from falconq_cluster.client.workers.outcomes import Failed, Rejected
+from falconq_cluster.tasks.django import results
+from falconq_cluster.tasks.django.api import base, signals, task_backends
+from falconq_cluster.tasks.django.backend import Backend
+from falconq_cluster.tasks.django.results import Call, Result, Status
+
+log = logging.getLogger("falconq.client")
+
+VARIABLE = "DJANGO_FALCONQ_WORKER"
+"""The command passes the backend's alias, the queues and the workers' options to its children in this, as JSON."""
+
+
+def make_workers() -> list[Worker[Call]]:
+    """Sets Django up, and returns a worker for each queue."""
+    django.setup()
+    alias, queue_names, options = json.loads(os.environ[VARIABLE])
+    backend, workers = task_backends[alias], []
+    for name in queue_names:
+        workers.append(worker := backend.client.worker(*backend.source(name), message_type=Call, **options))
+        worker.handler(partial(_handle, backend, name, options.get("time_limit_s", math.inf)))
+    return workers
+
+
+def _handle(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call]) -> Any:
+    deadline, result = time.monotonic() + time_limit_s, None
+
+    def finish(result: Result, **fields: Any) -> None:
+        if time.monotonic() < deadline:  # After that the delivery has failed, whatever the task does.
+            results.update(result, finished_at=timezone.now(), **fields)
+            # The task's work is done, so an error of a receiver must not change its outcome.
+            signals.task_finished.send_robust(type(backend), task_result=result)
+
+    close_old_connections()
+    try:
+        result = _started(job.message.load(queue_name, backend.alias), job)
+        signals.task_started.send(type(backend), task_result=result)
+        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        value = results.as_json(result.task.call(*context, *result.args, **result.kwargs))
+    except (Postpone, RetryLater):
+        raise
+    except BaseException as error:
+        text, frames = results.error_text(error), traceback_of(error)
+        is_final = job.delivery_count >= backend.config.max_attempts or isinstance(error, RejectMessage)
+        if is_final and result is not None:
+            whole = "".join(traceback.format_exception(error))
+            errors = [base.TaskError(exception_class_path=results.class_path(error), traceback=whole)]
+            finish(result, status=Status.FAILED, errors=errors)  # Django's own receiver logs the exception.
+        else:
+            log.exception("The task %s failed in attempt %d of job %s.", job.message.task, job.delivery_count, job.id)
+        raise (Rejected(text, frames) if is_final else Failed(text, traceback=frames)) from None
+    else:
+        finish(result, status=Status.SUCCESSFUL, _return_value=value)
+        return value
+    finally:
+        close_old_connections()
+
+
+def _started(task: Any, job: Job[Call]) -> Result:
+    result, now = results.new_result(task, job.message, job.job_id), timezone.now()
+    worker_ids = results.worker_ids(job.delivery_count, socket.gethostname(), os.getpid())
+    results.update(result, status=Status.RUNNING, started_at=now, last_attempted_at=now, worker_ids=worker_ids)
+    return result

@@ -1,0 +1,207 @@
+"""Runs inside a project, whose worker for the backend `default` is running. The arguments name the scenarios."""
+
+import json
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from pathlib import Path
+from unittest import TestCase
+
+import django
+from asgiref.sync import async_to_sync
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.tasks import exceptions, task_backends
+from django.test import override_settings
+from django.utils import timezone
+
+from falconq_cluster.client import JobFailed, NoResult
+from falconq_cluster.tasks.django import Backend
+from falconq_cluster.tasks.django.api import InvalidTask
+
+django.setup()
+import samples  # noqa: E402 (it needs the settings)
+
+raises = TestCase().assertRaisesRegex
+TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+PAST, FUTURE = (timezone.now() + timedelta(hours=hours) for hours in (-1, 1))
+
+
+def finished(result):
+    deadline = time.monotonic() + 120
+    while result.refresh() or not result.is_finished:
+        assert time.monotonic() < deadline, result
+        time.sleep(0.05)
+    return result
+
+
+def signals_of(result):
+    sent = map(json.loads, Path("signals").read_text().splitlines())
+    return [each for each in sent if each["result"]["id"] == result.id]
+
+
+def enqueue_samples():
+    return {
+        "nothing": samples.nothing.enqueue(),
+        "arguments": samples.echo.enqueue(1, "ü", (2.5, None), b"text", 2**70, key={"a": [True]}),
+        "priority": samples.echo.using(priority=-100).enqueue(),
+        "due": samples.echo.using(run_after=PAST).enqueue(),
+        "delayed": samples.echo.using(run_after=FUTURE).enqueue(),
+        "async": async_to_sync(samples.echo_later.aenqueue)(3),
+        "context": samples.look_at_itself.enqueue(),
+        "query": samples.query.enqueue(),
+        "async failure": samples.fail_later.enqueue(),
+        "no JSON": samples.return_a_set.enqueue(),
+        **{kind: samples.fail.enqueue(kind) for kind in ("value", "own", "exit", "interrupt")},
+    }
+
+
+def comparable(fields):
+    """Checks the fields that differ from run to run, and keeps what both backends must agree on."""
+    assert 0 < len(fields["id"]) < 64
+    times = [datetime.fromisoformat(fields[name]) for name in TIMES if fields[name]]
+    assert times == sorted(times), fields
+    assert all(PAST < each < FUTURE for each in times), fields
+    errors = []
+    for error in fields["errors"]:
+        lines = error["traceback"].splitlines()
+        own_frames = [line.rpartition("samples.py")[2] for line in lines if "samples.py" in line]
+        errors.append(error | {"traceback": (lines[0], own_frames, lines[-1])})
+    present = {name: fields[name] is not None for name in ("id", *TIMES)}
+    return fields | present | {"errors": errors, "worker_ids": list(map(bool, fields["worker_ids"]))}
+
+
+def observe(work):
+    results = enqueue_samples()
+    seen = {name: {"enqueued": comparable(samples.shown(result))} for name, result in results.items()}
+    work()
+    for name, result in results.items():
+        if name != "delayed":
+            finished(result)
+        seen[name]["looked up"] = comparable(samples.shown(result.task.get_result(result.id)))
+        # The enqueuer may be slower than the worker.
+        sent = sorted(signals_of(result), key=lambda each: each["signal"] != "task_enqueued")
+        seen[name]["signals"] = [each | {"result": comparable(each["result"])} for each in sent]
+    with raises(exceptions.TaskResultMismatch, "samples.nothing"):
+        samples.echo.get_result(results["nothing"].id)
+    with raises(exceptions.TaskResultDoesNotExist, "123"):
+        samples.echo.get_result("123")
+    with raises(TypeError, "Unsupported type"):
+        samples.echo.enqueue(PAST)
+    return seen
+
+
+def comparison():
+    ours = observe(lambda: None)
+    with override_settings(TASKS={"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}}):
+        call_command("migrate", "django_tasks_database", verbosity=0)
+        theirs = observe(lambda: call_command("db_worker", "--batch", "--no-startup-delay", "--no-reload", verbosity=0))
+    assert [len(each["signals"]) for each in theirs.values()] == [1 if name == "delayed" else 3 for name in theirs]
+    for name, expected in theirs.items():
+        for sent in expected["signals"]:
+            if sent["result"]["status"] in ("RUNNING", "SUCCESSFUL"):
+                assert sent["sender"] == "instance"
+                sent["sender"] = "class"
+        if name == "no JSON":  # The two backends encode in different places.
+            for each in (expected, ours[name]):
+                for fields in (each["looked up"], each["signals"][-1]["result"]):
+                    assert "set" in fields["errors"][0].pop("traceback")[-1]
+        assert ours[name] == expected, f"{name}:\n{ours[name]}\n{expected}"
+
+
+def results_and_bad_input():
+    backend = task_backends["default"]
+    result = finished(samples.echo.enqueue("breaks the receiver"))
+    assert result.status == "SUCCESSFUL"
+    assert result.worker_ids == signals_of(result)[-1]["result"]["worker_ids"]
+    start, _, secret = result.id.rpartition("-")
+    for wrong in (f"{start}-{secret[::-1]}", f"default-{'9' * 14}-99999-{secret}", f"other-1-0-{secret}", "", None):
+        with raises(exceptions.TaskResultDoesNotExist, ""):
+            backend.get_result(wrong)
+
+    large = finished(samples.return_much.enqueue())
+    assert large.status == "SUCCESSFUL"
+    with raises(NoResult, "has succeeded, but has no result"):
+        _ = large.return_value
+
+    redriven = finished(samples.need_a_file.enqueue("needed"))
+    assert redriven.errors[0].exception_class is FileNotFoundError
+    Path("needed").write_text("here")
+    job_id = ".".join(redriven.id.split("-")[1:3])
+    assert backend.client.retry_jobs("django.default", "django", [job_id]).count == 1
+    assert finished(redriven).return_value == "here"
+    assert signals_of(redriven)[-1]["result"]["status"] == "SUCCESSFUL"
+
+    call = backend.client.job("django.default", job_id).message | {"task": "os.mkdir", "args": ["made"]}
+    for message, reason in ((call, "os.mkdir is not a task"), ("text", "Call")):
+        published = backend.client.publish("django.default", message, keep_outcome_ms=60_000)
+        with raises(JobFailed, reason):
+            backend.client.wait("django.default", published.id, timeout_s=120)
+    assert not Path("made").exists()
+
+    with override_settings(USE_TZ=False, TIME_ZONE="America/Chicago"):
+        naive = samples.nothing.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
+        due_at = backend.client.job("django.default", ".".join(naive.id.split("-")[1:3])).next_try_at
+        assert abs(datetime.fromisoformat(due_at) - naive.task.run_after.astimezone()) < timedelta(seconds=1)
+        assert timezone.is_naive(backend.get_result(result.id).finished_at)
+
+    with raises(ValueError, "Out of range"):
+        samples.echo.enqueue(float("nan"))
+    with raises(InvalidTask, "up to 32"):
+        samples.echo.using(backend="retrying", queue_name="x" * 33)
+    for options, text in (({"url": ""}, "no option 'url'"), ({"max_attempts": 0}, "at least 1")):
+        with raises(ImproperlyConfigured, text):
+            Backend("default", {"OPTIONS": options})
+    for arguments, text in (
+        ("mail", "not among the QUEUES"),
+        ("--backend none", "doesn't exist"),
+        ("--backend retrying", "name the queues"),
+        ("--concurrency 0", "at least 1"),
+        ("--processes 0", "at least 1"),
+    ):
+        with raises(CommandError, text):
+            call_command("falconq_worker", *arguments.split())
+
+
+@contextmanager
+def worker(arguments):
+    with subprocess.Popen([sys.executable, "manage.py", "falconq_worker", *arguments.split()]) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
+def priorities_and_retries():
+    def enqueue(task, *args, queue_name="q" * 32, **options):
+        return task.using(backend="retrying", queue_name=queue_name, **options).enqueue(*args)
+
+    ordered = [enqueue(samples.nothing, priority=each) for each in (-100, -1, 0, 1, 2, 4, 100)]
+    assert len(ordered[0].id) < 64
+    client = task_backends["retrying"].client
+    with worker(f"--backend retrying {'q' * 32} slow --concurrency 1 --time-limit-s 5"):
+        ids = [finished(each).id for each in ordered]
+        sent = map(json.loads, Path("signals").read_text().splitlines())
+        started = [each["result"] for each in sent if each["signal"] == "task_started"]
+        assert [each["task"]["priority"] for each in started if each["id"] in ids] == [100, 2, 4, 1, 0, -1, -100]
+
+        cured, postponed = (enqueue(samples.misbehave_once, how) for how in ("raise", "postpone"))
+        failed, rejected = (enqueue(samples.fail, kind) for kind in ("value", "reject"))
+        assert (finished(cured).return_value, cured.attempts, cured.worker_ids[0]) == (2, 2, "")
+        assert [each.exception_class for each in cured.errors] == [samples.Declined]
+        assert (finished(postponed).return_value, postponed.attempts) == (1, 1)
+        assert (finished(failed).status, failed.attempts, failed.errors[0].exception_class) == ("FAILED", 2, ValueError)
+        assert [each["signal"] for each in signals_of(failed)].count("task_finished") == 1
+        assert (finished(rejected).status, rejected.attempts) == ("FAILED", 1)
+        assert finished(enqueue(samples.misbehave_once, "crash")).return_value == 2
+
+        client.put_topic("django.retrying.slow", {"maxDeliveries": 1})
+        [error] = finished(enqueue(samples.hang, queue_name="slow")).errors
+        assert (error.exception_class, "time limit of 5 s" in error.traceback) == (JobFailed, True), error
+
+
+for scenario in sys.argv[1:]:
+    globals()[scenario]()
