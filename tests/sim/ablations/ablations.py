@@ -447,6 +447,10 @@ ABLATIONS: dict[str, Ablation] = {
         kinds=("cancellations",),
     ),
     "P25-results": Ablation("an acknowledged result is not stored", machine.loses_results, 2, kinds=("outcomes",)),
+    "P25-progress": Ablation("acknowledged progress is not stored", machine.loses_progress, 2, kinds=("outcomes",)),
+    "P25-cancel": Ablation(
+        "a running job forgets that it was cancelled", machine.lets_cancelled_jobs_run_on, 10, kinds=("outcomes",)
+    ),
     "P25-redrives": Ablation(
         "a redriven job is still told as dead", machine.does_not_link_redrives, 5, kinds=("outcomes",)
     ),

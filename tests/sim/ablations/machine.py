@@ -20,7 +20,7 @@ from falconq_cluster.machine.operations import append as appending
 from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_lettering
 from falconq_cluster.machine.operations.dead_letters import redrive
 from falconq_cluster.machine.operations.delayed import release as releasing
-from falconq_cluster.machine.operations.leases import ack_and_append
+from falconq_cluster.machine.operations.leases import ack_and_append, job_actions
 from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.machine.state.leases_in_flight import InFlight
 from falconq_cluster.machine.state.names import Named
@@ -94,6 +94,14 @@ def loses_results() -> Patches:
 
 def does_not_link_redrives() -> Patches:
     return [(redrive, "note_redriven", lambda *_, **__: None)]
+
+
+def loses_progress() -> Patches:
+    return [(leasing, "put_progress", lambda *_: None)]
+
+
+def lets_cancelled_jobs_run_on() -> Patches:
+    return [(job_actions, "add_in_flight", lambda *_: None)]
 
 
 def writes_in_the_order_of_memory() -> Patches:
