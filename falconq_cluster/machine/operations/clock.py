@@ -93,6 +93,9 @@ def set_clock_back(tx: Transaction, operation: SetClockBack) -> Done | Refused:
         if topic.redrive_left and topic.redrive.until_ms > now_ms:
             topic.redrive = replace(topic.redrive, until_ms=now_ms)
             tx.put(keys.topic_key(name), topic.row())
+        if topic.sweep is not None and topic.sweep.removed_ms >= now_ms:  # It would take jobs that are yet to end.
+            topic.sweep = replace(topic.sweep, removed_ms=now_ms - 1)
+            tx.put(keys.topic_key(name), topic.row())
         if topic.sqs is not None and topic.sqs.held_until_ms > now_ms:
             state.set_queue(topic, replace(topic.sqs, held_until_ms=max(topic.sqs.held_until_ms - step_ms, 1)))
             tx.put(keys.topic_key(name), topic.row())

@@ -544,3 +544,18 @@ def test_a_deletion_of_outcomes_does_not_wait_for_the_erasure_of_settled_message
         node.command(retention_command(["t"], [], []))
     assert jobs.topic.has_unerased
     assert (jobs.topic.sweep, jobs.topic.outcomes.size_bytes) == (None, 0)
+
+
+def test_a_deletion_of_outcomes_spares_a_job_that_ends_after_the_clock_is_set_back():
+    jobs = Jobs(retention=Retention(acked=True))
+    [job] = jobs.publish()
+    jobs.node.result(DeleteOutcomes(0, "t"))
+    assert jobs.node.result(SetClockBack(0, HOUR_MS)) == Done()
+    jobs.node.now_ms += 10
+    jobs.settle(SettleKind.ACK, *jobs.pull())
+    node = jobs.node
+    scan = RetentionScanner(node.machine, jobs.topic, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms)
+    scan.look(1 << 30)
+    node.command(retention_command([], [scan.found], scan.gaps))
+    jobs.upkeep()
+    assert (jobs.topic.sweep, jobs.topic.retained_count, jobs.statuses([job])) == (None, 0, ["acked"])
