@@ -49,7 +49,7 @@ from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Clients, Request
 from tests.sim.clients.workers import NONCE_BYTES
 from tests.sim.clients.workload import Workload, ignore
-from tests.sim.models.outcomes import CONSUMERS, DEAD_TOPIC, TOPIC, Answer, Job, OutcomeModel, Told
+from tests.sim.models.outcomes import CONSUMERS, DEAD_TOPIC, DELIVERIES_MAX, TOPIC, Answer, Job, OutcomeModel, Told
 from tests.sim.replay import unmerged
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import US_PER_MS
@@ -79,7 +79,7 @@ class Jobs(Workload):
         """They are by body, and include the jobs whose publishes have an unknown outcome."""
 
     def start(self) -> None:
-        given = TopicSettings(deliveries_max=2, retry=Retry(1000, 2000), retention=Retention(acked=True))
+        given = TopicSettings(deliveries_max=DELIVERIES_MAX, retry=Retry(1000, 2000), retention=Retention(acked=True))
         orderings = (self._random.choice((Ordering.NONE, Ordering.KEY)) for _ in CONSUMERS)
         consumers = [SetConsumer(0, TOPIC, name, ConsumerSettings(ordering=next(orderings))) for name in CONSUMERS]
         self._set_up([SetTopic(0, TOPIC, ANY_VERSION, is_change=False, given=given), *consumers])

@@ -46,6 +46,7 @@ from tests.sim.world.time import Violation
 TOPIC = "exports"
 DEAD_TOPIC = f"{TOPIC}.dead"
 CONSUMERS = ("billing", "mail")
+DELIVERIES_MAX = 2
 
 Position = tuple[int, int]
 _Owed = tuple[bytes, str]
@@ -103,6 +104,10 @@ class OutcomeModel:
         self._leased_until_ms: dict[_Owed, int] = {}
         self._progress: dict[_Owed, tuple[Position, bytes]] = {}
         self._cancelling: set[_Owed] = set()
+        """The running jobs that were cancelled."""
+        self._last_tries: set[tuple[Position, str]] = set()
+        self._dying: set[_Owed] = set()
+        """The dead jobs without a dead letter. That of an ordered consumer waits for those of earlier deaths."""
         self._redrives: list[list[_Owed]] = []
         """The jobs that each `RedriveInOrder` of the current entry has moved."""
         self._elapsed_ms = 0
@@ -153,6 +158,8 @@ class OutcomeModel:
 
     def _follow_pull(self, result: Leased, lease_ms: int, views: Views) -> None:
         ranges = [each.messages for each in result.ranges]
+        for last in (each.messages for each in result.ranges if each.delivery_count >= DELIVERIES_MAX):
+            self._last_tries |= {((last.partition, last.offset + at), result.consumer) for at in range(last.count)}
         given = views.progress(TOPIC, result.consumer, ranges)
         for message in views.read_ranges(TOPIC, ranges):
             position, owed = (message.partition, message.offset), (message.message, result.consumer)
@@ -179,7 +186,8 @@ class OutcomeModel:
             elif item.kind is SettleKind.ACK:
                 self._end(owed, "acked", detail)
             else:
-                del self._leased_until_ms[owed]
+                is_last = item.kind is SettleKind.REJECT or (position, operation.consumer) in self._last_tries
+                self._fail(owed, is_last=is_last)
 
     def _follow_operator(self, operation: RetryJobs, views: Views) -> None:
         (position,) = operation.positions
@@ -189,7 +197,14 @@ class OutcomeModel:
         if isinstance(operation, CancelJobs):
             self._cancelling.add(owed)
         if isinstance(operation, GiveUpJobs) or not self._is_leased(owed):
-            self._leased_until_ms.pop(owed, None)
+            self._fail(owed, is_last=True)
+
+    def _fail(self, owed: _Owed, *, is_last: bool) -> None:
+        self._leased_until_ms.pop(owed, None)
+        if owed in self._cancelling:
+            self._end(owed, "cancelled")
+        elif is_last:
+            self._dying.add(owed)
 
     def _is_leased(self, owed: _Owed) -> bool:
         return self._leased_until_ms.get(owed, 0) > self._elapsed_ms
@@ -205,8 +220,6 @@ class OutcomeModel:
                     if self._is_leased(owed):
                         raise Violation(f"the cancellation of {owed} has ended its lease")
                     self._end(owed, "cancelled")
-        if left := sorted(self._cancelling - self._leased_until_ms.keys()):
-            raise Violation(f"{left} are cancelled and have no lease, but have not ended")
 
     def _follow_moves(self, applied: Applied, views: Views) -> None:
         """Reads the new dead letters and redriven messages from the rows that the entry wrote."""
@@ -237,6 +250,7 @@ class OutcomeModel:
             raise Violation(f"{owed} is {status}, although it was {earlier.status} already")
         self._ends[owed] = _End(status, result or None, step_ids, self._elapsed_ms)
         self._cancelling.discard(owed)
+        self._dying.discard(owed)
         self._leased_until_ms.pop(owed, None)
 
     def check(self, job: Job, answer: Answer, when: str) -> None:
@@ -252,6 +266,8 @@ class OutcomeModel:
         end, (_, progress) = self._ends.get(owed), self._progress.get(owed, (None, b""))
         if owed in self._cancelling:
             return [Told("running", progress=progress, is_cancelling=True)]
+        if owed in self._dying:
+            return [Told("dead", progress=progress)]
         if end is None:
             return [Told("pending" if told_status in ENDED else told_status, progress=progress)]
         whole = Told(end.status, end.result, progress, end.step_ids)
