@@ -68,6 +68,8 @@ class Published(Answer, frozen=True):
     """When a delayed message may be delivered, or None if it has no delay."""
     index: str = msgspec.field(name="FalconQ-Index", default="")
     """Pass this as `min_index` to a read that must show the message."""
+    unique: str | None = None
+    """`created`, `kept` or `replaced` if it has a `unique_key`. Unless it is `created`, `id` is an earlier job's."""
 
 
 class Lease(Answer, frozen=True, gc=False):
@@ -113,6 +115,11 @@ class Message(_WithBody, frozen=True):
     def job_id(self) -> str:
         """The id that its publish has returned. It differs from `id` for a dead letter and after a redrive."""
         return self.header("falconq-job-id", self.id)
+
+    @property
+    def unique_key(self) -> str | None:
+        """The `unique_key` of its publish, or None."""
+        return self.header("falconq-unique-key")
 
 
 class Page(Answer, frozen=True):

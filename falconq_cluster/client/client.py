@@ -167,6 +167,8 @@ class Client:
     cancel_message = _asks(of_messages.cancel_message)
 
     job = _asks(of_jobs.job)
+    unique_job = _asks(of_jobs.unique_job)
+    cancel_unique_job = _asks(of_jobs.cancel_unique_job)
     steps = _asks(of_jobs.steps)
     retry_jobs = _changes(of_jobs.retry_jobs)
     give_up_jobs = _changes(of_jobs.give_up_jobs)

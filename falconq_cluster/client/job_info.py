@@ -257,6 +257,8 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     """The name of its priority."""
     partition_key: str | None = None
     """Its partition key, or None if it has none. A kept outcome keeps it when the message is gone."""
+    unique_key: str | None = None
+    """The `unique_key` of its publish, or None if it has none or the message is gone."""
     published_at: str | None = None
     """When it was published, if that is known."""
     forwarded_by: JobAddress | None = None

@@ -73,12 +73,12 @@ class _Producers(Generic[P]):
         self._turns = itertools.cycle(random.sample(spread.topics, len(spread.topics)))  # nosec B311
 
     def _choose(self, new: NewMessage) -> P:
-        key = new.partition_key
+        key = new.unique_key if new.partition_key is None else new.partition_key
         return self._producers[next(self._turns) if key is None else self._spread.topic_of(key)]
 
 
 class SpreadProducer(_Producers[Producer]):
-    """A `Producer` for a `Spread`. Messages without a `partition_key` go to the topics in turn."""
+    """A `Producer` for a `Spread`. Messages without a partition key or unique key go to the topics in turn."""
 
     def __enter__(self) -> Self:
         return self
@@ -107,7 +107,7 @@ class SpreadProducer(_Producers[Producer]):
 
 
 class AsyncSpreadProducer(_Producers[AsyncProducer]):
-    """An `AsyncProducer` for a `Spread`. Messages without a `partition_key` go to the topics in turn."""
+    """An `AsyncProducer` for a `Spread`. Messages without a partition key or unique key go to the topics in turn."""
 
     async def __aenter__(self) -> Self:
         return self

@@ -30,6 +30,7 @@ def make_job(
     *,
     headers: Mapping[str, str] | None = None,
     partition_key: Key | None = None,
+    unique_key: Key | None = None,
     priority: str = "low",
     delivery_count: int = 1,
     message_id: str | None = None,
@@ -45,6 +46,8 @@ def make_job(
     Raises: TypeError or ValueError if the message could not be published, and RejectMessage if it does not fit.
     """
     now = datetime.now(UTC)
+    if unique_key is not None:
+        headers = {**(headers or {}), "falconq-unique-key": str(unique_key)}
     new = NewMessage(message, priority, partition_key, dict(headers) if headers else None)
     delivery = msgspec.json.decode(encode_message(new), type=dict[str, msgspec.Raw]) | {
         "id": message_id or f"{secrets.randbelow(10**9)}.0",

@@ -76,6 +76,7 @@ SUBJECTS = {
     ("Publishing", "guides/publishing.md"): "publish publish_batch publish_bytes producer spread_producer",
     ("Receiving", "guides/queues.md"): "worker pull pull_topics settle forward events consume",
     ("Following a job", "guides/results.md"): "wait job wait_for_steps steps cancel_jobs delete_outcomes",
+    ("Unique jobs", "guides/unique-jobs.md"): "unique_job cancel_unique_job",
     ("Finding messages", "guides/messages.md"): "message change_message cancel_message peek replay",
     ("Failed jobs", "guides/retries.md"): (
         "jobs retry_jobs give_up_jobs workers dead_letters redrive delete_dead_letters purge_dead_letters"

@@ -27,6 +27,7 @@ from falconq_cluster.errors import quoted
 T = TypeVar("T")
 
 JSON = {"Content-Type": "application/json"}
+_read_code = reader(dict[str, object])
 _TEXTS = (str, bytes, bytearray, memoryview, UserString)
 
 
@@ -111,7 +112,7 @@ def since_release(release: str, action: str, call: Call[T]) -> Call[T]:
     """Returns the call with an error that says what to do if a node is too old for its route."""
 
     def read(reply: Reply) -> T:
-        if reply.status == HTTPStatus.NOT_FOUND:
+        if reply.status == HTTPStatus.NOT_FOUND and _read_code(reply.body).get("code") == RouteNotFound.kind:
             raise RouteNotFound(f"the node is older than release {release}, and can't {action}; upgrade the cluster")
         return call.read(reply)
 

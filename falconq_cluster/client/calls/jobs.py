@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import UnionType
 
 import msgspec
 
 from falconq_cluster.client.answers import Answer, Changed
-from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, since_release
+from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads, since_release
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.job_info import (
@@ -60,6 +60,34 @@ def job(
     Unlike `wait`, it also returns a job that has failed or has not ended.
     Raises: MessageNotFound if the message is gone and its outcome is not kept.
     """
+    query = {"consumer": consumer, "consistency": "linearizable" if fresh else None}
+    return _lookup(("v1", "topics", topic, "messages", job_id), query, result_type, wait_ms)
+
+
+def unique_job(
+    topic: str,
+    key: Key,
+    *,
+    consumer: str | None = None,
+    result_type: type[Result] | UnionType | None = None,
+    wait_ms: Duration = 0,
+) -> Call[JobInfo[Result]]:
+    """Like `job`, for the latest job that was published with this `unique_key`. Raises: MessageNotFound."""
+    query = {"key": key_text(key), "consumer": consumer}
+    call = _lookup(("v1", "topics", topic, "unique"), query, result_type, wait_ms)
+    return since_release("0.5.0", "find unique jobs", call)
+
+
+def cancel_unique_job(topic: str, key: Key) -> Call[None]:
+    """Cancels the latest job of this `unique_key`, if it still waits. Raises: MessageNotFound, AlreadyDelivered."""
+    target = path("v1", "topics", topic, "unique", key=key_text(key))
+    call = Call("DELETE", target, nothing, done_codes=frozenset({"message_not_found"}))
+    return since_release("0.5.0", "cancel unique jobs", call)
+
+
+def _lookup(
+    parts: Sequence[str], query: Mapping[str, object], result_type: type[Result] | UnionType | None, wait_ms: Duration
+) -> Call[JobInfo[Result]]:
     result_decoder(result_type)  # A type that can't be used is refused before the wait.
     wait_ms = milliseconds(wait_ms)
 
@@ -68,8 +96,7 @@ def job(
             raise UnknownField("the node is older than release 0.4.0, and can't follow jobs; upgrade the cluster")
         return with_result_type(_read_job(reply), result_type)
 
-    query = {"consumer": consumer, "waitMs": wait_ms or None, "consistency": "linearizable" if fresh else None}
-    return Call("GET", path("v1", "topics", topic, "messages", job_id, **query), read, wait_s=wait_ms / 1000)
+    return Call("GET", path(*parts, **query, waitMs=wait_ms or None), read, wait_s=wait_ms / 1000)
 
 
 def steps(

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import partial
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 import msgspec
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ from falconq_cluster.client.calls.building import (
     reads_messages,
 )
 from falconq_cluster.client.connections.exchange import Call, Reply
-from falconq_cluster.client.errors import ProblemError, problem_of
+from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
 from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
 from falconq_cluster.client.values import (
@@ -75,6 +75,12 @@ class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
     """When it may no longer be delivered, instead of `ttl_ms`."""
     keep_outcome_ms: Duration | None = None
     """How long its outcome and its result are kept after it has ended, for `wait` and `job`."""
+    unique_key: Key | None = None
+    """While a job with this key waits for its first delivery, no second one is created."""
+    if_waiting: Literal["keep", "replace"] | None = None
+    """Whether that job stays as it is, which is the default, or gets this message and its options."""
+    replace_within_ms: Duration | None = None
+    """A job that was created this long ago is not replaced, and another is created. The default is one hour."""
 
 
 class Beside(TypedDict, total=False):
@@ -89,6 +95,9 @@ class Beside(TypedDict, total=False):
     due_at: Moment | None
     expires_at: Moment | None
     keep_outcome_ms: Duration | None
+    unique_key: Key | None
+    if_waiting: Literal["keep", "replace"] | None
+    replace_within_ms: Duration | None
 
 
 def new_message(message: Any, **options: Any) -> NewMessage:
@@ -117,6 +126,8 @@ def encode_message(new: NewMessage) -> bytes:
         )
     if new.keep_outcome_ms is not None:
         new = replace(new, keep_outcome_ms=milliseconds(new.keep_outcome_ms))
+    if new.unique_key is not None or new.replace_within_ms is not None:
+        new = replace(new, unique_key=key_text(new.unique_key), replace_within_ms=milliseconds(new.replace_within_ms))
     return encode_json(new)
 
 
@@ -143,6 +154,9 @@ def publish(
     due_at: Moment | None = None,
     expires_at: Moment | None = None,
     keep_outcome_ms: Duration | None = None,
+    unique_key: Key | None = None,
+    if_waiting: Literal["keep", "replace"] | None = None,
+    replace_within_ms: Duration | None = None,
     partition: int | None = None,
     expected_last_offset: int | None = None,
     idempotency_key: Key | None = None,
@@ -150,6 +164,7 @@ def publish(
     """Publishes a JSON value, a model or bytes, exactly once. It is on the disks of a majority when this returns.
 
     With `keep_outcome_ms`, `wait` can tell how the job has ended and what its handler has returned, for that long.
+    While a job with the same `unique_key` waits, that one is kept or replaced, and its id is returned.
     """
     new = new_message(
         message,
@@ -161,6 +176,9 @@ def publish(
         due_at=due_at,
         expires_at=expires_at,
         keep_outcome_ms=keep_outcome_ms,
+        unique_key=unique_key,
+        if_waiting=if_waiting,
+        replace_within_ms=replace_within_ms,
         partition=partition,
         expected_last_offset=expected_last_offset,
     )
@@ -246,6 +264,26 @@ def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int
         {**LINES, **MINIMAL, **({"Idempotency-Key": key} if key else {})},
         is_traced=False,  # The request carries messages of many spans.
     )
+
+
+def publish_unique_lines(topic: str, lines: Sequence[bytes], stored: set[int]) -> Call[dict[int, ProblemError]]:
+    """Like `publish_lines`, for messages with distinct unique keys, which an atomic batch can't have.
+
+    The whole batch is retried under one key while any message has an error that may pass. `stored` collects the
+    indexes of the messages that have succeeded, since the call may yet end with the error of another.
+    """
+
+    def read(reply: Reply) -> dict[int, ProblemError]:
+        failures = _failures(reply)
+        stored.update(index for index in range(len(lines)) if index not in failures)
+        errors = [error for index, error in failures.items() if index not in stored]
+        unknown: list[ProblemError] = [error for error in errors if isinstance(error, UnknownOutcome)]
+        if passing := unknown or [error for error in errors if error.code.is_retryable]:
+            raise passing[0]
+        return failures
+
+    target = path("v1", "topics", topic, "messages:batch")
+    return Call("POST", target, read, b"\n".join(lines), {**LINES, **key_header(None)}, is_traced=False)
 
 
 def consume(

@@ -4,6 +4,8 @@ Rules:
 - Each message is reported exactly once, either as delivered or with its error.
 - A batch is atomic and has one key, so it can be retried. A refused message is removed, and the rest is sent again.
 - Batches are sent one at a time, in the order of their messages.
+- Messages with unique keys form batches of their own, which are not atomic. A key is in each at most once, so that
+  the retry of one message can't overwrite a later one.
 """
 
 from __future__ import annotations
@@ -20,9 +22,16 @@ from types import CoroutineType
 import msgspec
 
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.messages import NewMessage, encode_message, in_current_trace, publish_lines
+from falconq_cluster.client.calls.messages import (
+    NewMessage,
+    encode_message,
+    in_current_trace,
+    publish_lines,
+    publish_unique_lines,
+)
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ProblemError, UnknownOutcome
+from falconq_cluster.client.values import key_text
 
 log = logging.getLogger("falconq.client")
 
@@ -79,13 +88,17 @@ def deliver(
 
     If the generator is closed early, as after Ctrl-C, it reports the remaining messages as `UnknownOutcome`.
     """
-    todo = [list(batch)]
+    todo = _requests(batch)
     while todo:
         part = todo.pop(0)
-        lines = b"\n".join([each.line for each in part])
+        lines = [each.line for each in part]
+        stored: set[int] = set()
         result: Failures | ProblemError
         try:
-            result = yield publish_lines(topic, lines, key=new_key() if exactly_once else None)
+            if part[0].new.unique_key is None:
+                result = yield publish_lines(topic, b"\n".join(lines), key=new_key() if exactly_once else None)
+            else:
+                result = yield publish_unique_lines(topic, lines, stored)
         except BadRequest as error:
             result = error
         except GeneratorExit:
@@ -103,8 +116,26 @@ def deliver(
                 todo[:0] = [part[:half], part[half:]]
                 continue
             result = dict.fromkeys(range(len(part)), result)
+        for index in stored:
+            result.pop(index, None)
         for index, each in enumerate(part):
             report(each.new, result.get(index))
+
+
+def _requests(batch: Sequence[Waiting]) -> list[list[Waiting]]:
+    """Divides a batch, in its order, into parts that have either no unique keys or only distinct ones."""
+    if not [each for each in batch if each.new.unique_key is not None]:
+        return [list(batch)]
+    parts: list[list[Waiting]] = []
+    keys: set[str | None] = set()
+    for each in batch:
+        key = key_text(each.new.unique_key)
+        if not parts or (key is None) != (None in keys) or (key is not None and key in keys):
+            parts.append([])
+            keys.clear()
+        parts[-1].append(each)
+        keys.add(key)
+    return parts
 
 
 class Reports:

@@ -67,6 +67,8 @@ class Job(Message, Generic[Body], frozen=True):
             raise ValueError(f"job {self.id} is already forwarded to {before.topic!r}, and can have only one target")
 
         def kept(new: NewMessage) -> NewMessage:
+            if new.unique_key is not None:
+                raise ValueError("a forwarded message can't have a unique_key; publish it with the client instead")
             if keep_key and new.partition_key is None and new.partition is None:
                 new = replace(new, partition_key=self.partition_key)
             return replace(new, priority=self.priority) if keep_priority and new.priority is None else new

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+from datetime import timedelta
 
 import pytest
 from typer.testing import CliRunner
@@ -314,3 +315,29 @@ async def test_the_asynchronous_client_does_the_same(node, topic):
         assert (await waiting).results == ["done anyway"]
         with pytest.raises(MessageNotFound):
             await client.steps(topic, "999999.0")
+
+
+def test_a_unique_job_is_replaced_found_and_cancelled_by_any_key(client, topic):
+    key = "a/../b é&?"
+    first = client.publish(topic, 1, unique_key=key)
+    second = client.publish(topic, 2, unique_key=key, if_waiting="replace", replace_within_ms=timedelta(minutes=1))
+    [third] = client.publish_batch(topic, [NewMessage(3, unique_key=key)])
+    assert [(each.id, each.unique) for each in (second, third)] == [(first.id, "replaced"), (first.id, "kept")]
+    job = client.unique_job(topic, key)
+    assert (job.id, job.message, job.unique_key) == (first.id, 2, key)
+    client.cancel_unique_job(topic, key)
+    assert client.pull(topic, "c") == []
+    with pytest.raises(MessageNotFound):
+        client.unique_job(topic, "another")
+    with pytest.raises(MessageNotFound):
+        client.cancel_unique_job(topic, "another")
+
+
+async def test_a_producer_leaves_the_last_content_of_each_unique_key(node, topic):
+    async with AsyncClient(node.url) as client:
+        async with client.producer(topic) as producer:
+            await producer.publish("plain")
+            for number in range(6):
+                await producer.publish(number, unique_key=number % 2, if_waiting="replace")
+        pulled = await client.pull(topic, "c", count=10)
+    assert [(each.unique_key, each.message) for each in pulled] == [(None, "plain"), ("0", 4), ("1", 5)]

@@ -14,6 +14,7 @@ import pytest
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.calls.messages import NewMessage
+from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.errors import BodyTooLarge, NoLeader, ProblemError, UnknownPriority
 from falconq_cluster.client.event_stream import Following
 from falconq_cluster.client.producers.accumulator import COUNT_MAX, Collected, Reports, deliver
@@ -79,6 +80,36 @@ def test_a_batch_that_is_too_large_is_halved_in_its_order_and_other_errors_are_t
     with pytest.raises(StopIteration):
         steps.send(NoLeader("none"))
     assert reported == [(0, True), (1, True), (2, False), (3, False)]
+
+
+def test_a_producer_sends_a_unique_key_again_only_after_its_earlier_message_is_settled() -> None:
+    batch = Collected()
+    for number, key in enumerate([None, None, 7, "b", "7", None]):
+        batch.add(NewMessage(number, unique_key=key))
+    steps = deliver("t", batch.take(), lambda *_: None, exactly_once=True)
+    calls = [next(steps), *(steps.send({}) for _ in range(3))]
+    assert [[json.loads(line)["message"] for line in each.body.splitlines()] for each in calls] == [
+        [0, 1],
+        [2, 3],
+        [4],
+        [5],
+    ]
+    assert ["atomic" in each.target for each in calls] == [True, False, False, True]
+
+
+def test_a_unique_message_is_retried_after_a_passing_error_and_its_neighbor_counts_as_stored() -> None:
+    batch, reported = Collected(), []
+    for key in "ab":
+        batch.add(NewMessage(key, unique_key=key))
+    steps = deliver("t", batch.take(), lambda new, error: reported.append((new.message, error)), exactly_once=False)
+    call = next(steps)
+    assert "Idempotency-Key" in call.headers
+    results = [{"topic": "t"}, {"code": "no_leader", "status": 503, "retryable": True}]
+    with pytest.raises(NoLeader) as retried:
+        call.read(Reply(200, {}, json.dumps({"results": results}).encode()))
+    with pytest.raises(StopIteration):
+        steps.send(retried.value)
+    assert reported == [("a", None), ("b", retried.value)]
 
 
 def test_a_batch_has_an_end_and_one_message_always_fits() -> None:
