@@ -149,7 +149,7 @@ class _State(Answer, frozen=True, dict=True, kw_only=True):
     error: str | None = None
     """The last error that a worker has reported. An acknowledgement clears it."""
     reason: str | None = None
-    """Why it is dead: the reason of the reject, or `maxDeliveries`."""
+    """Why it is dead: the reason of the reject, or `maxDeliveries`. A step also says why it is unknown."""
     next_try_at: str | None = None
     """When a delayed or retrying job is due."""
     started_at: str | None = None
@@ -285,7 +285,7 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     @cached_property
     def result(self) -> Result:
         """What the handler has returned, as JSON or as the `result_type`. Raises: NoResult."""
-        value: Result = _result(self, f"job {self.id}", self)
+        value: Result = _result(self, job_name(self), self)
         return value
 
 
@@ -344,6 +344,11 @@ def with_result_type(job: JobInfo, result_type: Any) -> JobInfo:
     return job
 
 
+def job_name(job: JobInfo) -> str:
+    """Returns the name of a job in a message. A step may be in another topic than the one that the caller has named."""
+    return f"step {job.id} in topic {job.topic}" if isinstance(job, JobStep) else f"job {job.id}"
+
+
 def why_no_result(job: _Outcome) -> str:
     """Returns the end of a sentence that begins with the job's name."""
     if isinstance(job, JobInfo) and (job.result_count or 0) > 1:
@@ -358,9 +363,7 @@ def why_no_result(job: _Outcome) -> str:
     errors = [each.result_error for each in (job, *getattr(job, "consumers", ())) if each.result_error]
     if errors:
         return f"has succeeded, but has no result: {errors[0]}"
-    if isinstance(job, JobStep):
-        return f"of topic {job.topic} has succeeded, but its worker sent no result, or several consumers have one"
-    if isinstance(job, JobInfo) and not job.keep_outcome_ms:
+    if isinstance(job, JobInfo) and not isinstance(job, JobStep) and not job.keep_outcome_ms:
         return "has succeeded, but has no result, because its publish did not ask to keep the outcome"
     return "has succeeded, but its worker sent no result"
 

@@ -120,7 +120,7 @@ class Waiting:
         name, job = self._at_fault(response)
         self._last = job
         if job.status == "unknown":
-            raise JobUnknown(f"it is not known how {name} has ended; {_UNKNOWN}", job)
+            raise JobUnknown(f"it is not known how {name} has ended; {job.reason or _UNKNOWN}", job)
         if job.ended:
             raise JobFailed(f"{name} {_fate(job)}", job)
         if time.monotonic() >= self._deadline:

@@ -242,7 +242,12 @@ class Settings(FromAllSources):
     result_bytes_max: int = Field(
         64 * KIB, ge=0, le=MIB, description="Bytes of a job's result. A job with a larger one is acked without it."
     )
-    progress_bytes_max: int = Field(KIB, ge=0, le=16 * KIB, description="Bytes of a job's progress. 0 allows none.")
+    progress_bytes_max: int = Field(
+        KIB,
+        ge=0,
+        le=16 * KIB,
+        description="Bytes of a job's progress. 0 allows none. The clients' workers report at most 1 KiB.",
+    )
     job_steps_max: int = Field(2_000, ge=1, le=10_000, description="Jobs that one lookup of a job's steps follows.")
     schedules_max: int = Field(20_000, ge=0, description="Schedules in a shard (429 beyond it).")
     schedule_bytes_max: int = Field(64 * KIB, ge=KIB, le=MIB, description="Bytes of a schedule's message and headers.")

@@ -96,7 +96,7 @@ export async function lookUpSteps<R>(read: ReadJob, waitMs: number | undefined, 
   for (const step of found.steps) {
     step.hasResult = "result" in step;
     if (step.hasResult) continue;
-    const usual = step.forwarded ? "it has forwarded its work" : "none was sent, or several consumers have one";
+    const usual = step.forwarded ? "it has forwarded its work" : "it was acknowledged without one";
     const why = step.resultError ?? (step.status === "acked" ? usual : `its status is ${step.status}`);
     const get = () => {
       throw new NoResult(`${jobName(step.topic, step.id)} has no result: ${why}`, found);
@@ -210,7 +210,8 @@ function lastFailure(job: JobInfo | JobStep | null): string {
 function succeeded<S extends Seen>(name: string, job: S): S {
   if (job.status === "acked") return job;
   if (job.status !== "unknown") throw new JobFailed(name, job.status, job);
-  const why = atFault(job) ? WHY_UNKNOWN : "it has more steps than job_steps_max";
+  const step = atFault(job);
+  const why = step ? (step.reason ?? WHY_UNKNOWN) : "it has more steps than job_steps_max";
   throw new JobUnknown(`it is not known how ${name} has ended${inStep(job)}; ${why}`, job);
 }
 

@@ -37,7 +37,7 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
     """
     views, topic, message = engine.views(), request.topic, request.id
     job = check_known(views, request, job)
-    view = _delivery_view(engine, request, job)
+    view = _delivery_view(engine, request, job.position)
     if view is None:
         _check_outlives_message(request, job)
     reports = Reports(engine, topic)
@@ -45,9 +45,12 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
         [] if view is not None and view.due_ms else [each for each in job.consumers if each.consumer > request.after]
     )
     parts = {} if view is None else {part.consumer: part for part in view.consumers}
+    redriven = _redriven_view(engine, request, job.together)
+    later_parts = {} if redriven is None else {part.consumer: part for part in redriven.consumers}
     page: list[MessageDeliveryState] = []
     for state in states[: request.limit]:
-        page.append(_delivery_state(reports.of(state), parts.get(state.consumer)))
+        later = later_parts.get(state.consumer) if state.id == job.together.id else None
+        page.append(_delivery_state(reports.of(state), parts.get(state.consumer), later))
         if reports.is_full:
             break
     together, result_count = reports.overall(job)
@@ -63,7 +66,9 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
         str(message),
         job.last_position,
         body,
-        _delivery_state(together, None if view is None else view.together),
+        _delivery_state(
+            together, None if view is None else view.together, None if redriven is None else redriven.together
+        ),
     )
     return replace(
         shown,
@@ -85,9 +90,13 @@ def check_known(views: Views, request: LookupRequest, job: JobView | None) -> Jo
     if job is None:
         raise not_found(request.topic, request.id)
     if not has_consumer(views, request, job):
-        text = f"topic {request.topic!r} has no consumer {request.consumer!r}; create it with PUT or a pull"
-        raise FalconQError("consumer_not_found", text)
+        raise consumer_not_found(request)
     return job
+
+
+def consumer_not_found(request: LookupRequest) -> FalconQError:
+    text = f"topic {request.topic!r} has no consumer {request.consumer!r}; create it with PUT or a pull"
+    return FalconQError("consumer_not_found", text)
 
 
 def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> JobLookup:
@@ -115,15 +124,24 @@ def not_found(topic: str, message: MessageId) -> FalconQError:
     return FalconQError("message_not_found", text, details={JOB_STATUS: "unknown"})
 
 
-def _delivery_view(engine: BrokerEngine, request: LookupRequest, job: JobView) -> MessageView | None:
+def _redriven_view(engine: BrokerEngine, request: LookupRequest, state: JobState) -> MessageView | None:
+    """Returns the message in which a redrive has continued the job, unless there is none or the job has ended."""
+    if not state.redrive_count:
+        return None
+    return _delivery_view(engine, replace(request, id=MessageId.of(state.id)), state.position)
+
+
+def _delivery_view(
+    engine: BrokerEngine, request: LookupRequest, position: MessagePosition | None
+) -> MessageView | None:
     """Returns None if the message is gone or has expired."""
-    if job.position is None:
+    if position is None:
         return None
     return engine.views().messages.explain(
         request.topic,
         request.id.log_index,
         request.id.number,
-        job.position,
+        position,
         log_time_ms=engine.raft.log_time_ms(),
         elapsed_ms=engine.raft.elapsed_ms(),
         consumer=request.consumer,
@@ -178,34 +196,43 @@ class Reports:
         """Returns the job with its only result, and the number of results, which is 0 if none is stored.
 
         A result that was forgotten or left out counts too. Otherwise another consumer's would pass as the only one.
-        But `null`, which a handler that returns nothing gives, counts only if no consumer has another result.
+        But `null`, which a handler that returns nothing gives, counts only if no consumer has another result, may
+        still get one, has failed, or has left it to its steps.
         """
         given = [each for each in job.consumers if each.result_key or each.result_error]
         together = self.of(job.together)
         if not any(each.result_key and (self._is_too_much(each) or self.of(each).result is not None) for each in given):
             return together, 0
-        given = [each for each in given if self._is_too_much(each) or self.of(each).result != b"null"] or given[:1]
-        if len(given) > 1:
+        is_complete = job.together.status == "acked" and not job.together.steps
+        nulls = given[:1] if is_complete else []
+        given = [each for each in given if self._is_too_much(each) or self.of(each).result != b"null"] or nulls
+        if len(given) != 1:
             return replace(together, result=None, result_error=""), len(given)
         only = self.of(given[0])
-        shown = only if job.together.status == "acked" and not job.together.steps else together
+        shown = only if is_complete else together
         return replace(shown, result=only.result, result_error=only.result_error), int(only.result is not None)
 
     def _is_too_much(self, state: JobState) -> bool:
         return self.is_full and state.consumer not in self._read
 
 
-def _delivery_state(job: JobReport, part: ConsumersPart | None) -> MessageDeliveryState:
-    """`part` is None if the message is no longer delivered, or its consumer was deleted."""
+def _delivery_state(
+    job: JobReport, part: ConsumersPart | None, redriven: ConsumersPart | None = None
+) -> MessageDeliveryState:
+    """`part` is None if the message is no longer delivered, or its consumer was deleted.
+
+    `redriven` is of the message that continues the job. It tells what the job waits for.
+    """
+    latest = redriven or part
     return MessageDeliveryState(
         consumer=job.state.consumer,
         job=job,
         state=job.state.status if part is None or job.state.status == "cancelled" else part.state,
-        ahead=None if part is None else part.ahead,
-        waits_for=None if part is None else part.waits_for,
+        ahead=None if latest is None else latest.ahead,
+        waits_for=None if latest is None else latest.waits_for,
         deliveries=job.state.tries if part is None else part.deliveries,
         due_ms=part.until_ms if part is not None and part.state == "delayed" else None,
-        lease_ends_ms=part.until_ms if part is not None and part.state == "leased" else None,
+        lease_ends_ms=latest.until_ms if latest is not None and latest.state == "leased" else None,
     )
 
 

@@ -104,7 +104,7 @@ class Selections:
         held: dict[MessageId, MessagePosition] = {}
         for job, state in (await action.states(consumer, status)).items():
             if state.position is None or state.status in ENDED:
-                action.fail(job, WRONG_STATE, f"the job has ended, and its status is {state.status}")
+                action.fail(job, WRONG_STATE, _has_ended(state))
             elif not state.is_held:
                 action.fail(job, WRONG_STATE, "the job has not been delivered yet; cancel it instead")
             else:
@@ -126,7 +126,7 @@ class Selections:
             is_alone = len(known_consumer(self._engine.views(), selection.topic, consumer)[0].consumers) == 1
             for job, state in states.items():
                 if (at := state.position) is None or state.status in ENDED:
-                    action.fail(job, WRONG_STATE, f"the job has ended, and its status is {state.status}")
+                    action.fail(job, WRONG_STATE, _has_ended(state))
                 elif at.offset < 0 or (is_alone and not state.is_held):
                     edits[job] = _cancellation(selection.topic, MessageId.of(state.id), at)
                 else:
@@ -403,6 +403,13 @@ class _Action:
         for index, code, detail in result.failed if isinstance(result, LeaseSettled) else ():
             self._done.discard(jobs[index])
             self.fail(jobs[index], code, detail)
+
+
+def _has_ended(state: JobState) -> str:
+    text = f"the job has ended, and its status is {state.status}"
+    if state.steps is None:
+        return text
+    return f"{text}; it has forwarded its work to topic {state.steps.topic!r}, so name its steps there"
 
 
 def _cancellation(topic: str, message: MessageId, at: MessagePosition) -> CancelMessage:

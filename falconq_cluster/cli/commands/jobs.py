@@ -72,7 +72,8 @@ def list_jobs(
         for job in found[:count]:
             print_json(job_fields(job))
     else:
-        columns = ("id", "key", *COLUMNS[status], "message")
+        is_redriven = any(job.job_id != job.id for job in found[:count])
+        columns = ("id", *["job id"] * is_redriven, "key", *COLUMNS[status], "message")
         rows = [[cells[name] for name in columns] for cells in map(_cells, found[:count])]
         table(columns, rows, shorten=("key", "reason", "error", "progress", "message"))
     if len(found) > count:
@@ -82,6 +83,7 @@ def list_jobs(
 def _cells(job: ListedJob) -> dict[str, object]:
     return {
         "id": job.id,
+        "job id": job.job_id,
         "key": job.partition_key,
         "priority": job.priority,
         "published at": job.published_at,
@@ -172,7 +174,8 @@ def cancel(
 ) -> None:
     """End jobs without a retry or a dead letter.
 
-    The worker of a running job is told to stop, and the job still succeeds if it finishes first.
+    The worker of a running job is told to stop, and the job still succeeds if it finishes first. A message that was
+    published with a delay, and is not due yet, is cancelled for all consumers.
 
     Examples:
         falconq job cancel exports exporter 36.0

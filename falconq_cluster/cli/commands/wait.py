@@ -74,14 +74,14 @@ def print_result(
 
 def _print_results(jobs: Sequence[JobInfo]) -> None:
     """Prints one line for each result."""
-    from falconq_cluster.client.job_info import why_no_result
+    from falconq_cluster.client.job_info import job_name, why_no_result
 
     is_lost = False
     for job in jobs:
         if job.has_result:
             print_json(on_one_line(job.raw_result))
         else:
-            warn(f"job {job.id} {why_no_result(job).replace('wait for its steps', '--steps waits for it')}")
+            warn(f"{job_name(job)} {why_no_result(job).replace('wait for its steps', '--steps waits for it')}")
             is_lost = is_lost or bool(job.result_count) or any(each.result_error for each in (job, *job.consumers))
     if is_lost:
         raise typer.Exit(EXIT_NO_RESULT)

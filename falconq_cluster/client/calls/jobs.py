@@ -153,7 +153,7 @@ def give_up_jobs(
 
 
 def cancel_jobs(topic: str, consumer: str, ids: Iterable[str], *, status: str | None = None) -> list[Call[Changed]]:
-    """Ends jobs as `cancelled` for this consumer, without a retry or a dead letter.
+    """Ends jobs as `cancelled` for this consumer, without a retry or a dead letter. A delayed message ends for all.
 
     The worker of a running job is told to stop, and the job still succeeds if it finishes first. With the `status` by
     which the jobs were listed, those that have another by now are left as they are.

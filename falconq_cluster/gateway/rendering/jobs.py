@@ -45,7 +45,7 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ]
     error: Annotated[str | None, describe("The last error that a worker has reported.")]
     traceback: Annotated[str | None, describe("The end of that error's traceback.")]
-    reason: Annotated[str | None, describe("Why the job is `dead`.")]
+    reason: Annotated[str | None, describe("Why the job is `dead`, or why a step is `unknown`.")]
     lease_expired: Annotated[bool, describe("Whether it is `retrying` or `dead` because its lease ran out.")]
     started_at: Annotated[
         str | None, describe("When its `running` or last delivery began, if that is known.", format="date-time")
@@ -121,6 +121,8 @@ def duration_ms(state: JobState) -> int | None:
 def for_publisher(job: JobReport) -> JobReport:
     """Keeps only what the role `publish` may learn. Errors and reasons are left out, because they quote messages."""
     texts = dict.fromkeys(("consumer", "reason", "error", "traceback", "earlier_error"), "")
+    if job.state.status == "unknown":
+        del texts["reason"]  # This one is the node's own.
     return replace(job, state=replace(job.state, dead_letter=None, **texts), worker=None)
 
 

@@ -390,3 +390,65 @@ async def test_a_truncated_lookup_of_steps_names_only_the_forwarded_jobs_that_it
     ids = [each["id"] for each in found["steps"]]
     assert (found["truncated"], len(ids)) == (True, 6)
     assert [each["forwarded"]["ids"] for each in found["steps"][:4]] == [ids[1:4], *[ids[4:]] * 3]
+
+
+async def forward(rig: Rig, to: str) -> str:
+    """Forwards the next job of consumer c to a new topic, and returns the path of that topic."""
+    [delivery] = await pull(rig)
+    body = {"ack": [delivery["lease"]["id"]], "topic": to, "messages": [{"message": 1}]}
+    assert (await ask(rig, "POST", f"{TOPIC}/consumers/c/forward", body, **ADMIN))[0] < 300
+    return f"/v1/topics/{to}"
+
+
+async def complete(rig: Rig, topic: str, consumer: str, result: object) -> None:
+    [delivery] = (await ask(rig, "POST", f"{topic}/consumers/{consumer}/pull", {}, **ADMIN))[1]["deliveries"]
+    body = {"complete": [{"id": delivery["lease"]["id"], "result": result}]}
+    assert (await ask(rig, "POST", f"{topic}/consumers/{consumer}/ack", body, **ADMIN))[1]["ok"] == 1
+
+
+@pytest.mark.parametrize("status", ["waiting", "dead", "acked"])
+async def test_the_null_of_an_audit_is_not_the_result_of_a_pending_failed_or_forwarded_job(
+    rig: Rig, status: str
+) -> None:
+    name = await publish(rig)
+    await ask(rig, "PUT", f"{TOPIC}/consumers/c", {}, **ADMIN)
+    await settle(rig, "complete", "audit", result=None)
+    if status == "dead":
+        await settle(rig, "reject", reason="no")
+    elif status == "acked":
+        await forward(rig, "pages")
+    has(await job(rig, name), status=status, result="absent", resultCount=0)
+    has(await job(rig, name, "?consumer=audit"), status="acked", result=None, resultCount=1)
+
+
+async def test_a_lookup_of_steps_can_name_a_consumer_that_only_a_later_topic_has(rig: Rig) -> None:
+    name = await publish(rig)
+    pages = await forward(rig, "pages")
+    await ask(rig, "PUT", f"{pages}/consumers/audit", {}, **ADMIN)
+    await complete(rig, pages, "reader", 7)
+    has(await job(rig, f"{name}/steps"), status="waiting")
+    found = await job(rig, f"{name}/steps", "?consumer=reader")
+    assert (found["status"], found["steps"][1]["result"]) == ("acked", 7)
+    await complete(rig, pages, "audit", 8)
+    has(await job(rig, f"{name}/steps", "?consumer=nobody"), code="consumer_not_found")
+    assert "several consumers" in (await job(rig, f"{name}/steps"))["steps"][1]["resultError"]
+
+
+async def test_a_job_that_has_forwarded_its_work_says_what_has_become_of_its_steps(rig: Rig) -> None:
+    name = await publish(rig)
+    pages = await forward(rig, "pages")
+    [failed] = (await ask(rig, "POST", f"{TOPIC}/consumers/c/jobs/cancel", {"ids": [name]}, **ADMIN))[1]["failed"]
+    assert "'pages'" in failed["detail"]
+    await ask(rig, "DELETE", pages, **ADMIN)
+    has((await job(rig, f"{name}/steps"))["steps"][1], status="unknown", reason="its topic was deleted")
+
+
+async def test_the_id_of_a_redriven_job_tells_its_place_in_the_queue_and_its_lease(rig: Rig) -> None:
+    name = await publish(rig)
+    await settle(rig, "reject", reason="no")
+    await publish(rig)
+    await ask(rig, "POST", f"{TOPIC}/consumers/c/jobs/retry", {"ids": [name]}, **ADMIN)
+    shown = await job(rig, name)
+    assert (shown["status"], shown["ahead"], shown["consumers"][0]["ahead"]) == ("waiting", 1, 1)
+    _, delivery = await pull(rig)
+    has((await job(rig, name))["consumers"][0], status="running", leaseExpiresAt=delivery["lease"]["expiresAt"])

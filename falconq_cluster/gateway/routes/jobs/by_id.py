@@ -91,14 +91,14 @@ class ConsumerStateAnswer(JobFields, frozen=True, rename="camel"):
     consumer: Annotated[str, describe("Consumer name.")]
     state: Annotated[str, describe("Delivery state for this consumer.", enum=STATES)]
     ahead: Annotated[
-        int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
+        int | None, describe("Number of messages before this one or its redrive; null unless `ready` and counted.")
     ]
     deliveries: Annotated[
         int | None, describe("Number of deliveries to the consumer; null if settled and no longer known.")
     ]
     due_at: Annotated[str | None, describe("Time of redelivery; null unless `delayed`.", format="date-time")]
     lease_expires_at: Annotated[
-        str | None, describe("When the lease expires; null unless `leased`.", format="date-time")
+        str | None, describe("When the lease expires; null unless it or its redrive is `leased`.", format="date-time")
     ]
     waits_for: WaitsFor
 
@@ -134,7 +134,7 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
     unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish; null if `hasMessage` is false.")]
     state: Annotated[str, describe("Delivery state for the requested consumer, or for all together.", enum=STATES)]
     ahead: Annotated[
-        int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
+        int | None, describe("Number of messages before this one or its redrive; null unless `ready` and counted.")
     ]
     waits_for: WaitsFor
     deliveries: Annotated[int | None, describe("Number of deliveries; null if settled and no longer known.")]

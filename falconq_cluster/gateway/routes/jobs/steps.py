@@ -81,7 +81,9 @@ class StepRoutes(Routes):
 
         def check_topic(topic: str) -> None:
             if not caller.may(Role.CONSUME, topic) and not caller.may(Role.PUBLISH, topic):
-                raise forbidden(caller, Role.CONSUME, topic)
+                refusal = forbidden(caller, Role.CONSUME, topic)
+                text = f"{refusal.message}, in which the job has a step; the role 'publish' for it would do too"
+                raise FalconQError("forbidden", text, details=refusal.details)
 
         asked = LookupRequest(
             topic=request.topic,
