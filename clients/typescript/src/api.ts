@@ -119,7 +119,7 @@ export interface components {
              * @enum {string}
              */
             state: "delayed" | "ready" | "leased" | "acked" | "dead" | "running" | "retrying" | "waiting" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "skipped";
-            /** @description Number of messages to be delivered before this one; null unless `ready` and counted. */
+            /** @description Number of messages before this one or its redrive; null unless `ready` and counted. */
             ahead: number | null;
             /** @description Number of deliveries to the consumer; null if settled and no longer known. */
             deliveries: number | null;
@@ -130,7 +130,7 @@ export interface components {
             dueAt: string | null;
             /**
              * Format: date-time
-             * @description When the lease expires; null unless `leased`.
+             * @description When the lease expires; null unless it or its redrive is `leased`.
              */
             leaseExpiresAt: string | null;
             /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, and `rate` for the consumer's `rate`. Otherwise it is null. */
@@ -158,7 +158,7 @@ export interface components {
             error: string | null;
             /** @description The end of that error's traceback. */
             traceback: string | null;
-            /** @description Why the job is `dead`. */
+            /** @description Why the job is `dead`, or why a step is `unknown`. */
             reason: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
@@ -326,12 +326,14 @@ export interface components {
             } | null;
             /** @description Key that determined its partition. A kept outcome keeps it. */
             partitionKey: string | null;
+            /** @description The `uniqueKey` of its publish; null if `hasMessage` is false. */
+            uniqueKey: string | null;
             /**
              * @description Delivery state for the requested consumer, or for all together.
              * @enum {string}
              */
             state: "delayed" | "ready" | "leased" | "acked" | "dead" | "running" | "retrying" | "waiting" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "skipped";
-            /** @description Number of messages to be delivered before this one; null unless `ready` and counted. */
+            /** @description Number of messages before this one or its redrive; null unless `ready` and counted. */
             ahead: number | null;
             /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, and `rate` for the consumer's `rate`. Otherwise it is null. */
             waitsFor: string | null;
@@ -378,7 +380,7 @@ export interface components {
             error: string | null;
             /** @description The end of that error's traceback. */
             traceback: string | null;
-            /** @description Why the job is `dead`. */
+            /** @description Why the job is `dead`, or why a step is `unknown`. */
             reason: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
@@ -706,6 +708,11 @@ export interface components {
              * @description When it enters its level and gets its offset; null if it was not delayed.
              */
             dueAt: string | null;
+            /**
+             * @description What a publish with a `uniqueKey` has done. Unless it is `created`, `id` is an earlier job's.
+             * @enum {unknown}
+             */
+            unique?: "created" | "kept" | "replaced";
         };
         /**
          * PublishBody
@@ -744,6 +751,12 @@ export interface components {
             expectedLastOffset?: number | null;
             /** @description How long the job's outcome and result are kept after it has ended, in ms; default 0, which keeps none; at most `keep_outcome_ms_max`. */
             keepOutcomeMs?: number | null;
+            /** @description While a job with this key waits for its first delivery, no second one is created. */
+            uniqueKey?: string | null;
+            /** @description Whether the waiting job of `uniqueKey` stays as it is, which is the default, or gets this content. */
+            ifWaiting?: ("keep" | "replace") | null;
+            /** @description A job that was created this long ago is not replaced, and another is created; default: one hour. */
+            replaceWithinMs?: number | null;
         };
         /**
          * PullBody
@@ -995,7 +1008,7 @@ export interface components {
             error: string | null;
             /** @description The end of that error's traceback. */
             traceback: string | null;
-            /** @description Why the job is `dead`. */
+            /** @description Why the job is `dead`, or why a step is `unknown`. */
             reason: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
