@@ -44,6 +44,9 @@ FLAGS = {
     "delayMs": "--delay",
     "ttlMs": "--ttl",
     "keepOutcomeMs": "--keep-outcome",
+    "uniqueKey": "--unique-key",
+    "ifWaiting": "--if-waiting",
+    "replaceWithinMs": "--replace-within",
     "leaseMs": "--lease --extend",
     "waitMs": "--wait",
     "Idempotency-Key": "--idempotency-key",
@@ -241,3 +244,6 @@ def _consumers(ctx: typer.Context, incomplete: str) -> list[str]:
 
 Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="Name of the topic.", autocompletion=_topics)]
 Consumer = Annotated[str, typer.Argument(metavar="CONSUMER", help="Name of the consumer.", autocompletion=_consumers)]
+OptionalConsumer = Annotated[
+    str | None, typer.Argument(metavar="CONSUMER", help="Name of the consumer.", autocompletion=_consumers)
+]

@@ -9,6 +9,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from msgspec.structs import replace
+
 from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, PublishBatch
 from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.client import Client, NewMessage
@@ -35,7 +37,7 @@ class MessageCheck:
 
     def __init__(self, client: Client, topic: str) -> None:
         self._client, self._topic = client, topic
-        self._batch = PublishBatch(topic, is_atomic=True)
+        self._batch = PublishBatch(topic)
         self._settings: dict[str, Any] | None = None
         self._is_forbidden = False
         self._accepted_depth, self._accepted_bytes = USUAL_DEPTH_MAX, USUAL_BYTES_MAX
@@ -48,6 +50,9 @@ class MessageCheck:
             options = read_options(body, self._batch) or NO_OPTIONS
         except FalconQError as error:
             return error
+        if options.unique is not None:  # The limits are asked for with an atomic batch, which refuses these fields.
+            line = encode_message(replace(new, unique_key=None, if_waiting=None, replace_within_ms=None))
+            line = line.replace(b"\n", b" ")
         return (
             _refusal_of_times(options)
             or self._refusal_by_topic(body.priority, body.partition)

@@ -47,6 +47,7 @@ def steps_fields(found: JobSteps) -> dict[str, Any]:
         "headers",
         "priority",
         "keepOutcomeMs",
+        "uniqueKey",
         "resultCount",
         "consumers",
         "forwardedBy",

@@ -6,6 +6,7 @@ import logging
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from falconq_cluster.client import Client, ProblemError, Topic
@@ -100,8 +101,19 @@ def purge_queue(client: Client, topic: str) -> None:
 
 def key_of(options: Mapping[str, Any]) -> str | None:
     """Returns the key that a task's options, labels or headers give it. A tenant's id may be a number or a UUID."""
+    if "unique_key" in options:
+        _warn_of_unique_key()
     key = options.get(KEY_OPTION)
     return None if key is None else str(key)
+
+
+@cache
+def _warn_of_unique_key() -> None:
+    """This does not raise, because an application's own middleware may use an option of that name."""
+    log.warning(
+        "FalconQ's broker ignores the option unique_key and sends every task, because the id of a merged task would "
+        "never get a result. Publish unique jobs with falconq_cluster.client instead."
+    )
 
 
 def message_of(task: bytes) -> str | dict[str, str]:

@@ -1218,6 +1218,22 @@ async def test_a_thousand_messages_pass_through_nginx_once_though_the_leader_is_
     assert re.search(r'" 50[234] ', log.read_text()), "the kill broke no request"
 
 
+def test_a_unique_job_is_replaced_found_and_cancelled(script):
+    script("""
+      const uniqueKey = "a/../b é&?";
+      const first = await client.publish(topic, 1, { uniqueKey });
+      const [second] = await client.publishBatch(topic, [{ message: 2, uniqueKey, ifWaiting: "replace" }]);
+      assert.deepEqual([first.unique, second.unique, second.id], ["created", "replaced", first.id]);
+      assert.equal((await client.uniqueJob(topic, uniqueKey)).message, 2);
+      assert.equal((await client.pull(topic, "c"))[0].uniqueKey, uniqueKey);
+      await assert.rejects(client.cancelUniqueJob(topic, uniqueKey), { code: "already_delivered" });
+      await client.publish(topic, 3, { uniqueKey });
+      await client.cancelUniqueJob(topic, uniqueKey);
+      assert.deepEqual(await client.pull(topic, "c"), []);
+      await assert.rejects(client.uniqueJob(topic, "another"), { code: "message_not_found" });
+    """)
+
+
 def test_steps_progress_and_cancellation_are_followed(script):
     script("""
       const later = `${topic}-later`;

@@ -425,7 +425,8 @@ async def test_a_shared_dead_letter_of_a_crash_is_explained_and_not_deleted_with
 
 
 async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, shop: Shop, scratch: str) -> None:
-    job = await shop.call("POST", f"topics/{scratch}/messages", {"message": 1, "keepOutcomeMs": 600_000})
+    options = {"keepOutcomeMs": 600_000, "uniqueKey": "<b>doc-7"}
+    job = await shop.call("POST", f"topics/{scratch}/messages", {"message": 1, **options})
     worker, leases = {"Worker-Info": "id=1; host=web-1; pid=42; name=%3Cb%3Ebold"}, {}
     for name in ("billing", "shipping"):
         path = f"topics/{scratch}/consumers/{name}/pull"
@@ -443,6 +444,7 @@ async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, sho
     await page.get_by_role("link", name="Show all consumers").click()
     billing, shipping = (page.get_by_role("region", name=f"Consumer {name}") for name in leases)
     await expect(billing.locator("pre")).to_have_text(BODY)
+    await expect(page.get_by_role("region", name="Content")).to_contain_text("Unique key<b>doc-7")
     await expect(shipping).to_contain_text(f"Worker{WORKER}Running for")
     await act(page, "Give up", reason="it hangs")
     await expect(shipping).to_contain_text("Reasonit hangs")

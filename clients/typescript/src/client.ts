@@ -173,6 +173,20 @@ export class Client {
     return await lookUp(this.#jobReader(topic, id, consumer), undefined, call);
   }
 
+  /** Like `job`, for the latest job that was published with this `uniqueKey`. */
+  async uniqueJob<R = unknown>(topic: string, key: string, options: JobOptions = {}): Promise<JobInfo<R>> {
+    const { consumer, ...call } = options;
+    const path = uniquePath(topic, key, consumer);
+    return await lookUp<R>(() => this.#read(topic, { ...call, path }), undefined, call).catch(
+      tooOld("find unique jobs"),
+    );
+  }
+
+  /** Cancels the latest job of this `uniqueKey`, if it still waits. */
+  async cancelUniqueJob(topic: string, key: string, options: CallOptions = {}): Promise<void> {
+    await this.#delete(uniquePath(topic, key), "message_not_found", options).catch(tooOld("cancel unique jobs"));
+  }
+
   /**
    * Waits until the job is acknowledged, and returns its state with the `result`.
    *
@@ -309,12 +323,16 @@ export class Client {
 
   /** Deletes the schedule. The messages that it has published stay. */
   async deleteSchedule(topic: string, name: string, options: CallOptions = {}): Promise<void> {
+    await this.#delete(schedulePath(topic, name), "schedule_not_found", options);
+  }
+
+  async #delete(path: string, notFound: string, options: CallOptions): Promise<void> {
     try {
-      await this.#transport.ask({ ...options, method: "DELETE", path: schedulePath(topic, name) });
+      await this.#transport.ask({ ...options, method: "DELETE", path });
     } catch (error) {
       // A retry does not find what the first request has deleted.
       const refusal = error instanceof UnknownOutcome && error.cause;
-      if (!(refusal instanceof FalconQError && refusal.code === "schedule_not_found")) throw error;
+      if (!(refusal instanceof FalconQError && refusal.code === notFound)) throw error;
     }
   }
 
@@ -427,6 +445,10 @@ function tooOld(action: string): (cause: unknown) => never {
 
 function topicPath(topic: string): string {
   return `/v1/topics/${segment(topic)}`;
+}
+
+function uniquePath(topic: string, key: string, consumer?: string): string {
+  return `${topicPath(topic)}/unique${query({ key, consumer })}`;
 }
 
 function schedulePath(topic: string, name: string): string {

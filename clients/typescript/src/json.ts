@@ -51,6 +51,8 @@ export function deliveriesOf<T>(body: unknown, text: string): Delivery<T>[] {
   return ((body as components["schemas"]["DeliveriesAnswer"] | undefined)?.deliveries ?? []).map((delivery, index) => {
     delivery.headers ??= {};
     (delivery as Delivery).jobId = delivery.headers["falconq-job-id"] ?? delivery.id;
+    const uniqueKey = delivery.headers["falconq-unique-key"];
+    if (uniqueKey !== undefined) (delivery as Delivery).uniqueKey = uniqueKey;
     const get = () => {
       texts ??= messageTexts(text);
       return texts[index];

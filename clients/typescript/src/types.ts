@@ -43,6 +43,8 @@ export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "
   readonly raw: string;
   /** The id that its publish has returned. It differs from `id` for a dead letter and after a redrive. */
   jobId: string;
+  /** The `uniqueKey` of its publish, if it had one. */
+  uniqueKey?: string;
   /** The message's headers. The object is empty if it has none. */
   headers: Record<string, string>;
   lease: Schemas["LeaseAnswer"];

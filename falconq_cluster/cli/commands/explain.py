@@ -1,4 +1,4 @@
-"""`falconq explain` looks up one message by its id."""
+"""`falconq explain` looks up one message by its id or its unique key."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.job_texts import age_text, json_text, print_traceback, status_text, worker_text
 from falconq_cluster.cli.options import AsJson
-from falconq_cluster.cli.output import counted, echo, print_json, warn
+from falconq_cluster.cli.output import EXIT_USAGE, counted, echo, print_json, stop, warn
 from falconq_cluster.cli.responses import steps_fields, with_stored_message
 from falconq_cluster.cli.tables import fields, table
 
@@ -27,8 +27,9 @@ _TOLD_FOR_EACH_CONSUMER = frozenset(
 @with_connection
 def explain(
     topic: Topic,
-    message_id: Annotated[str, typer.Argument(metavar="ID", help="Id of the message, such as 36.0.")],
+    message_id: Annotated[str | None, typer.Argument(metavar="ID", help="Id of the message, such as 36.0.")] = None,
     *,
+    unique_key: Annotated[str | None, typer.Option(help="Show the latest job of this key, instead of an id.")] = None,
     steps: Annotated[bool, typer.Option("--steps", help="Show the job with all steps that it has forwarded.")] = False,
     as_json: AsJson = False,
     connection: Connection,
@@ -38,10 +39,15 @@ def explain(
     Examples:
         falconq explain orders 36.0
         falconq explain uploads 36.0 --steps
+        falconq explain reindex --unique-key doc-7
     """
     from falconq_cluster.client.calls import messages
 
+    if (message_id is None) == (unique_key is None):
+        raise stop("pass either the ID of a message or --unique-key", EXIT_USAGE)
     with connection.client() as client:
+        if message_id is None:
+            message_id = client.unique_job(topic, str(unique_key)).id
         if steps:
             _show_steps(client.steps(topic, message_id), as_json=as_json)
             return

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
+from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text, json_text, stop_if_failed, worker_text
 from falconq_cluster.cli.options import AsJson, ErrorFilter, KeyFilter, Yes
@@ -162,9 +162,12 @@ def give_up(
 @with_connection
 def cancel(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     ids: Ids = None,
     *,
+    unique_key: Annotated[
+        str | None, typer.Option(help="Cancel the waiting job of this key for all consumers. Name none of them.")
+    ] = None,
     status: Selection = None,
     key: KeyFilter = None,
     error: ErrorFilter = None,
@@ -180,7 +183,15 @@ def cancel(
     Examples:
         falconq job cancel exports exporter 36.0
         falconq job cancel exports exporter --status waiting --key acme
+        falconq job cancel reindex --unique-key doc-7
     """
+    if unique_key is not None:
+        if (consumer, status, key, error) != (None, None, None, None):
+            raise stop("--unique-key cancels one job for all consumers, so pass only the topic with it", EXIT_USAGE)
+        _cancel_unique(connection, topic, unique_key, as_json=as_json)
+        return
+    if consumer is None:
+        raise stop("pass the CONSUMER whose jobs to cancel, or --unique-key", EXIT_USAGE)
     _check_selection(ids, status, key, error)
     with connection.client() as client:
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Cancel", yes=yes)
@@ -188,6 +199,12 @@ def cancel(
     note = "; a running job ends when its worker stops" if changed.count and status in (None, Status.RUNNING) else ""
     show(changed, as_json=as_json, text=f"cancelled {counted(changed.count, 'job')}{note}")
     stop_if_failed(changed.failed, "cancelled")
+
+
+def _cancel_unique(connection: Connection, topic: str, key: str, *, as_json: bool) -> None:
+    with connection.client() as client:
+        client.cancel_unique_job(topic, key)
+    show({"count": 1, "failed": []}, as_json=as_json, text="cancelled 1 job")
 
 
 def _check_selection(ids: list[str] | None, status: Status | None, key: str | None, error: str | None) -> None:

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -42,6 +43,13 @@ KEEP_OUTCOME_S = 3600.0
 _TIMES_OF_EXPORTS = frozenset({"timestamp", "diedAt"})
 _IMPORTED = frozenset({"priority", "partitionKey", "headers"})
 """Importing a message that was printed with `--json` keeps these fields. The others describe where it was stored."""
+
+
+class IfWaiting(StrEnum):
+    """What becomes of the waiting job of a unique key."""
+
+    KEEP = "keep"
+    REPLACE = "replace"
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +211,15 @@ def publish(
         float | None,
         duration_option("--keep-outcome", "Keep the job's outcome and result for this long after its end."),
     ] = None,
+    unique_key: Annotated[
+        str | None, typer.Option(help="Create no second job while one with this key waits for its first delivery.")
+    ] = None,
+    if_waiting: Annotated[
+        IfWaiting | None, typer.Option(help="Keep that job as it is, which is the default, or replace its message.")
+    ] = None,
+    replace_within_s: Annotated[
+        float | None, duration_option("--replace-within", "Replace that job only up to this age. Defaults to 1h.")
+    ] = None,
     wait: Annotated[
         bool, typer.Option("--wait", help="Print the job's result, as 'falconq wait' does. Implies --keep-outcome 1h.")
     ] = False,
@@ -255,6 +272,9 @@ def publish(
             "delay_ms": to_ms(delay_s),
             "ttl_ms": to_ms(ttl_s),
             "keep_outcome_ms": to_ms(keep_outcome_s),
+            "unique_key": unique_key,
+            "if_waiting": if_waiting and if_waiting.value,
+            "replace_within_ms": to_ms(replace_within_s),
         }
         if len(values) != 1:  # A node refuses a single message as a whole.
             composer = Composer(connection, client, topic, shared)
@@ -263,11 +283,12 @@ def publish(
         for value in values:
             published = client.publish(topic, value, **shared, idempotency_key=idempotency_key)
             note = " earlier, with the same idempotency key" if idempotency_key and published.duplicate else ""
+            verb = f"{published.unique} the waiting job" if published.unique in ("kept", "replaced") else "published"
             if wait:
-                echo(f"published {published.id}{note}", err=True)
+                echo(f"{verb} {published.id}{note}", err=True)
                 print_result(client, topic, published.id, steps=steps, as_json=as_json)
             else:
-                show(published, as_json=as_json, text=f"published {published.id}{note}")
+                show(published, as_json=as_json, text=f"{verb} {published.id}{note}")
         if paths:
             if paths == [STANDARD_STREAM] and sys.stdin.isatty():
                 typer.echo("Type one message per line, and finish with Ctrl-D.", err=True)

@@ -19,11 +19,13 @@ from falconq_cluster.client import (
     JobUnknown,
     NewMessage,
     NoResult,
+    ProblemError,
     Progress,
     Reject,
     WaitTimeout,
 )
 from falconq_cluster.client.errors import LeaseLost, MessageNotFound, QuotaExceeded, TopicFull
+from falconq_cluster.testing import make_job
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
@@ -341,3 +343,24 @@ async def test_a_producer_leaves_the_last_content_of_each_unique_key(node, topic
                 await producer.publish(number, unique_key=number % 2, if_waiting="replace")
         pulled = await client.pull(topic, "c", count=10)
     assert [(each.unique_key, each.message) for each in pulled] == [(None, "plain"), ("0", 4), ("1", 5)]
+
+
+def test_the_command_line_publishes_finds_and_cancels_unique_jobs(client, topic, falconq, tmp_path):
+    lines = tmp_path / "lines"
+    lines.write_text("".join(json.dumps({"message": number, "uniqueKey": "k"}) + "\n" for number in range(3)))
+    falconq("publish", topic, "-f", str(lines), "--batch", "--if-waiting", "replace", "--replace-within", "1m")
+    job = client.unique_job(topic, "k")
+    assert f"kept the waiting job {job.id}" in falconq("publish", topic, "9", "--unique-key", "k")
+    assert json.loads(falconq("explain", topic, "--unique-key", "k", "--json"))["message"] == 2
+    assert "--unique-key" in falconq("publish", topic, "9", "--if-waiting", "keep", code=65)
+    falconq("job", "cancel", topic, "c", "--unique-key", "k", code=2)
+    falconq("job", "cancel", topic, "--unique-key", "k")
+    assert client.pull(topic, "c") == []
+
+
+def test_a_schedule_and_a_forward_refuse_a_unique_key(client, topic):
+    new = NewMessage(1, unique_key="k")
+    with pytest.raises(ProblemError, match="uniqueKey"):
+        client.put_schedule(topic, "s", new, every_ms=LONG_MS)
+    with pytest.raises(ValueError, match="unique_key"):
+        make_job(1).forward(topic, [new])

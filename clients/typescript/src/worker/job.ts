@@ -31,6 +31,9 @@ export function messageTexts(messages: readonly NewMessage[]): string[] {
   if (!Array.isArray(messages) || !messages.every(isMessage)) {
     throw new TypeError("messages must be an array such as [{ message: 1 }]");
   }
+  if (messages.some((each: NewMessage) => each.uniqueKey != null)) {
+    throw new TypeError("a forwarded message can't have a uniqueKey; publish it with the client instead");
+  }
   return Array.from(messages, (each, index) => toJson(each, `the message at index ${index}`));
 }
 

@@ -60,7 +60,8 @@ function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
 
 function content(job) {
   if (!store.may("consume", job.topic)) return empty("The message, its errors and its consumers are shown only to tokens with the role consume.");
-  return details(job, [job.jobId !== job.id && ["Job ID", job.jobId], job.keepOutcomeMs && ["Outcome kept for", duration(job.keepOutcomeMs)]], []);
+  const kept = job.keepOutcomeMs && ["Outcome kept for", duration(job.keepOutcomeMs)];
+  return details(job, [job.jobId !== job.id && ["Job ID", job.jobId], job.uniqueKey && ["Unique key", job.uniqueKey], kept], []);
 }
 
 // Links name a job by the id of its publish. `query.message` is its latest message, in case that id no longer leads there.
