@@ -84,10 +84,10 @@ def _memory() -> Iterator[str]:
                 _batches(nodes, KEPT, 1)
             while client.consumer("bench", f"{WORKERS}-0").lag_count:
                 nodes.pull(TAKEN, 8, 1, consumer=WORKERS)
-            yield f"| {nodes.backlog():,} | {max(_anonymous_mib(each.pid) for each in nodes.processes.values()):.0f} |"
+            yield f"| {nodes.backlog():,} | {max(anonymous_mib(each.pid) for each in nodes.processes.values()):.0f} |"
 
 
-def _anonymous_mib(pid: int) -> float:
+def anonymous_mib(pid: int) -> float:
     """Leaves out the store's files, which are mapped into memory."""
     return int(re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) / 1024
 

@@ -92,6 +92,12 @@ def _published(**fields: Any) -> Prepare:
     return prepare
 
 
+async def _unique_keys(topic: Topic, count: int) -> Sequence[Any]:
+    keys = [secrets.token_hex(8) for _ in range(count)]
+    await topic.node.call("POST", f"{topic.path}/messages:batch", [JOB | {"uniqueKey": key} for key in keys])
+    return keys
+
+
 async def _completed(topic: Topic, count: int) -> Sequence[Any]:
     """Returns the ids of kept jobs with large results. In some states, other messages are delivered in their place."""
     ids = await _published(keepOutcomeMs=HOUR_MS)(topic, count)
@@ -271,6 +277,10 @@ OF_TOPICS = (
     Call("patchMessage", body={"priority": "high"}, variables=_message, prepare=_published(delayMs=HOUR_MS)),
     Call("listDelayedMessages", query="max=500"),
     Call("deleteMessage", variables=_message, prepare=_published()),
+    Call("createMessages", "unique", body=lambda c: [JOB | {"uniqueKey": f"{c.number}-{each}"} for each in range(100)]),
+    Call("createMessages", "replacing", body=[JOB | {"uniqueKey": "one", "ifWaiting": "replace"}] * 100),
+    Call("getUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
+    Call("deleteUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
     Call("listDeadLetters", query="max=1000", prepare=_dead_letters),
     Call("redriveDeadLetter", variables=_message, prepare=_dead_letters),
     Call("listDeadLetters", "filtered", "max=1000&error=none"),

@@ -155,15 +155,15 @@ class MeasuredNode:
                 await asyncio.sleep(SEND_S / 10)
         finally:
             self.process.resume()
-        until_s = self._cpu_s() + (READS_CPU_S if requests[0].method == "GET" else WRITES_CPU_S)
-        while (waiting := (await asyncio.wait(tasks, timeout=0.2))[1]) and self._cpu_s() < until_s:
+        until_s = self.cpu_s() + (READS_CPU_S if requests[0].method == "GET" else WRITES_CPU_S)
+        while (waiting := (await asyncio.wait(tasks, timeout=0.2))[1]) and self.cpu_s() < until_s:
             pass
         for task in waiting:
             task.cancel()
         await asyncio.wait(tasks)
         return [task.result() for task in tasks if not task.cancelled()]
 
-    def _cpu_s(self) -> float:
+    def cpu_s(self) -> float:
         assert self.process.process is not None
         return time.clock_gettime(~self.process.process.pid << 3 | 2)  # This is the id of the process's CPU clock.
 
