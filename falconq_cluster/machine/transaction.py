@@ -270,6 +270,13 @@ class Transaction:
         value = next((value for changed, value in reversed(self.changes) if changed == key), None)
         return self.stored(key) if value is None else value
 
+    def has(self, key: bytes) -> bool:
+        """Whether the key exists, including the changes of this entry so far."""
+        for changed, value in reversed(self.changes):
+            if changed == key:
+                return value is not None
+        return self.reader.get(key) is not None
+
     def last_key(self, start: bytes, stop: bytes) -> bytes | None:
         """The last key with start <= key < stop, including the changes of this entry so far."""
         changed = {key: value is not None for key, value in self.changes if start <= key < stop}

@@ -271,6 +271,8 @@ class UniqueRow(Row, frozen=True):
     """These are the times at which it was created."""
     check_ms: ElapsedMsOrZero = 0
     """The time of its timer."""
+    due_ms: LogTimeMs = 0
+    """When its last publish has made it due, or 0 without a delay. An edit may have changed that since."""
 
 
 def unique_size(key: bytes, _value: bytes) -> int:

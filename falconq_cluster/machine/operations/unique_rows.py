@@ -30,6 +30,7 @@ def read_row(tx: Transaction, topic: TopicState, key: str) -> UniqueRow | None:
 
 def write_row(tx: Transaction, topic: TopicState, key: str, row: UniqueRow, due_ms: int) -> None:
     """Stores the row of a new or replaced job. A new one gets its first check soon after it is due."""
+    row = replace(row, due_ms=due_ms)
     if not row.check_ms:
         if (old := read_row(tx, topic, key)) is not None:
             tx.key_store.rows.delete(keys.kept_key(topic.number, _timer(key, old)))
@@ -43,6 +44,10 @@ def locate(tx: Transaction, topic: TopicState, row: UniqueRow, last_key: LastKey
     """Returns where the row's message is now, even if it has expired, or None if it has left the topic."""
     if row.offset >= 0 and (found := _live_at(tx, topic, row.partition, row.offset)) is not None:
         return found
+    # A search would step over the deleted keys of all earlier replacements, so the row's own due time comes first.
+    own = Waiting(row.due_ms, topic.number, row.log_index, row.number, 1)
+    if row.due_ms and tx.has(keys.delayed_key(own)) and not keys.is_purged(own, topic.purged_to):
+        return own
     if (waiting := find_waiting(last_key, topic, row.log_index, row.number)) is not None:
         return waiting
     if (key := find_placed(last_key, topic.number, row.log_index, row.number)) is None:
@@ -57,7 +62,7 @@ def check_row(tx: Transaction, topic: TopicState, timer: Kept) -> None:
         wait_ms = min(max(_CHECK_FACTOR * (tx.elapsed_ms - row.first_ms), CHECK_MS_MIN), CHECK_MS_MAX)
         row = replace(row, check_ms=tx.elapsed_ms + wait_ms)
         set_timer(tx, topic, _timer(timer.consumer, row))
-        write_row(tx, topic, timer.consumer, row, 0)
+        write_row(tx, topic, timer.consumer, row, row.due_ms)
 
 
 def drop_needless_row(tx: Transaction, topic: TopicState, key: str) -> bool:

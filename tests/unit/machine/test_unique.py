@@ -7,6 +7,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.retention import SLACK_COUNT
 from falconq_cluster.machine.stored_settings import REJECT, Retention, TopicConfig
+from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from tests.unit.machine.helpers import node_of_version, problems_of
 
@@ -43,6 +44,14 @@ def test_many_replacements_behind_another_job_leave_the_topic_small(delay_ms):
     topic = node.machine.state.topics["t"]
     assert topic.retained_count + topic.delayed_count == 2
     assert len(node.everything()) <= before + 6
+
+
+def test_a_delayed_job_is_replaced_without_a_search_through_deleted_keys(monkeypatch):
+    node = node_with()
+    node.result(unique(0, delay_ms=1000))
+    monkeypatch.setattr(Transaction, "last_key", lambda *_: pytest.fail("the job was searched for"))
+    node.command(*(unique(number, delay_ms=1000 + number) for number in range(3)))
+    assert node.result(unique(3, delay_ms=500)).uniqueness is Uniqueness.REPLACED
 
 
 def test_constant_updates_do_not_starve_a_job():
