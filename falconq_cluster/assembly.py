@@ -99,7 +99,15 @@ def open_shards(
         return min(space.spare(settings.disk_low_bytes, settings.journal_bytes_max) for space in spaces)
 
     engine, loop = node.engine, asyncio.get_running_loop()
-    local = LocalShard(engine, loop, name=settings.shard, member=member, spare_bytes=spare_bytes, log_event=log)
+    local = LocalShard(
+        engine,
+        loop,
+        name=settings.shard,
+        member=member,
+        spare_bytes=spare_bytes,
+        check_indexes=lambda: node.store.check_indexes(),  # noqa: PLW0108 (a snapshot replaces the store)
+        log_event=log,
+    )
     files = settings.raft_tls
     own = ShardSettings(
         directory=[str(address) for address in settings.directory],

@@ -119,6 +119,9 @@ class MemoryStore(_View):
     def check(self) -> Iterator[int]:
         return iter(())
 
+    def check_indexes(self) -> Iterator[int]:
+        return iter(())
+
     def drop_history(self, bytes_min: int) -> None:
         """This store keeps no records of its work."""
 

@@ -43,3 +43,11 @@ def hide_all_keys(table: Path) -> None:
     with table.open("r+b") as opened:
         opened.seek(span.start)
         opened.write(bytes(byte if byte == BLOOM_PROBES else 0 for byte in bits))
+
+
+def hide_all_rows(table: Path) -> None:
+    """Zeroes the table's index, which LevelDB then takes for an empty one."""
+    span = span_of(table, "index")
+    with table.open("r+b") as opened:
+        opened.seek(span.start)
+        opened.write(bytes(len(span)))

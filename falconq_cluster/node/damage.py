@@ -9,6 +9,7 @@ Rules:
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -35,7 +36,7 @@ class RestartProcess(StopProcess):
     """The process must end, and its next start will repair the store."""
 
 
-def finding_of(error: BaseException) -> str:
+def finding_of(error: BaseException | str) -> str:
     """What is damaged, without the advice for people."""
     return str(error).removesuffix(f"; {REPLACE_DATA}")
 
@@ -58,6 +59,8 @@ class DamageGuard:
         self._limits = limits
         self._clock = clock
         self._end = end
+        self._ending = threading.RLock()
+        """Two threads that wrote the note at once would share its temporary file."""
         self.notes = DamageNotes(files, data_dir)
 
     def read_note(self) -> str | None:
@@ -92,18 +95,20 @@ class DamageGuard:
 
     def store_damaged(self, error: StoreDamageError, machine: Machine) -> None:
         """Ends the process, which restarts if it may repair the machine's store."""
-        failure = self._note(DamageNote(error.finding, int(error.path.rpartition("/")[2])))
-        obstacle = failure or self._obstacle(checkpoint_of(machine))
-        if obstacle:
-            self._end(StopProcess(_refusal(error.finding, obstacle), EXIT_DISK))
-        else:
-            self._end(RestartProcess(error.finding, EXIT_DISK))
+        with self._ending:
+            failure = self._note(DamageNote(error.finding, int(error.path.rpartition("/")[2])))
+            obstacle = failure or self._obstacle(checkpoint_of(machine))
+            if obstacle:
+                self._end(StopProcess(_refusal(error.finding, obstacle), EXIT_DISK))
+            else:
+                self._end(RestartProcess(error.finding, EXIT_DISK))
 
     def journal_damaged(self, error: BaseException) -> None:
         """Ends the process. The note also keeps the next start from taking a damaged last group for a torn one."""
         text = f"{finding_of(error)}; {REPLACE_DATA}"
-        failure = self._note(DamageNote(text))
-        self._end(StopProcess(f"{text}; {failure}" if failure else text, EXIT_DISK))
+        with self._ending:
+            failure = self._note(DamageNote(text))
+            self._end(StopProcess(f"{text}; {failure}" if failure else text, EXIT_DISK))
 
     def _note(self, note: DamageNote) -> str:
         """Returns why the note could not be written, or "" if it was."""

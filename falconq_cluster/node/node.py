@@ -212,10 +212,13 @@ class Node:
                 return replica
         damaged = self.damage.begin_repair(finding, checkpoints.held_by(self.journal.term_at))
         replica = open_replica(damaged)  # This also frees the room of an unfinished snapshot.
-        space = parts.disk_space()
-        damaged.measure(space.free - space.mark(settings.disk_low_bytes))
+        damaged.measure(self._spare_bytes)
         parts.log("store_repair_started", finding=finding)
         return replica
+
+    def _spare_bytes(self) -> int:
+        space = self._parts.disk_space()
+        return space.free - space.mark(self.settings.disk_low_bytes)
 
     def _make_core(self, disk_id: str) -> Core:
         settings, parts, times = self.settings, self._parts, self.settings.times

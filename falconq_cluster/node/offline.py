@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.node.damage import finding_of
 from falconq_cluster.raft.membership.disk_identity import read_identity
+from falconq_cluster.raft.repair.notes import DamageNotes
+from falconq_cluster.raft.replica import read_generations
 from falconq_cluster.raft.snapshots import backup, offline
 from falconq_cluster.raft.snapshots.backup import Checked, Source
 from falconq_cluster.raft.snapshots.legacy import refuse_legacy
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.lock import DirectoryLock
+from falconq_cluster.storage.store import StoreDamageError
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +36,23 @@ class StoppedNode:
     def reconfigure(self, members: tuple[str, ...]) -> offline.OfflineReport:
         """Adds members. Raises: ConfigurationError, CorruptionError."""
         return offline.reconfigure(RealFileSystem(), self.data_dir, LevelStore.open, members=members)
+
+    def find_damage(self) -> str | None:
+        """Returns the damage that the node has noted, or that a check of its store finds.
+
+        Raises: CorruptionError if the store's files are missing; OSError.
+        """
+        files = RealFileSystem()
+        notes, (generation, _) = DamageNotes(files, self.data_dir), read_generations(files, f"{self.data_dir}/store")
+        if (note := notes.read()) is not None and (note.generation is None or note.generation >= generation):
+            return f"{finding_of(note.finding)} (see {notes.path})"
+        try:
+            with closing(LevelStore.open(notes.store_path(generation))) as store:
+                for _step in store.check():
+                    pass
+        except StoreDamageError as error:
+            return error.finding
+        return None
 
     def recover(self, restore_id: str) -> offline.OfflineReport:
         """Turns the data into the start of a new cluster. Raises: ConfigurationError, CorruptionError."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from msgspec.structs import astuple
@@ -46,6 +46,7 @@ class LocalShard(AsyncEngine):
         name: str,
         member: Member,
         spare_bytes: Callable[[], int] = lambda: sys.maxsize,
+        check_indexes: Callable[[], Iterator[int]] = lambda: iter(()),
         log_event: EventLog = lambda *_, **__: None,
     ) -> None:
         """The member's `shard_address` is empty if other shards can't connect to this node."""
@@ -54,6 +55,8 @@ class LocalShard(AsyncEngine):
         self.member = member
         self.spare_bytes = spare_bytes
         """Returns how many message bytes a move may add to each member. It is negative if there is no room."""
+        self.check_indexes = check_indexes
+        """See `Store.check_indexes`."""
         self.log_event = log_event
         self.clock = engine.clock
         self.auto_create = engine.limits.auto_create
@@ -150,11 +153,23 @@ class LocalShard(AsyncEngine):
     def is_doubted(self) -> bool:
         return self._doubted_serial is not None and self._doubted_serial == self.directory.copy.serial
 
+    @property
+    def _awaits_state(self) -> bool:
+        """Whether the state is empty because of a repair or a new disk, so that it says nothing about the group."""
+        return self.raft.is_repairing or (not self.state.cluster.cluster_id and self.raft.leader is not None)
+
+    def check_state(self) -> None:
+        """Raises: not_ready, which sends clients to another member, while this one waits for its data."""
+        if self._awaits_state:
+            raise FalconQError("not_ready", f"this member of {self.name} has not copied its data yet; ask another one")
+
     def why_unavailable(self) -> str | None:
         """Returns why this group does not serve as a shard, and how to fix that, or None if it does."""
         name = self.name
         if not self.has_shards or (self.state.shard_number != NOWHERE and not self.is_doubted):
             return None
+        if self._awaits_state:
+            return f"this member of {name} has not copied its data yet; ask another one"
         if self.directory.layout is None and self.raft.leader is None and not self.is_doubted:
             text = f"this member of {name} has no data and no leader: start the other members"
             return f"{text}, or run 'falconq node recover' if a majority has lost its data"
@@ -169,8 +184,9 @@ class LocalShard(AsyncEngine):
         )
 
     def check_available(self) -> None:
-        """Raises: shard_unavailable."""
+        """Raises: shard_unavailable, or not_ready if only this member can't serve."""
         if (reason := self.why_unavailable()) is not None:
+            self.check_state()
             raise FalconQError("shard_unavailable", reason, details={"shard": self.name})
 
     def check_home(self, topic: str) -> None:

@@ -163,11 +163,15 @@ class LevelSnapshot(_LevelReader):
     """Implements `StoreSnapshot`."""
 
     def __init__(
-        self, path: str, snapshot: Any, on_trouble: Callable[[Trouble], None], tables: Callable[[], dict[Path, int]]
+        self,
+        path: str,
+        snapshot: Any,
+        on_trouble: Callable[[Trouble], None],
+        check_indexes: Callable[[], Iterator[int]],
     ) -> None:
         super().__init__(path, snapshot, on_trouble)
         self._snapshot = snapshot
-        self._tables = tables
+        self._check_indexes = check_indexes
         self.is_open = True
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -176,22 +180,15 @@ class LevelSnapshot(_LevelReader):
 
     def _with_checked_indexes(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         """A copy of the whole store must not end as if it were complete when a damaged index has hidden rows."""
-        steps, size = _check_tables(self._path, self._tables(), reads_data=False), 0
+        steps, size = self._check_indexes(), 0
         for pair in pairs:
             yield pair
             size += len(pair[0]) + len(pair[1])
             if size >= STEP_BYTES:
                 size = 0
-                self._advance(steps)
-        while self._advance(steps):
+                next(steps, None)
+        for _step in steps:
             pass
-
-    def _advance(self, steps: Iterator[int]) -> bool:
-        try:
-            return next(steps, None) is not None
-        except StoreDamageError as damage:
-            self._on_trouble(damage)
-            raise
 
     def close(self) -> None:
         self.retire()
@@ -314,7 +311,7 @@ class LevelStore(_LevelReader):
             raise StoreClosedError(f"{self._path} is closed")
 
     def snapshot(self) -> LevelSnapshot:
-        snapshot = LevelSnapshot(self._path, self._source.snapshot(), self._on_trouble, self._tables)
+        snapshot = LevelSnapshot(self._path, self._source.snapshot(), self._on_trouble, self.check_indexes)
         self._snapshots.add(snapshot)
         return snapshot
 
@@ -340,6 +337,13 @@ class LevelStore(_LevelReader):
             # A merge takes a table off the list before it deletes the file.
             if lost := missing.intersection(self._tables()):
                 raise StoreDamageError(self._path, f"{min(lost).name} is missing")
+
+    def check_indexes(self) -> Iterator[int]:
+        try:
+            yield from _check_tables(self._path, self._tables(), reads_data=False)
+        except StoreDamageError as damage:
+            self._on_trouble(damage)
+            raise
 
     def _tables(self) -> dict[Path, int]:
         return _listed_tables(self._path, self._database)

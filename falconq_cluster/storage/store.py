@@ -94,6 +94,12 @@ class Store(Reader, Protocol):
         Raises: StoreDamageError, OSError, StoreClosedError.
         """
 
+    def check_indexes(self) -> Iterator[int]:
+        """Verify what could have hidden rows from earlier reads, in steps like those of `check`.
+
+        The reading side calls it, and damage is reported like that of a read. Raises: StoreDamageError, OSError.
+        """
+
     def drop_history(self, bytes_min: int) -> None:
         """Drop the records of the store's own work once they have this size. Raises: OSError, CorruptionError."""
 

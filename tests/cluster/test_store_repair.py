@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
+from subprocess import PIPE
 
 import pytest
 
@@ -19,7 +21,7 @@ from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.shard_load import SETTINGS, judged
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.history import RELEASE_0_4_0
-from tests.table_damage import PARTS, flip_in, hide_all_keys
+from tests.table_damage import PARTS, flip_in, hide_all_keys, hide_all_rows
 
 pytestmark = pytest.mark.slow
 
@@ -77,6 +79,47 @@ async def test_each_member_repairs_its_data_index_and_filter_under_load(tmp_path
                     await load.progress()
         assert [(node.data / "identity").read_bytes() for node in cluster.running] == identities
         await cluster.compare_stores()
+
+
+@pytest.mark.rule("P26")
+async def test_a_move_does_not_lose_the_rows_that_a_damaged_index_hides(tmp_path, http):
+    with sharded(tmp_path, http) as shards:
+        await shards.form(1, 1)
+        await shards.place(f0="shard-0")
+        cluster, source = shards["shard-0"], shards.node()
+        await store_old_messages(cluster, "n1")
+        assert len(await cluster.read_all(source, "f0.old")) == MESSAGES  # LevelDB has opened the table now.
+        for table in source.store.glob("*.ldb"):
+            hide_all_rows(table)
+        await shards.run("shard", "move", "f0", "shard-1", "--no-wait", "--force")
+        assert await asyncio.to_thread(source.wait) == 74
+        assert "the index has a wrong checksum" in source.log_tail()
+        assert "families_moved" not in shards.node("shard-1").log.read_text()
+
+
+async def test_a_member_under_repair_sends_clients_of_a_sharded_cluster_to_the_others(tmp_path, http):
+    with sharded(tmp_path, http) as shards:
+        await shards.form(3, 1)
+        cluster, node = shards["shard-0"], shards["shard-0"]["n1"]
+        await store_old_messages(cluster)
+        await cluster.terminate_all()
+        max(node.store.glob("*.ldb"), key=lambda path: path.stat().st_size).unlink()
+        node.start()
+        await cluster.readiness(node)
+
+        async def refusal() -> dict | None:
+            body = (await http.get(node, "/v1/topics")).body
+            return body if "shard-0" in body["detail"] else None
+
+        assert (await until("shard-1 has asked the member for the directory", refusal))["code"] == "not_ready"
+        assert (await http.get(node, "/v1/shards")).body["code"] == "not_ready"
+        words = ["cluster", "check", "--shard", "shard-0", "--url", node.url]
+        checking = await asyncio.create_subprocess_exec(sys.executable, "-m", "falconq_cluster", *words, stderr=PIPE)
+        try:
+            assert b"n1: its store is damaged" in await asyncio.wait_for(checking.stderr.readline(), DEADLINE_SECONDS)
+        finally:
+            checking.terminate()
+            await checking.wait()
 
 
 @pytest.mark.rule("P27")

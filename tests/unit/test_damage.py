@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -89,6 +90,16 @@ def test_the_note_of_an_earlier_release_refuses_the_start(tmp_path):
     (tmp_path / DAMAGE_FILE).write_text("a table is damaged\n")
     with pytest.raises(CorruptionError, match="a table is damaged"):
         guard_of(tmp_path)[0].read_note()
+
+
+def test_threads_that_find_damage_at_once_agree_on_the_restart(tmp_path):
+    guard, ends = guard_of(tmp_path)
+    machine = SimpleNamespace(applied_index=10, applied_term=2, cluster=RECORD)
+    with ThreadPoolExecutor(4) as threads:
+        list(
+            threads.map(guard.store_damaged, [StoreDamageError(f"{tmp_path}/store/0", "a table")] * 12, [machine] * 12)
+        )
+    assert {type(end) for end in ends} == {RestartProcess}
 
 
 def test_a_disk_that_takes_no_note_ends_the_process_without_a_restart(tmp_path):

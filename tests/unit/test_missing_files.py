@@ -13,7 +13,9 @@ from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.node.verification import verify
+from falconq_cluster.raft.snapshots.offline import RESTORE_FILE
 from tests.stored.opened import VERSION_1, unpack
+from tests.table_damage import flip_in
 
 
 @pytest.fixture
@@ -22,8 +24,9 @@ def data(tmp_path: Path) -> Path:
     return unpack(VERSION_1, tmp_path)
 
 
-def recover(data: Path) -> tuple[int, str]:
-    done = CliRunner().invoke(app, ["node", "recover", "--sole-survivor", "--data-dir", str(data)], input="n1\n")
+def recover(data: Path, *options: str) -> tuple[int, str]:
+    words = ["node", "recover", "--sole-survivor", "--data-dir", str(data), *options]
+    done = CliRunner().invoke(app, words, input="n1\n")
     return done.exit_code, done.output
 
 
@@ -76,6 +79,20 @@ def test_a_member_without_its_journal_does_not_start_and_its_store_can_be_recove
     code, said = recover(data)
     assert (code, "up to index 32" in said) == (0, True)
     assert verify(data, lambda *_: None).problems == []
+
+
+@pytest.mark.parametrize("note", [None, '{"finding":"a table is damaged","generation":0}', "a segment is damaged"])
+def test_damaged_data_is_recovered_only_by_force(data: Path, note: str | None) -> None:
+    if note is None:
+        flip_in(data / "store/0", "filter")
+    else:
+        (data / "damaged").write_text(note)
+    code, said = recover(data)
+    assert (code, "is damaged" in said, "keep all disks" in said) == (78, True, True)
+    assert not (data / RESTORE_FILE).exists()
+    if note is not None:
+        assert recover(data, "--force")[0] == 0
+        assert (data / RESTORE_FILE).exists()
 
 
 def test_root_writes_no_files_that_the_owner_of_the_data_could_not_read(

@@ -11,7 +11,7 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.options import AsJson, ShardName
-from falconq_cluster.cli.output import EXIT_UNAVAILABLE, echo, print_json, stop
+from falconq_cluster.cli.output import EXIT_UNAVAILABLE, echo, print_json, stop, warn
 from falconq_cluster.errors import FalconQError
 
 if TYPE_CHECKING:
@@ -63,6 +63,7 @@ def _results(
 ) -> Iterator[tuple[str, DataCheck | None]]:
     """Yields each member when its pass has ended, or with None when it has not been seen at work for too long."""
     working_s = dict.fromkeys(before, time.monotonic())
+    told: set[str] = set()
     while working_s:
         time.sleep(POLL_S)
         members: list[Member] = []
@@ -71,6 +72,9 @@ def _results(
         for member in members:
             if member.id not in working_s or (now := _check_of(member)) is None:
                 continue
+            if now.repairing and member.id not in told:  # The repair may wait for the person who waits here.
+                told.add(member.id)
+                warn(f"{member.id}: its store is damaged; its /readyz says what the repair waits for")
             if now.percent is not None or now.repairing:
                 working_s[member.id] = time.monotonic()
             elif now.checked_at != before[member.id].checked_at:

@@ -95,6 +95,7 @@ def recover(
     sole_survivor: Annotated[
         bool, typer.Option("--sole-survivor", help="Confirm that no other node's data is left.")
     ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Go on although the data is damaged.")] = False,
     data_dir: DataDir = DATA_DIR,
 ) -> None:
     """Start a new cluster from this node's data, after a majority lost its disks.
@@ -109,6 +110,9 @@ def recover(
         from falconq_cluster.node import offline
 
         with offline.stopped_node(data_dir) as node:
+            if not force and (damage := node.find_damage()):
+                text = f"{damage}; no other member could copy this data, so keep all disks"
+                raise stop(f"{text}, and recover from another member or restore a backup", EXIT_CONFIGURATION)
             echo(
                 f"{data_dir} holds node {node.node_id}. A new cluster will start from its data.",
                 "Messages that the other nodes acknowledged, but that had not reached this node, are lost.",

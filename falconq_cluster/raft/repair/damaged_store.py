@@ -25,14 +25,20 @@ class DamagedStore:
     wall_ms: Callable[[], int]
     has_room: bool = True
     """Whether the disk can hold a snapshot beside it."""
+    _fits: Callable[[], bool] = lambda: True
 
-    def measure(self, spare_bytes: int) -> None:
+    def measure(self, spare_bytes: Callable[[], int]) -> None:
         """Decides `has_room`, assuming that the snapshot will be as large as this store."""
         path, size = self.notes.store_path(self.generation), 0
         for name in self.files.list_directory(path):
             with closing(self.files.open_file(f"{path}/{name}")) as file:
                 size += file.size()
-        self.has_room = size <= max(0, spare_bytes)
+        self._fits = lambda: size <= max(0, spare_bytes())
+        self.has_room = self._fits()
+
+    def look_for_room(self) -> None:
+        """Notices room that was made since `measure`. A snapshot that has begun to use it does not take it away."""
+        self.has_room = self.has_room or self._fits()
 
     def replacing(self, switch: Sequence[Step]) -> list[Step]:
         """The steps that make a snapshot the current store, with those that end the repair."""

@@ -36,5 +36,5 @@ class PlaceholderStore:
     def _do_nothing(self, *_arguments: object, **_options: object) -> None:
         """There are no files."""
 
-    scan = scan_keys = check = _yield_nothing
+    scan = scan_keys = check = check_indexes = _yield_nothing
     flush = compact = drop_history = retire = close = discard = _do_nothing

@@ -45,6 +45,8 @@ class StoreRepair:
         if core.library.leads:
             for peer in core.membership.repairing_peers():
                 core.network.open_bulk(peer)  # The peer may be unable to dial this node.
+        if core.replica.damaged is not None:
+            core.replica.damaged.look_for_room()
         leader, now = core.library.leader, core.clock.monotonic_ms()
         if core.replica.damaged is None or leader is None or now < self._next_ms:
             return
@@ -59,7 +61,9 @@ class StoreRepair:
         """The source has read its whole store. So the damaged one may go, if that snapshot could have replaced it."""
         core, damaged = self._core, self._core.replica.damaged
         self._puller.give_up()
-        if damaged is not None and pull.index >= damaged.checkpoint.index and self._are_others_enough():
+        if damaged is None or damaged.has_room:
+            return
+        if pull.index >= damaged.checkpoint.index and self._are_others_enough():
             damaged.has_room = True  # The next pull waits for the same worker.
             self._background.submit([damaged.delete], self._deleted)
             core.log("damaged_store_deleted", source=pull.source)

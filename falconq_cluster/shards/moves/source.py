@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import accumulate
 
 import msgspec
 
@@ -10,7 +12,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.imports import FinishImport, ImportRows
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.versions import FAMILY_MOVES_VERSION
-from falconq_cluster.machine.views.export import Export
+from falconq_cluster.machine.views.export import PAGE_BYTES_MAX, Export
 from falconq_cluster.shards.directory.changes import refused
 from falconq_cluster.shards.directory.inspection import check_link, crossing_link
 from falconq_cluster.shards.local import LocalShard
@@ -36,6 +38,8 @@ class Rows(msgspec.Struct, frozen=True):
 @dataclass(slots=True)
 class _Running:
     export: Export
+    index_checks: Iterator[int]
+    """A damaged index hides rows without an error, so these steps must end before the copy counts as whole (P26)."""
     target: int
     called_ms: int
     last: Rows | None = None
@@ -67,11 +71,20 @@ class Exports:
             if sequence != export.page_count:
                 raise refused(f"the page {sequence} was requested out of order")
             page, finish = export.next_page(local.raft.elapsed_ms())
-            if export.is_caught_up:
+            is_whole = export.is_caught_up and self._check_next_indexes(attempt)
+            if is_whole:
                 self._check(families)  # The families may have been linked to others, or moved, since the first page.
             sizes = export.sent_bytes, export.total_bytes
-            running.last = Rows(page, finish, export.is_caught_up, *sizes, local.raft.log_time_ms())
+            running.last = Rows(page, finish if is_whole else None, is_whole, *sizes, local.raft.log_time_ms())
         return running.last
+
+    def _check_next_indexes(self, attempt: bytes) -> bool:
+        """Reads about as much as a page does, and returns whether the check has ended. Raises: precondition_failed."""
+        try:
+            return all(size < PAGE_BYTES_MAX for size in accumulate(self._running[attempt].index_checks))
+        except OSError as error:
+            del self._running[attempt]  # A retry would find no step left.
+            raise refused(f"the member {self._local.member.node} could not check its store: {error}") from error
 
     def _begin(self, families: tuple[str, ...], attempt: bytes, target: int) -> None:
         local = self._local
@@ -80,7 +93,8 @@ class Exports:
         self._keep({key: each for key, each in self._fresh().items() if each.target != target and not _is_over(each)})
         if len(self._running) >= EXPORTS_MAX:
             raise FalconQError("overloaded", f"{local.name} is already copying families to {EXPORTS_MAX} shards")
-        running = _Running(Export(local.machine, families, attempt), target, local.clock.monotonic_ms())
+        export = Export(local.machine, families, attempt)
+        running = _Running(export, local.check_indexes(), target, local.clock.monotonic_ms())
         self._keep(self._running | {attempt: running})
 
     def _check(self, families: tuple[str, ...]) -> None:

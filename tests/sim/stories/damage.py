@@ -74,6 +74,10 @@ class DamageCommands(ABC):
         table.content, table.durable = bytearray(100), bytearray(100)
         directory.names["table"] = directory.durable["table"] = table
 
+    def _enlarge(self, name: str) -> None:
+        """Gives the node's disk room for a second store."""
+        self._host(name).free_bytes = 1 << 40
+
     def _await(self, is_true: Callable[[], bool], seconds: str) -> None:
         if not is_true() and not self._pass(float(seconds), is_true):
             raise Violation(self.run.states())

@@ -57,6 +57,8 @@ class Host:
     """A store on this host has been damaged. The node may restart itself in order to repair it."""
     may_refuse_repair: bool = False
     """The rules forbid a repair, so the node may exit, and then stays down."""
+    free_bytes: int = 1
+    """What the node measures as free space. Only a story that crowds a store makes that too little."""
     disk_trouble_until_us: int = 0
     """Until this time, the node may exit because of disk errors."""
     is_lossy: bool = False

@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.operations import topics
 from falconq_cluster.node.damage import RepairLimits
 from falconq_cluster.node.data_check import CheckLimits
+from falconq_cluster.node.disk_space import Space
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.journal.journal import Journal
@@ -168,6 +169,7 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
             make_network=make_network,
             on_fatal=cluster.fatal(host, process),
             log=log,
+            disk_space=lambda: Space(host.free_bytes, 1),
         ),
     )
     cluster.network.attach(networks[0])

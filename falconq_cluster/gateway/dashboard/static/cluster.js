@@ -25,7 +25,7 @@ export function problems() {
     !cluster.leader && "There is no leader. Writes are refused until one is elected.",
     gone.length && `${cluster.node} can't reach ${gone.join(" and ")}.${isLastMajority ? " One more failure may stop all writes." : ""}`,
     ...cluster.nodes.map((node) => node.diskLow && `The disk of ${node.id} is low. Publishing stops unless a majority of the nodes has room.`),
-    ...cluster.nodes.map((node) => currentReport(node)?.check?.repairing && `The store of ${node.id} is damaged, and is being repaired from the other nodes.`),
+    ...cluster.nodes.map((node) => isRepairing(node) && `The store of ${node.id} is damaged, and is being repaired from the other nodes.`),
     ...cluster.reasons.map((reason) => `${cluster.node} is not ready: ${reason}.`),
   ].filter(Boolean);
 }
@@ -35,8 +35,10 @@ export const dashboardAddress = (member) => member.report?.adminAddress ?? membe
 
 const nodeLink = (id) => nameLink(id, "nodes", id);
 const currentReport = (member) => (member.connected ? member.report : null);
+const isRepairing = (member) => currentReport(member)?.check?.repairing;
 
 function roleBadge(member) {
+  if (isRepairing(member)) return badge("Repairing", "warn");
   const state = member.id === store.cluster.leader ? "leader" : member.connected ? (member.state ?? "unknown") : "unreachable";
   return badge(state[0].toUpperCase() + state.slice(1), ROLE_TONES[state]);
 }
@@ -45,7 +47,7 @@ function roleBadge(member) {
 const lag = (member) => duration(store.cluster.nodes.find((each) => each.id === store.cluster.leader)?.report?.lagsMs[member.id]);
 
 const transferButton = (member) =>
-  member.id !== store.cluster.leader && member.connected && actionButton("transferLeadership", { node: member.id });
+  member.id !== store.cluster.leader && member.connected && !isRepairing(member) && actionButton("transferLeadership", { node: member.id });
 
 function disk(member) {
   const { freeBytes, sizeBytes } = currentReport(member)?.disk ?? {};

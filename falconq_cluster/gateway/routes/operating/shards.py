@@ -435,6 +435,7 @@ class ShardRoutes(Routes):
 
     async def _all(self, request: Request) -> ShardsAnswer:
         local = self._local
+        local.check_state()  # A list with only this shard would make a backup leave out the others.
         shards = sorted(local.directory.shards.values(), key=lambda shard: shard.name) or [self._own()]
         statuses = await self._statuses(shards)
         first = statuses.get(FIRST)
