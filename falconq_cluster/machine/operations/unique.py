@@ -26,7 +26,7 @@ from falconq_cluster.machine.delivery.facts import has_been_tried, is_being_forg
 from falconq_cluster.machine.delivery.outcomes import keep_longer, note_moved
 from falconq_cluster.machine.delivery.replays import note_edited
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import JobRun, UniqueRow
+from falconq_cluster.machine.format.job_rows import UNIQUE_BYTES, JobRun, UniqueRow
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import BATCH_HEADER_BYTES, RecordError, record_keys, skip_records
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
@@ -35,6 +35,7 @@ from falconq_cluster.machine.operations.clock import SHIFTING
 from falconq_cluster.machine.operations.dedupe import remember
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, take_out
 from falconq_cluster.machine.operations.edit import blocked_consumers, no_room_to_edit, take_stored
+from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.operations.retention import is_near_dropping, refusal_of_full
 from falconq_cluster.machine.operations.splitting import StoredMessage
 from falconq_cluster.machine.operations.unique_rows import locate, read_row, write_row
@@ -47,16 +48,18 @@ _BEHIND = Refused("overloaded", "the topic is still freeing the room of earlier 
 def append_unique(tx: Transaction, operation: AppendUnique) -> AppendedUnique | Duplicate | Refused:
     """Keeps, replaces or creates the job of the key, or changes nothing."""
     topic = tx.state.topics.get(operation.topic)
-    if (answer := _refusal(operation, topic) or refusal_of_many(tx, operation, topic)) is not None:
+    answer = _refusal(operation, topic) or refusal_of_many(tx, operation, topic)
+    too_many = answer if isinstance(answer, Refused) and answer.code == "delayed_full" else None
+    if answer is not None and too_many is None:
         return answer
     row = None if topic is None else read_row(tx, topic, operation.unique_key)
-    if row is not None and operation.replaces and tx.elapsed_ms >= row.first_ms + operation.replace_within_ms:
-        row = None
     found = None if topic is None or row is None else _waiting_job(tx, topic, row)
     if isinstance(found, Refused):
         return found
-    if topic is None or row is None or found is None:
-        result = _create(tx, operation, topic)
+    if topic is None or row is None or found is None or _is_left_to_run(tx, operation, row, found):
+        result = too_many or _create(tx, operation, topic)
+    elif too_many is not None and operation.replaces and isinstance(found, StoredMessage):
+        return too_many
     else:
         result = _merge(tx, operation, topic, row, found)
     if operation.dedupe_id is not None and not isinstance(result, Refused):
@@ -89,9 +92,17 @@ def _waiting_job(tx: Transaction, topic: TopicState, row: UniqueRow) -> Waiting 
     return None if found is None or has_been_tried(tx, topic, row.log_index, row.number) else found
 
 
+def _is_left_to_run(tx: Transaction, operation: AppendUnique, row: UniqueRow, found: Waiting | StoredMessage) -> bool:
+    """Whether the job is too old to be put off. One that the new content would overtake must not run after that."""
+    if not operation.replaces or tx.elapsed_ms < row.first_ms + operation.replace_within_ms:
+        return False
+    old, (new,), now_ms = _position(tx, found), operation.parts, tx.log_time_ms
+    return (max(old.due_ms, now_ms), -old.level) <= (max(due_ms_of(tx, new), now_ms), -new.level)
+
+
 def _create(tx: Transaction, operation: AppendUnique, topic: TopicState | None) -> AppendedUnique | Refused:
-    # The key's row takes room as an outcome does.
-    refusal = None if topic is None else refusal_of_full(tx, topic, operation.parts, 1)
+    # A row leaves only after its message, so a topic that drops messages would never get out of refusing for rows.
+    refusal = None if topic is None else refusal_of_stored(topic, len(operation.parts[0].records) + UNIQUE_BYTES)
     result = refusal or append_many(tx, replace(operation, dedupe_id=None))
     if isinstance(result, Refused):
         return result
@@ -117,7 +128,7 @@ def _merge(
     else:
         if keep_ms and (refusal := refusal_of_full(tx, topic, [], 1) or no_room_to_edit(tx, len(part.records))):
             return refusal
-        position, record = _position_and_record(tx, found)
+        position, record = _position(tx, found), _record(tx, found)
     run = JobRun(*job_id, 1, keep_ms, position.partition, position.level, position.base_offset)
     if keep_longer(tx, topic, run):
         note_content(tx, topic, job_id, row.published_ms, record_keys(record, 0)[0])
@@ -159,11 +170,16 @@ def _put(tx: Transaction, topic: TopicState, part: Part, job_id: tuple[int, int]
     return position
 
 
-def _position_and_record(tx: Transaction, found: Waiting | StoredMessage) -> tuple[BatchPosition, bytes]:
+def _position(tx: Transaction, found: Waiting | StoredMessage) -> BatchPosition:
+    if isinstance(found, StoredMessage):
+        return BatchPosition(found.partition.number, found.level, found.offset, 1)
+    delayed = decode_row(tx.latest(keys.delayed_key(found)), DelayedRow)
+    return BatchPosition(delayed.partition, delayed.level, -1, 1, found.due_ms)
+
+
+def _record(tx: Transaction, found: Waiting | StoredMessage) -> bytes:
     if isinstance(found, Waiting):
-        delayed = decode_row(tx.latest(keys.delayed_key(found)), DelayedRow)
-        return BatchPosition(delayed.partition, delayed.level, -1, 1, found.due_ms), delayed.records
+        return decode_row(tx.latest(keys.delayed_key(found)), DelayedRow).records
     value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
     start = skip_records(value, BATCH_HEADER_BYTES, found.offset - found.batch.base)
-    record = value[start : skip_records(value, start, 1)]
-    return BatchPosition(found.partition.number, found.level, found.offset, 1), record
+    return value[start : skip_records(value, start, 1)]

@@ -1,10 +1,13 @@
 """Unique jobs take little room, drop nothing and starve no job."""
 
 import pytest
+from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.append import AppendUnique, Part, Uniqueness
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.retention import SLACK_COUNT
 from falconq_cluster.machine.stored_settings import REJECT, Retention, TopicConfig
 from falconq_cluster.machine.transaction import Transaction
@@ -14,13 +17,13 @@ from tests.unit.machine.helpers import node_of_version, problems_of
 pytestmark = pytest.mark.rule("P28")
 
 
-def unique(message, key="k", within_ms=10**9, **timing):
-    part = Part(0, 0, 1, pack_record(b"%d" % message), **timing)
+def unique(message, key="k", within_ms=10**9, level=0, **timing):
+    part = Part(0, level, 1, pack_record(b"%d" % message), **timing)
     return AppendUnique(0, "t", [part], False, keeps_ms=[0], unique_key=key, replaces=True, replace_within_ms=within_ms)
 
 
-def node_with(**config):
-    node = node_of_version()
+def node_with(limits=DEFAULT_LIMITS, **config):
+    node = node_of_version(limits=limits)
     node.add_topic("t", TopicConfig(**config))
     return node
 
@@ -61,6 +64,35 @@ def test_constant_updates_do_not_starve_a_job():
         results.append(node.result(unique(number, within_ms=250, delay_ms=200)).uniqueness)
         node.now_ms += 100
     assert [each is Uniqueness.CREATED for each in results] == [True, False, False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [({"delay_ms": 9000}, {"delay_ms": 10}), ({"delay_ms": 9000}, {}), ({}, {"level": 1})]
+)
+def test_a_job_of_any_age_is_replaced_if_it_would_run_after_the_new_content(old, new):
+    node = node_with()
+    node.result(unique(1, within_ms=250, **old))
+    node.now_ms += 300
+    assert node.result(unique(2, within_ms=250, **new)).uniqueness is Uniqueness.REPLACED
+    node.now_ms += 1
+    assert node.result(unique(3, within_ms=250, **new)).uniqueness is Uniqueness.CREATED
+
+
+def test_the_limit_of_delayed_messages_refuses_only_what_adds_one():
+    node = node_with(MachineLimits(delayed_per_topic_max=1))
+    node.result(unique(1, delay_ms=9000))
+    node.result(unique(1, "ready"))
+    assert node.result(unique(2, delay_ms=9000)).uniqueness is Uniqueness.REPLACED
+    assert node.result(replace(unique(2, "ready", delay_ms=9000), replaces=False)).uniqueness is Uniqueness.KEPT
+    assert [node.result(unique(2, key, delay_ms=9000)).code for key in ("ready", "new")] == ["delayed_full"] * 2
+    assert node.consume() == ["1"]
+
+
+def test_keys_do_not_fill_a_topic_that_drops_its_oldest_messages():
+    node = node_with(retention=Retention(bytes=1 << 20))
+    for start in range(0, 2000, 40):  # The rows of these keys take more room than their messages.
+        results = node.command(*(unique(number, f"{number:250}") for number in range(start, start + 40))).results
+        assert {getattr(each, "code", None) for each in results} == {None}
 
 
 def test_a_replacement_in_a_full_topic_is_refused_or_drops_nothing():

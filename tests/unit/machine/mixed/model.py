@@ -529,6 +529,10 @@ class Model:
             old.id in topic.delayed
             or (not 0 < old.expires_ms <= now_ms and all(old in each.waiting for each in topic.consumers.values()))
         )
+        if is_over and is_waiting:
+            new, old_ms = operation.parts[0], old.due_ms if old.id in topic.delayed else 0
+            gain_ms = max(old_ms, now_ms) - max(new.due_ms, now_ms + new.delay_ms)
+            is_over = gain_ms < 0 or (gain_ms == 0 and new.level <= old.level)
         if result.uniqueness is Uniqueness.CREATED:
             may_be_passed = is_waiting and (old.has_expired or (job.keep_ms and job.was_delivered))
             assert not is_waiting or is_over or may_be_passed, f"{operation} has made a second job beside {old}"
