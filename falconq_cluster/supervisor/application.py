@@ -15,6 +15,7 @@ from typing import Any
 from falconq_cluster import exit_codes
 from falconq_cluster.client import HandlersStuck, ProblemError
 from falconq_cluster.client.workers.base import UNNAMED_LOG, BaseWorker, run_workers
+from falconq_cluster.supervisor.console import log_to_console
 from falconq_cluster.supervisor.host import SupervisedHost, exit_code_of
 from falconq_cluster.supervisor.program import LOG_FORMAT, Program
 from falconq_cluster.supervisor.shared import Shared
@@ -53,7 +54,7 @@ def _event_loop() -> asyncio.AbstractEventLoop:
 
 def _set_up_log(level: str) -> None:
     """Makes the workers' lines appear, unless the application has turned them off by their logger's name."""
-    logging.basicConfig(level=level, format=LOG_FORMAT)
+    log_to_console(level)
     loggers = own, _, root = [logging.getLogger(name) for name in ("falconq.client", "falconq", None)]
     if UNNAMED_LOG.disabled:  # By default, `dictConfig` and `fileConfig` disable every logger that exists.
         own.disabled = False

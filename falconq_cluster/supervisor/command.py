@@ -6,14 +6,14 @@ The whole `falconq` command reads these options with Typer. The client's distrib
 from __future__ import annotations
 
 import argparse
-import logging
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path
 
-from falconq_cluster.supervisor.program import LOG_FORMAT, Program
+from falconq_cluster.supervisor.console import log_to_console
+from falconq_cluster.supervisor.program import Program
 
 LEVELS = ("debug", "info", "warning", "error")
 HELP: Mapping[str, str] = {
@@ -73,7 +73,7 @@ def run(
                 stack.enter_context(serving_probes(health_address, supervisor.is_live, supervisor.is_ready))
             except (OSError, ValueError) as error:
                 raise UsageError(f"can't serve probes at --health-address {health_address}: {error}") from error
-        logging.basicConfig(level=program.log_level, format=LOG_FORMAT)
+        log_to_console(program.log_level)
         return supervisor.run()
 
 

@@ -147,6 +147,10 @@ def results_and_bad_input():
         assert abs(datetime.fromisoformat(due_at) - naive.task.run_after.astimezone()) < timedelta(seconds=1)
         assert timezone.is_naive(backend.get_result(result.id).finished_at)
 
+    backend.client.put_topic("django.retrying.bare", {"levels": ["0"]})
+    without_consumer = samples.nothing.using(backend="retrying", queue_name="bare").enqueue()
+    assert task_backends["retrying"].get_result(without_consumer.id).status == "READY"
+
     with raises(ValueError, "Out of range"):
         samples.echo.enqueue(float("nan"))
     with raises(InvalidTask, "up to 32"):

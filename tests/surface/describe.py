@@ -5,6 +5,7 @@ The script imports the package and the tests of whichever tree is on the path, s
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import importlib
 import inspect
@@ -43,6 +44,8 @@ async def describe() -> dict[str, Any]:
         "log events": log_events(),
         "python": {name: module(name) for name in (*PUBLIC_MODULES, *later)} | {"results": results()},
     }
+    if (PACKAGE / "tasks/django").is_dir():
+        surface["python"]["tasks.django"] = django_backend(PACKAGE / "tasks/django")
     return json.loads(json.dumps(surface))
 
 
@@ -141,6 +144,16 @@ def module(name: str) -> dict[str, Any]:
         for word, value in vars(found).items()
         if not word.startswith("_") and word != "log"
     }
+
+
+def django_backend(folder: Path) -> dict[str, Any]:
+    """The names that a project's settings and commands have. They are read, since an import needs Django's Tasks."""
+    backend = {each.name: each for each in ast.parse((folder / "backend.py").read_text()).body if hasattr(each, "name")}
+    options = [each.target.id for each in backend["Options"].body if isinstance(each, ast.AnnAssign)]
+    command = (folder / "management/commands/falconq_worker.py").read_text()
+    arguments = re.findall(r'(?:add_argument|^ +)\("-*(\w+)"', command, re.MULTILINE)
+    names = [backend["Backend"].name, *(f"OPTIONS {each}" for each in options)]
+    return {name: {"own": True} for name in (*names, *(f"falconq_worker {each}" for each in arguments))}
 
 
 def results() -> dict[str, Any]:

@@ -15,7 +15,7 @@ from django.utils import timezone
 from django.utils.crypto import get_random_string
 
 from falconq_cluster import environment
-from falconq_cluster.client import Client, Topic
+from falconq_cluster.client import Client, JobInfo, Topic
 from falconq_cluster.client.async_client import TIMEOUT_S
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.errors import ConsumerNotFound, MessageNotFound, TopicNotFound
@@ -136,16 +136,22 @@ class Backend(BaseTaskBackend):
             raise missing
         queue_name, index, number, secret = found.groups()
         try:
-            job = self.client.job(self.source(queue_name).topic, f"{int(index)}.{int(number)}", consumer=CONSUMER)
+            job = self._job(self.source(queue_name).topic, f"{int(index)}.{int(number)}")
             if not job.has_message:
                 missing.add_note("The topic no longer has the task's message, or the token lacks the role consume.")
             call = msgspec.convert(job.message, Call)
-        except (TopicNotFound, ConsumerNotFound, MessageNotFound, msgspec.ValidationError) as error:
+        except (TopicNotFound, MessageNotFound, msgspec.ValidationError) as error:
             raise missing from error
         is_forgotten = job.status == "unknown" or (job.ended and not job.keep_outcome_ms)
         if is_forgotten or not hmac.compare_digest(call.secret.encode(), secret.encode()):
             raise missing
         return results.result_of(call.load(queue_name, self.alias), call, job)
+
+    def _job(self, topic: str, job_id: str) -> JobInfo:
+        try:
+            return self.client.job(topic, job_id, consumer=CONSUMER)
+        except ConsumerNotFound:  # Someone else has created the topic, and no worker has run yet.
+            return self.client.job(topic, job_id)
 
 
 def _level(priority: int) -> str:

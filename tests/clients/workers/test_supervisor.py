@@ -445,6 +445,7 @@ LOGGING = {
     "dictConfig with a root": "logging.config.dictConfig({'version': 1, 'root': {'handlers': ['h']}, 'handlers': "
     "{'h': {'class': 'logging.StreamHandler'}}})",
     "a line at the import": "logging.warning('imported')",
+    "a handler below the root": "logging.getLogger('falconq').addHandler(logging.StreamHandler())",
     "a null handler": "logging.getLogger().addHandler(logging.NullHandler())",
 }
 

@@ -6,6 +6,8 @@ import json
 import os
 import sys
 from argparse import ArgumentParser
+from copy import copy
+from dataclasses import replace
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -20,6 +22,8 @@ from falconq_cluster.tasks.django.api import task_backends
 from falconq_cluster.tasks.django.backend import Backend
 from falconq_cluster.tasks.queues import keep_consumer
 
+CHECK_S = 3.0
+"""The probes are served only after the check of the topics, so that must not wait for the end of an outage."""
 WORKER_OPTIONS = (
     ("concurrency", int, f"Run so many tasks of each queue at a time in each process. Defaults to {CONCURRENCY}."),
     ("time_limit_s", float, "End a task that runs for so many seconds."),
@@ -61,6 +65,8 @@ class Command(BaseCommand):
             backend.client.worker(*backend.source(queues[0]), **options)
         except ValueError as error:
             raise CommandError(error) from error
+        backend = copy(backend)
+        backend.config = replace(backend.config, timeout_s=CHECK_S)
         try:
             for name in queues:
                 topic = backend.ensure(name)
