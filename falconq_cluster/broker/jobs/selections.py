@@ -123,7 +123,8 @@ class Selections:
             held: dict[MessageId, MessagePosition] = {}
             edits: dict[MessageId, EditOperation] = {}
             states = await action.states(consumer, status)
-            is_alone = len(known_consumer(self._engine.views(), selection.topic, consumer)[0].consumers) == 1
+            topic = known_consumer(self._engine.views(), selection.topic, consumer)[0]
+            is_alone = len(topic.consumers) == 1 and not topic.is_dead_letters  # A dead letter waits for its redrive.
             for job, state in states.items():
                 if (at := state.position) is None or state.status in ENDED:
                     action.fail(job, WRONG_STATE, _has_ended(state))

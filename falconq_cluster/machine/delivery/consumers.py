@@ -140,7 +140,7 @@ def acknowledge(
     if topic.outcomes.message_count and not topic.partitions[partition].levels[row.level].is_trimmed(offset):
         note_acked(tx, topic, consumer.name, (partition, offset, 1), max(row.try_count, 1), (result,))
         progress = progress_of(tx.key_store.rows, topic, consumer, (partition, offset), row)
-        note_success(tx, topic, consumer.name, (partition, offset, 1), progress)
+        note_success(tx, topic, consumer.name, (partition, offset, 1), progress, row.error)
     drop_in_flight(tx, topic, consumer, held)
 
 

@@ -120,13 +120,17 @@ def note_reported(
         _write_notes(tx, topic, consumer, job, notes)
 
 
-def note_success(tx: Transaction, topic: TopicState, consumer: str, messages: Messages, progress: bytes = b"") -> None:
-    """Keeps only the last error of acknowledged jobs, with their last progress."""
-    if progress or any(
-        tx.job_pages.read(key, TriesRow).noted & each for key, each in _pages(tx, topic, consumer, messages)
-    ):
-        for job in kept_at(tx, topic, messages):
-            _write_notes(tx, topic, consumer, job, NotesRow(_notes(tx, topic, consumer, job).error, progress=progress))
+def note_success(
+    tx: Transaction, topic: TopicState, consumer: str, messages: Messages, progress: bytes = b"", error: str = ""
+) -> None:
+    """Keeps only the last error of acknowledged jobs, with their last progress.
+
+    `error` is that of the lease, which has no notes if it was reported before cluster version 11.
+    """
+    noted = (tx.job_pages.read(key, TriesRow).noted & each for key, each in _pages(tx, topic, consumer, messages))
+    for job in kept_at(tx, topic, messages) if progress or error or any(noted) else ():
+        notes = NotesRow(error or _notes(tx, topic, consumer, job).error, progress=progress)
+        _write_notes(tx, topic, consumer, job, notes)
 
 
 def note_steps(tx: Transaction, topic: TopicState, consumer: str, jobs: Sequence[JobRun], steps: Steps) -> None:

@@ -18,10 +18,13 @@ from falconq_cluster.machine.transaction import Transaction
 
 
 def note_replayed(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> None:
+    partition, batch, header = -1, None, None
     for found in (each for each in taken.joined_fresh() if each.offset < consumer.replays_below):
-        level = topic.partitions[found.partition].levels[found.level]
-        batch = level.batch_of(tx.reader, found.batch_offset, found.offset)
-        header = read_batch_header(tx.stored(keys.batch_key(level.prefix, batch)))
+        # The turns of keys may take hundreds of ranges from one large batch, which must be read only once.
+        if batch is None or header is None or found.partition != partition or found.offset >= batch.end:
+            partition, level = found.partition, topic.partitions[found.partition].levels[found.level]
+            batch = level.batch_of(tx.reader, found.batch_offset, found.offset)
+            header = read_batch_header(tx.stored(keys.batch_key(level.prefix, batch)))
         number = header.first_id + found.offset - batch.base
         end = keys.job_key(keys.DEAD_JOB, topic.number, header.log_index, number + found.count)
         while key := _next(tx, topic, keys.job_key(keys.DEAD_JOB, topic.number, header.log_index, number), end):

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.append import BatchPosition, Part
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
-from falconq_cluster.machine.delivery.consumers import drop_in_flight
+from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_in_flight
 from falconq_cluster.machine.delivery.outcomes import note_moved, note_removed
 from falconq_cluster.machine.delivery.replays import note_edited
+from falconq_cluster.machine.delivery.retries import recall, store_idle, unsettled
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.events import ConsumerUnlinked
 from falconq_cluster.machine.format import keys
@@ -34,6 +35,7 @@ from falconq_cluster.machine.operations.delayed.waiting import (
     until_ms_of,
     wait,
 )
+from falconq_cluster.machine.operations.preamble import advance
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.operations.retention import note_expiring
 from falconq_cluster.machine.operations.splitting import (
@@ -45,10 +47,14 @@ from falconq_cluster.machine.operations.splitting import (
     stored_at,
     take_apart,
 )
+from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION, READ_LETTERS_VERSION, SINGLE_REDRIVE_VERSION
+
+_HOLDER_KEYS = 3
+"""Taking a dead letter from a consumer that holds it writes about this many keys (P12)."""
 
 
 def find_stored(tx: Transaction, topic: TopicState, operation: EditOperation) -> StoredMessage | Refused:
@@ -271,10 +277,7 @@ def take_stored(
 ) -> bytes | Refused:
     """Takes the record out of its level, or says why a consumer prevents it."""
     if topic.is_dead_letters and not is_stored_again and tx.state.cluster.version >= READ_LETTERS_VERSION:
-        # Any consumer, also one that was just deleted, may have received it.
-        is_read = bool(topic.consumers) or any(isinstance(event, ConsumerUnlinked) for event in tx.events)
-        where = found.partition, found.level, found.batch, found.offset
-        return no_room_to_edit(tx, found.batch.size) or take_from_level(tx, topic, *where, is_read=is_read)
+        return _take_dead_letter(tx, topic, found)
     if isinstance(blocked := blocked_consumers(tx, topic, found), Refused):
         return blocked
     if len(blocked) > tx.blocked_left:
@@ -307,6 +310,29 @@ def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) 
         # A message that this entry delivered to it is read only after the entry is applied.
         return Refused("overloaded", "a consumer of the topic was just moved or deleted; retry")
     return blocked
+
+
+def _take_dead_letter(tx: Transaction, topic: TopicState, found: StoredMessage) -> bytes | Refused:
+    """Takes it out whoever has received it. A running lease can still be settled, but nobody gets the letter again."""
+    rows, position = tx.key_store.rows, (found.partition.number, found.offset)
+    holders = [each for each in topic.consumers.values() if unsettled(rows, topic, each, *position) is not None]
+    if len(holders) * _HOLDER_KEYS > tx.blocked_left:
+        return Refused("overloaded", f"{len(holders)} consumers hold the dead letter; retry a little later")
+    if (refusal := no_room_to_edit(tx, found.batch.size)) is not None:
+        return refusal
+    tx.blocked_left -= len(holders) * _HOLDER_KEYS
+    for consumer in sorted(holders, key=lambda consumer: consumer.number):
+        advance(tx, topic, consumer)
+        held = unsettled(rows, topic, consumer, *position)
+        assert held is not None
+        if held.phase is Phase.LEASED:
+            add_in_flight(tx, topic, consumer, position, replace(held.row, expires_ms=CANCELLED_MS))
+        else:
+            drop_in_flight(tx, topic, consumer, recall(tx, topic, consumer, held))
+            store_idle(tx, topic, consumer)
+    # Any consumer, also one that was just deleted, may have received it.
+    is_read = bool(topic.consumers) or any(isinstance(event, ConsumerUnlinked) for event in tx.events)
+    return take_from_level(tx, topic, found.partition, found.level, found.batch, found.offset, is_read=is_read)
 
 
 def _is_taken(tx: Transaction, consumers: list[ConsumerState], found: StoredMessage) -> bool:

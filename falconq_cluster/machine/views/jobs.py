@@ -279,8 +279,11 @@ class _Message:
 
     def consumer_names(self) -> list[str]:
         ended = () if self._run is None else (name for name, row in self._ends.items() if self._end_in(row))
-        tried = (name for name, row in self._tries.items() if (last := row.of(self._number)) and last.count)
-        return sorted({*self._topic.consumers, *ended, *tried, *self._deaths})
+        return sorted({*self._topic.consumers, *ended, *filter(self._was_tried_by, self._tries), *self._deaths})
+
+    def _was_tried_by(self, name: str) -> bool:
+        last = self._tries[name].of(self._number) if name in self._tries else None
+        return last is not None and last.count > 0
 
     @cached_property
     def facts(self) -> JobFacts:
@@ -323,7 +326,7 @@ class _Message:
             return state
         name, row = state.consumer, self._tries.get(state.consumer)
         last = None if row is None else row.of(self._number)
-        if state.status == "skipped" and ((last is not None and last.count) or self._was_owed(name)):
+        if state.status == "skipped" and (self._was_tried_by(name) or self._was_owed(name)):
             state = replace(state, is_abandoned=True)
         if row is None or last is None:
             # Every delivery of a job with facts leaves a try.
@@ -417,6 +420,11 @@ class _Message:
             return ended
         if (skipped := self._skipped(name, consumer)) is not None:
             return JobState(consumer=name, status=skipped, id=self.id)
+        if consumer is None and self._topic.consumers and (name in self._deaths or self._was_tried_by(name)):
+            # A deleted consumer will never go on. Without any others, the message waits for the first one.
+            if self._run is None:
+                return JobState(consumer=name, status="unknown", id=self.id)
+            is_passed = True
         if self._run is not None or not is_passed:
             state = self._unreceived(name)
             return _as_skipped(state) if is_passed else state

@@ -452,3 +452,13 @@ async def test_the_id_of_a_redriven_job_tells_its_place_in_the_queue_and_its_lea
     assert (shown["status"], shown["ahead"], shown["consumers"][0]["ahead"]) == ("waiting", 1, 1)
     _, delivery = await pull(rig)
     has((await job(rig, name))["consumers"][0], status="running", leaseExpiresAt=delivery["lease"]["expiresAt"])
+
+
+async def test_cancelling_a_job_of_the_only_reader_does_not_delete_a_dead_letter(rig: Rig) -> None:
+    name = await publish(rig)
+    await settle(rig, "reject")
+    letter, reader = (await job(rig, name))["deadLetter"], f"{TOPIC}.dead/consumers/reader"
+    await ask(rig, "PUT", reader, {}, **ADMIN)
+    _, shown, _ = await ask(rig, "POST", f"{reader}/jobs/cancel", {"ids": [letter["id"]]}, **ADMIN)
+    assert [each["code"] for each in shown["failed"]] == ["bad_request"]
+    assert (await job(rig, name))["deadLetter"] == letter

@@ -1,8 +1,9 @@
 """An id tells what became of its job, however that ended, and everything about it is forgotten in the end."""
 
 import pytest
+from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import AppendManyKept, Part, ReleaseDelayed
+from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept, DedupeId, Part, ReleaseDelayed
 from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.cluster import RaiseVersion, SetClockBack
 from falconq_cluster.machine.commands.consumers import (
@@ -19,7 +20,9 @@ from falconq_cluster.machine.commands.consumers import (
     StartKind,
 )
 from falconq_cluster.machine.commands.deliver import (
+    AckAndAppend,
     AckRanges,
+    CancelJobs,
     GiveUpJobs,
     LeaseRange,
     RetryJobs,
@@ -36,7 +39,8 @@ from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import OutcomeTotals
 from falconq_cluster.machine.operations.forgetting import BEHIND_MS
-from falconq_cluster.machine.stored_settings import Quotas, Retention, Retry, TopicConfig
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, Quotas, Retention, Retry, TopicConfig
+from falconq_cluster.machine.versions import JOB_FACTS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, remove_settled_now, retention_command
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
@@ -50,8 +54,8 @@ HOUR_MS = 3_600_000
 class Jobs:
     """A node with the topic `t`, whose failed messages wait for a minute."""
 
-    def __init__(self, **config):
-        self.node = node_of_version()
+    def __init__(self, version=LATEST_VERSION, **config):
+        self.node = node_of_version(version)
         self.node.add_topic("t", TopicConfig(retry=Retry(60_000, 60_000), **config))
 
     def publish(self, count=1, keep_ms=HOUR_MS, key=None, **timing):
@@ -559,3 +563,86 @@ def test_a_deletion_of_outcomes_spares_a_job_that_ends_after_the_clock_is_set_ba
     node.command(retention_command([], [scan.found], scan.gaps))
     jobs.upkeep()
     assert (jobs.topic.sweep, jobs.topic.retained_count, jobs.statuses([job])) == (None, 0, ["acked"])
+
+
+@pytest.mark.parametrize(("keep_ms", "status"), [(HOUR_MS, "skipped"), (0, "unknown")])
+def test_a_job_does_not_wait_for_a_deleted_consumer_that_had_tried_it(keep_ms, status):
+    jobs = Jobs()
+    (job,) = jobs.publish(keep_ms=keep_ms)
+    (position,) = jobs.pull("old")
+    if not keep_ms:  # Only a death names the consumer then.
+        jobs.settle(SettleKind.REJECT, position, consumer="old")
+        jobs.node.result(Seek(0, "t", "old", Start(StartKind.EARLIEST)))
+        assert jobs.pull("old") == [position]
+    jobs.node.result(DeleteConsumer(0, "t", "old"))
+    assert jobs.state(job).status == "waiting"
+    assert jobs.pull() == [position]
+    jobs.settle(SettleKind.ACK, position)
+    assert (jobs.state(job).status, jobs.state(job).is_abandoned) == (status, keep_ms > 0)
+
+
+def forward_to(jobs, position, level=0):
+    append = AppendMany(0, "u", [Part(0, level, 1, pack_record(b"1"))], False, (), DedupeId(" key", 0, bytes(16)))
+    return jobs.node.result(AckAndAppend(0, "t", "c", [(*position, bytes(16))], append))
+
+
+def test_a_forward_to_a_level_that_a_full_topic_lacks_is_refused():
+    jobs = Jobs()
+    jobs.publish()
+    jobs.node.add_topic("u", TopicConfig(levels=("only",), retention=Retention(messages=1), overflow=DROP_LOWEST))
+    jobs.node.result(AppendMany(0, "u", [Part(0, 0, 1, pack_record(b"1"))], False))
+    assert forward_to(jobs, *jobs.pull(), level=2).code == "unknown_priority"
+
+
+def test_a_step_is_forwarded_without_its_outcome_if_only_that_has_no_room():
+    jobs = Jobs()
+    (job,) = jobs.publish()
+    jobs.node.add_topic("u", TopicConfig())
+    target = jobs.node.machine.state.topics["u"]
+    target.quotas = Quotas(stored_bytes=OUTCOME_BYTES)
+    forward_to(jobs, *jobs.pull())
+    assert (jobs.state(job).status, target.retained_count, target.outcomes.message_count) == ("acked", 1, 0)
+
+
+@pytest.mark.parametrize("ordering", [Ordering.NONE, Ordering.KEY])
+@pytest.mark.parametrize("end", ["earlier nack", "later nack", "later ack", "expiry"])
+def test_the_reader_of_dead_letters_does_not_get_a_deleted_one_again(ordering, end):
+    jobs = Jobs()
+    first, _ = jobs.publish(2, key="k")
+    for position in jobs.pull():
+        jobs.settle(SettleKind.REJECT, position)
+    node, (holder, letter) = jobs.node, jobs.state(first).dead_letter
+    node.result(SetConsumer(0, holder, "reader", ConsumerSettings(ordering=ordering)))
+
+    def pull():
+        return places(node.result(replace(lease_pull(1, consumer="reader"), topic=holder)))
+
+    def settle(kind):
+        assert node.result(Settle(0, holder, "reader", [SettleItem(kind, 0, 0, bytes(16))])).ok_count == 1
+
+    assert pull() == [(0, 0)]
+    if end == "earlier nack":
+        settle(SettleKind.NACK)
+    assert node.result(CancelMessage(0, holder, *map(int, letter.split(".")), 0, 0)) == Done()
+    if end.startswith("later"):
+        settle(SettleKind.NACK if end == "later nack" else SettleKind.ACK)
+    jobs.upkeep(HOUR_MS)
+    assert pull() == [(0, 1)]
+
+
+def test_cancelling_jobs_of_one_large_batch_reads_it_once():
+    jobs = Jobs()
+    jobs.node.result(AppendMany(0, "t", [Part(0, 0, 20, pack_record(b"1" * 45_000) * 20)], False))
+    jobs.pull(count=1)
+    assert jobs.act(CancelJobs, *((0, offset) for offset in range(1, 20))).ok_count == 19
+
+
+def test_a_job_that_succeeds_after_the_upgrade_keeps_its_error_from_before():
+    jobs = Jobs(JOB_FACTS_VERSION - 1)
+    (job,) = jobs.publish()
+    jobs.settle(SettleKind.NACK, *jobs.pull(), reason="timeout")
+    jobs.node.command(RaiseVersion(JOB_FACTS_VERSION))
+    jobs.upkeep(60_000)
+    jobs.settle(SettleKind.ACK, *jobs.pull())
+    assert (jobs.state(job).status, jobs.state(job).earlier_error) == ("acked", "timeout")
+    jobs.assert_all_is_forgotten_later()

@@ -29,6 +29,7 @@ from falconq_cluster.machine.format import sqs_messages as sqs
 from falconq_cluster.machine.format.job_rows import Stored
 from falconq_cluster.machine.format.records import (
     JOB_ID,
+    BatchHeader,
     Record,
     batch_records,
     pack_record,
@@ -240,6 +241,8 @@ class MovedMessage(msgspec.Struct, frozen=True, gc=False):
     log_index: int
     number: int
     timestamp_ms: int
+    ordinal: int
+    """The number of messages that entered its level before it."""
 
     @property
     def id(self) -> str:
@@ -260,8 +263,8 @@ class Mover:
 
     def __init__(self, tx: Transaction) -> None:
         self._tx = tx
-        self._read: dict[bytes, tuple[int, int, list[Record]]] = {}
-        """Batch key -> (log index, first id, records)."""
+        self._read: dict[bytes, tuple[BatchHeader, list[Record]]] = {}
+        """The batches that were read, by their keys."""
         self._last_batches: dict[tuple[bytes, int], keys.RecordBatch] = {}
         """(a level's prefix, its `split_count`) -> the batch that was last found there."""
         self._piles: dict[tuple[int, int, int, int], _Pile] = {}
@@ -292,14 +295,14 @@ class Mover:
         key = keys.batch_key(level.prefix, batch)
         if key not in self._read:
             value = self._tx.stored(key)
-            header = read_batch_header(value)
-            self._read[key] = header.log_index, header.first_id, list(batch_records(value))
+            self._read[key] = read_batch_header(value), list(batch_records(value))
             self._tx.move_bytes_left -= batch.size
-        log_index, first_id, records = self._read[key]
+        header, records = self._read[key]
         position = offset - batch.base
         if not 0 <= position < len(records):
             raise CorruptionError(f"offset {offset} is not in {batch}, in level {level.prefix.hex()}")
-        return MovedMessage(records[position], log_index, first_id + position, batch.stamp_ms)
+        number, ordinal = header.first_id + position, header.before_count + position
+        return MovedMessage(records[position], header.log_index, number, batch.stamp_ms, ordinal)
 
     def add(
         self,

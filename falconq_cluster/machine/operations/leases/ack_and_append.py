@@ -26,7 +26,7 @@ from falconq_cluster.machine.operations.append import append_many
 from falconq_cluster.machine.operations.dedupe import first_result
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.operations.preamble import advance, refused_early
-from falconq_cluster.machine.operations.retention import refusal_of_full
+from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.transaction import Transaction
 
@@ -47,7 +47,9 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
     # are held again, and what comes of their messages now is no repeat.
     topic = tx.state.topics[operation.topic]
     jobs = [job for partition, offset, _ in operation.leases for job in kept_at(tx, topic, (partition, offset, 1))]
-    result = append_many(tx, _kept_like(tx, operation.append, jobs), is_new=True)
+    result = append_many(tx, _kept_like(operation.append, jobs), is_new=True)
+    if jobs and isinstance(result, Refused) and result.code in ("topic_full", QUOTA_EXCEEDED):
+        result = append_many(tx, operation.append, is_new=True)  # There may be room for the steps without outcomes.
     if isinstance(result, Refused):
         return result
     items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
@@ -61,12 +63,9 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
     return result
 
 
-def _kept_like(tx: Transaction, append: AppendMany, jobs: list[JobRun]) -> AppendMany:
-    """Keeps the outcomes of a kept job's steps as long as its own, unless they have a time, or their topic no room."""
+def _kept_like(append: AppendMany, jobs: list[JobRun]) -> AppendMany:
+    """Keeps the outcomes of a kept job's steps as long as its own, unless they have a time of their own."""
     if not jobs:
-        return append
-    target, count = tx.state.topics.get(append.topic), sum(part.count for part in append.parts)
-    if target is not None and refusal_of_full(tx, target, append.parts, count) is not None:
         return append
     keep_ms = max(job.keep_ms for job in jobs)
     given = append.keeps_ms if isinstance(append, AppendManyKept) else [0] * len(append.parts)

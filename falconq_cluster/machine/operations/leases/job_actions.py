@@ -30,7 +30,6 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     Mover,
 )
 from falconq_cluster.machine.operations.dead_letters.history import note_death
-from falconq_cluster.machine.operations.edit import ordinal_of
 from falconq_cluster.machine.operations.leases.pull_and_settle import dead_letter
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.splitting import stored_at
@@ -62,13 +61,13 @@ def act_on_jobs(tx: Transaction, operation: RetryJobs) -> LeaseSettled | Refused
     if (reason or is_cancel) and topic.is_dead_letters:
         return Refused("bad_request", "a dead letter can't be given up or cancelled; ack, redrive or delete it")
     advance(tx, topic, consumer)
-    dead_lettering, failed = DeadLettering(tx, topic, consumer), []
+    dead_lettering, mover, failed = DeadLettering(tx, topic, consumer), Mover(tx), []
     for index, (partition, offset) in enumerate(operation.positions):
         is_position = 0 <= partition < len(topic.partitions) and 0 <= offset < topic.partitions[partition].next_offset
         held = unsettled(tx.key_store.rows, topic, consumer, partition, offset) if is_position else None
         failure: _Failure | None = None
         if is_cancel and is_position and held is None:
-            failure = _cancel_waiting(tx, topic, consumer, (partition, offset))
+            failure = _cancel_waiting(tx, topic, consumer, (partition, offset), mover)
         elif held is None or not (held.row.acquired_count or is_cancel):
             failure = WRONG_STATE, "the job is neither running nor retrying: it has not started, or has ended"
         elif held.phase is Phase.DEAD or _has_ended(tx, topic, held):
@@ -124,17 +123,18 @@ def _end(
 
 
 def _cancel_waiting(
-    tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int]
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int], mover: Mover
 ) -> _Failure | None:
     """Lets this consumer alone pass a message that it has not received."""
-    partition, offset, mover = topic.partitions[position[0]], position[1], Mover(tx)
+    partition, offset = topic.partitions[position[0]], position[1]
     found = stored_at(tx, partition, offset)
     if found is None or found.batch.is_skipped_by(consumer.name, tx.log_time_ms):
         return _ENDED
     level, cursor = partition.levels[found.level], consumer.cursors_of(partition)[found.level]
     if not mover.has_room_for(level, found.batch.base, offset, is_first_free=True):
         return _NO_ROOM
-    stored, ordinal = mover.read(level, found.batch.base, offset), ordinal_of(tx, found)
+    stored = mover.read(level, found.batch.base, offset)
+    ordinal = stored.ordinal
     if ordinal < cursor.delivered_count or TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, 1):
         return _ENDED
     if is_indexed(cursor, ordinal) and refusal_of_deletion(tx) is not None:

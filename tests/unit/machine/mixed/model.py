@@ -934,6 +934,9 @@ class Model:
             if held.is_cancelled and not message.is_trimmed and not is_seen:
                 assert not held.nonce or held.until_ms <= self._tx.elapsed_ms, f"{message} has lost its lease"
                 self.outcomes.cancelled(self._tx, topic, consumer.state.name, message)
+            elif message.is_cancelled:
+                is_running = held.nonce and held.until_ms > self._tx.elapsed_ms
+                assert not is_running or is_seen or message.is_trimmed, f"{message} has lost its lease"
             elif message.is_trimmed or 0 < message.expires_ms <= self._tx.log_time_ms:
                 consumer.lost_count += not message.has_ttl and not is_seen
             elif isinstance(operation, LeasePull) and operation.auto_commit:
@@ -998,7 +1001,8 @@ class Model:
                 assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
                 held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
             else:
-                assert not held.is_cancelled, f"{message} was redelivered after its cancellation"
+                is_cancelled = held.is_cancelled or message.is_cancelled
+                assert not is_cancelled, f"{message} was redelivered after its cancellation"
                 assert held.until_ms <= self._tx.elapsed_ms, f"{message} was redelivered in spite of {held}"
                 holders = holders[: holders.index(message)] if held.holds_key else []
                 consumer.turns.note_turn(message)

@@ -234,6 +234,8 @@ class Outcomes:
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"
                 if name in states and job.published_ms and status != "unknown":
                     self._check_facts(last, name, end, states[name], what)
+            for name in states.keys() - job.topic.consumers.keys() if job.topic.consumers else ():
+                assert states[name].status != "waiting", f"job {job.message.id} waits for the deleted consumer {name}"
             if view is not None and view.keep_ms and job.published_ms:
                 assert (view.facts.key, view.facts.published_ms) == (job.message.key, job.published_ms), job.message
             if view is not None and any(state.is_abandoned for state in view.consumers):
