@@ -755,7 +755,7 @@ export interface components {
             uniqueKey?: string | null;
             /** @description Whether the waiting job of `uniqueKey` stays as it is, which is the default, or gets this content. */
             ifWaiting?: ("keep" | "replace") | null;
-            /** @description A job that was created this long ago is not put off, and another is created; default: one hour. */
+            /** @description A job that was first due this long ago is not put off, and another is created; default: one hour. */
             replaceWithinMs?: number | null;
         };
         /**

@@ -80,7 +80,7 @@ class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
     if_waiting: Literal["keep", "replace"] | None = None
     """Whether that job stays as it is, which is the default, or gets this message and its options."""
     replace_within_ms: Duration | None = None
-    """A job that was created this long ago is not put off, and another is created. The default is one hour."""
+    """A job that was first due this long ago is not put off, and another is created. The default is one hour."""
 
 
 class Beside(TypedDict, total=False):

@@ -134,7 +134,7 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
     ] = None
     replace_within_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)] | None,
-        describe("A job that was created this long ago is not put off, and another is created; default: one hour."),
+        describe("A job that was first due this long ago is not put off, and another is created; default: one hour."),
     ] = None
 
 

@@ -249,7 +249,7 @@ class AppendUnique(AppendManyKept, frozen=True, kw_only=True, tag=187):
     replaces: bool
     """Whether the message takes the place of a waiting job's. Otherwise that job is kept as it is."""
     replace_within_ms: int
-    """A job that was created this long ago is no longer put off."""
+    """A job that was first due this long ago is no longer put off."""
 
     def size_bytes(self) -> int:
         return AppendMany.size_bytes(self) + 8 * len(self.unique_key) + _PART_BYTES

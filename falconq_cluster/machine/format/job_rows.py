@@ -268,7 +268,7 @@ class UniqueRow(Row, frozen=True):
     """Where its last publish has put it, or -1 for a delay. An edit or its due time may have moved it since."""
     published_ms: LogTimeMs
     first_ms: ElapsedMs
-    """These are the times at which it was created."""
+    """The earliest time at which a publish has made it due."""
     check_ms: ElapsedMsOrZero = 0
     """The time of its timer."""
     due_ms: LogTimeMs = 0

@@ -93,7 +93,7 @@ def _waiting_job(tx: Transaction, topic: TopicState, row: UniqueRow) -> Waiting 
 
 
 def _is_left_to_run(tx: Transaction, operation: AppendUnique, row: UniqueRow, found: Waiting | StoredMessage) -> bool:
-    """Whether the job is too old to be put off. One that the new content would overtake must not run after that."""
+    """Whether the job was put off for long enough. One that the new content would overtake must not run last."""
     if not operation.replaces or tx.elapsed_ms < row.first_ms + operation.replace_within_ms:
         return False
     old, (new,), now_ms = _position(tx, found), operation.parts, tx.log_time_ms
@@ -107,8 +107,8 @@ def _create(tx: Transaction, operation: AppendUnique, topic: TopicState | None) 
     if isinstance(result, Refused):
         return result
     assert isinstance(result, Appended)
-    position = result.partition, result.base_offset
-    row = UniqueRow(tx.id_index, result.first_id, *position, tx.log_time_ms, tx.elapsed_ms)
+    position, delay_ms = (result.partition, result.base_offset), max(result.due_ms - tx.log_time_ms, 0)
+    row = UniqueRow(tx.id_index, result.first_id, *position, tx.log_time_ms, tx.elapsed_ms + delay_ms)
     write_row(tx, tx.state.topics[operation.topic], operation.unique_key, row, result.due_ms)
     return AppendedUnique(*astuple(result), uniqueness=Uniqueness.CREATED, id_index=tx.id_index)
 
@@ -123,7 +123,8 @@ def _merge(
         if (refusal := _take(tx, topic, part, found, is_kept=keep_ms > 0)) is not None:
             return refusal
         position, record = _put(tx, topic, part, job_id), part.records
-        moved = replace(row, partition=position.partition, offset=position.base_offset)
+        first_ms = min(row.first_ms, tx.elapsed_ms + max(position.due_ms - tx.log_time_ms, 0))
+        moved = replace(row, partition=position.partition, offset=position.base_offset, first_ms=first_ms)
         write_row(tx, topic, operation.unique_key, moved, position.due_ms)
     else:
         if keep_ms and (refusal := refusal_of_full(tx, topic, [], 1) or no_room_to_edit(tx, len(part.records))):

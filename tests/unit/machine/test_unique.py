@@ -57,11 +57,18 @@ def test_a_delayed_job_is_replaced_without_a_search_through_deleted_keys(monkeyp
     assert node.result(unique(3, delay_ms=500)).uniqueness is Uniqueness.REPLACED
 
 
+def test_a_reminder_can_be_postponed_however_long_ago_it_was_set():
+    node = node_with()
+    node.result(unique(1, within_ms=250, delay_ms=9000))
+    node.now_ms += 8000
+    assert node.result(unique(2, within_ms=250, delay_ms=9000)).uniqueness is Uniqueness.REPLACED
+
+
 def test_constant_updates_do_not_starve_a_job():
     node = node_with()
     results = []
     for number in range(5):
-        results.append(node.result(unique(number, within_ms=250, delay_ms=200)).uniqueness)
+        results.append(node.result(unique(number, within_ms=50, delay_ms=200)).uniqueness)
         node.now_ms += 100
     assert [each is Uniqueness.CREATED for each in results] == [True, False, False, True, False]
 
@@ -74,7 +81,7 @@ def test_a_job_of_any_age_is_replaced_if_it_would_run_after_the_new_content(old,
     node.result(unique(1, within_ms=250, **old))
     node.now_ms += 300
     assert node.result(unique(2, within_ms=250, **new)).uniqueness is Uniqueness.REPLACED
-    node.now_ms += 1
+    node.now_ms += 300
     assert node.result(unique(3, within_ms=250, **new)).uniqueness is Uniqueness.CREATED
 
 

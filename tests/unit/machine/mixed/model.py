@@ -247,7 +247,7 @@ class Topic:
     jobs: dict[tuple[int, int], Job] = field(default_factory=dict)
     """All ids that it ever had."""
     unique: dict[str, tuple[Job, int]] = field(default_factory=dict)
-    """By unique key, its latest job and the elapsed time of that job's creation."""
+    """By unique key, its latest job and the elapsed time at which that job was first due."""
     redrives_to_failed: bool = False
     deleted_ms: int = -1
     """The elapsed time of the last deletion of its outcomes."""
@@ -537,7 +537,8 @@ class Model:
             may_be_passed = is_waiting and (old.has_expired or (job.keep_ms and job.was_delivered))
             assert not is_waiting or is_over or may_be_passed, f"{operation} has made a second job beside {old}"
             self._accept(operation, result)
-            topic.unique[operation.unique_key] = topic.jobs[result.id_index, result.first_id], self._tx.elapsed_ms
+            first_ms = self._tx.elapsed_ms + max(result.due_ms - now_ms, 0)
+            topic.unique[operation.unique_key] = topic.jobs[result.id_index, result.first_id], first_ms
             return
         assert is_waiting, f"{operation} was merged into {old}, which does not wait"
         assert (is_over, (result.id_index, result.first_id)) == (False, old.id)
@@ -546,6 +547,8 @@ class Model:
         job.keep_ms = max(job.keep_ms, *operation.keeps_ms)
         self.outcomes.changed[job] = None
         if operation.replaces:
+            due_ms = self._tx.elapsed_ms + max(result.due_ms - now_ms, 0)
+            topic.unique[operation.unique_key] = job, min(first_ms, due_ms)
             self._take_out(topic, CancelMessage(0, operation.topic, *old.id, 0, 0))
             self._accept(operation, result)
         else:
