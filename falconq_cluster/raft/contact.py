@@ -6,6 +6,9 @@ node that misses its leader or its followers asks all members for a sign of life
 Rules:
 - Only answers count, because a member behind a one-way link still hears the others. So does a part of a frame: on a
   slow link, the answer waits behind it.
+- A member that follows another leader declines, because no election will come. If this node reaches a majority only
+  with such members, one link has failed, and it waits twice as long: TCP may just be sending a packet again.
+- A follower asks whenever its leader does. A leader that is cut off says so, and then no longer counts as contact.
 - Time is counted at heartbeats, and one that comes late is left out. So a stall of this node is never a silence.
 - The question is a pre-vote that nobody can grant. Every release answers it at once, even while its disk syncs.
 - The verdict changes nothing in consensus. It only ends the waits of clients.
@@ -15,11 +18,15 @@ from __future__ import annotations
 
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.elections.timer import LATE_MS
-from falconq_cluster.raft.frames import AppendReply, KeepaliveReply, PreVote, PreVoteReply
+from falconq_cluster.raft.frames import AppendReply, KeepaliveReply, PreVote, PreVoteReply, Vote
 
 PROBE = PreVote(0, 0, 0, 0)
 """Terms and rounds of real pre-votes begin at 1."""
-ANSWERS = frozenset((AppendReply, KeepaliveReply, PreVoteReply))
+CUT_OFF_PROBE = PreVote(0, 0, 1, 0)
+"""The question of a node that is cut off."""
+ANSWERED, DECLINED = PreVoteReply(0, 0, granted=False), PreVoteReply(0, 0, granted=True)
+"""The replies to a probe. Earlier releases refuse it as a pre-vote, so a refusal is the ordinary answer."""
+ANSWERS = frozenset((AppendReply, KeepaliveReply, Vote))
 
 
 class Contact:
@@ -32,11 +39,15 @@ class Contact:
         """The last heartbeat at which this node had read its sockets. Only a silence up to then is real."""
         self._was_late = False
         self._answered_ms: dict[str, int] = {}
+        self._declined_ms: dict[str, int] = {}
         self._beat_ms = self.awake_ms
         self._asked_ms: int | None = None
         """How long this node has been asking, without its stalls. It is None while it has contact."""
         self._doubts_leader = False
         """Whether this node has led and got no answer since, so that its successor may be unable to hear it."""
+        self._leader_probe: tuple[str, PreVote, int] | None = None
+        """The last probe of a member that was this node's leader, with its sender and its time."""
+        self._patient_until_ms = 0
 
     @property
     def is_asking(self) -> bool:
@@ -50,34 +61,73 @@ class Contact:
             return True
         return False
 
+    def declined(self, peer: str) -> None:
+        """Takes the reply of a member that follows a leader whom this node misses."""
+        self._declined_ms[peer] = self._core.clock.monotonic_ms()
+
+    def probed(self, peer: str, probe: PreVote) -> bool:
+        """Replies to a member's question, and returns whether this node should now begin to ask too."""
+        core = self._core
+        is_of_leader = peer == core.library.leader
+        follows_another = not is_of_leader and self._follows_leader(core.times.election_timeout_min_ms)
+        core.network.send(peer, DECLINED if follows_another else ANSWERED)
+        if is_of_leader:
+            self._leader_probe = peer, probe, core.clock.monotonic_ms()
+        return is_of_leader and not self.is_asking
+
+    def leader_lost(self) -> None:
+        """The connection to the leader has dropped. That begins its silence, which is given the usual time."""
+        self._patient_until_ms = self._core.clock.monotonic_ms() + self._core.times.election_timeout_max_ms
+
     def stepped_down(self) -> None:
         """Asks at once, so that the question does not wait behind the commands that go to the next leader."""
         self._doubts_leader = True
-        self._core.send_to_others(PROBE)
+        self._ask()
 
-    def beat(self, late_ms: int) -> None:
+    def beat(self, late_ms: int, *, is_resting: bool) -> None:
         """Called at each heartbeat. A loop that is always late still counts every second one."""
-        core, times, now_ms = self._core, self._core.times, self._core.clock.monotonic_ms()
+        times, now_ms = self._core.times, self._core.clock.monotonic_ms()
         passed_ms, self._beat_ms = now_ms - self._beat_ms - max(late_ms - LATE_MS, 0), now_ms
         self._was_late = late_ms > LATE_MS and not self._was_late
         if self._was_late:
             return
         self.awake_ms = now_ms
         # A leader at rest asks for answers about once in the shortest timeout.
-        if self._has_contact(times.election_timeout_min_ms + (times.heartbeat_ms if core.library.leads else 0)):
+        if self._has_contact(times.election_timeout_min_ms + times.heartbeat_ms if is_resting else times.ask_after_ms):
             self.is_cut_off, self._asked_ms = False, None
             return
         self._asked_ms = 0 if self._asked_ms is None else self._asked_ms + passed_ms
-        if self._asked_ms >= times.cut_off_wait_ms and not self._has_contact(times.election_timeout_max_ms):
-            self.is_cut_off = True
-        core.send_to_others(PROBE)
+        if self._asked_ms >= times.cut_off_wait_ms and now_ms >= self._patient_until_ms:
+            self.is_cut_off |= self._is_waiting_in_vain(self._asked_ms)
+        self._ask()
+
+    def _ask(self) -> None:
+        self._core.send_to_others(CUT_OFF_PROBE if self.is_cut_off else PROBE)
+
+    def _is_waiting_in_vain(self, asked_ms: int) -> bool:
+        times = self._core.times
+        within_ms = times.election_timeout_max_ms
+        if self._follows_leader(within_ms, ignored_probe=PROBE) or self._is_majority(within_ms, self._answered_ms):
+            return False
+        reaches_majority = self._is_majority(within_ms, self._answered_ms, self._declined_ms)
+        return not reaches_majority or asked_ms >= 2 * times.cut_off_wait_ms
 
     def _has_contact(self, within_ms: int) -> bool:
-        """Whether this node has heard its leader, or got answers from a majority, within this time."""
+        return self._follows_leader(within_ms) or self._is_majority(within_ms, self._answered_ms)
+
+    def _follows_leader(self, within_ms: int, ignored_probe: PreVote | None = None) -> bool:
+        """Whether this node has heard its leader within this time, and no probe of it."""
         core = self._core
         since_ms = core.clock.monotonic_ms() - within_ms
-        if not core.library.leads and not self._doubts_leader and core.election.has_heard_leader(since_ms):
-            return True
+        if core.library.leads or self._doubts_leader or not core.election.has_heard_leader(since_ms):
+            return False
+        sender, probe, probed_ms = self._leader_probe or (None, None, since_ms)
+        return sender != core.library.leader or probed_ms <= since_ms or probe == ignored_probe
+
+    def _is_majority(self, within_ms: int, *replied_ms: dict[str, int]) -> bool:
+        """Whether this node and the voters that have replied within this time are a majority."""
+        core = self._core
+        since_ms = core.clock.monotonic_ms() - within_ms
+        heard = {name for times in replied_ms for name, time_ms in times.items() if time_ms > since_ms}
         voters = core.membership.voters
-        count = sum(name == core.node_id or self._answered_ms.get(name, since_ms) > since_ms for name in voters)
-        return 2 * count > len(voters)
+        return 2 * sum(name == core.node_id or name in heard for name in voters) > len(voters)

@@ -60,6 +60,11 @@ class RaftTimes:
     apply_ms_max: int = 4
     """In one loop iteration no entry is begun after this time: some take as long as a hundred others."""
 
+    @property
+    def ask_after_ms(self) -> int:
+        """The silence after which a node asks whether it is cut off. The verdict is then as early as an election."""
+        return self.election_timeout_min_ms - self.heartbeat_ms
+
 
 @dataclass(slots=True)
 class RaftCounters:

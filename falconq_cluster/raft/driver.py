@@ -16,7 +16,7 @@ from collections.abc import Callable
 from falconq_cluster.errors import CorruptionError, StopProcess
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.applying import Applying
-from falconq_cluster.raft.contact import ANSWERS, PROBE, Contact
+from falconq_cluster.raft.contact import ANSWERS, DECLINED, PROBE, Contact
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.reaction import DivergenceReaction
 from falconq_cluster.raft.elections.handover import Handover
@@ -99,7 +99,7 @@ class RaftDriver:
             f.AppendReply: self._reply_received,
             f.RequestVote: self.voting.request_received,
             f.Vote: self.voting.vote_received,
-            f.PreVote: self.voting.pre_vote_received,
+            f.PreVote: self._pre_vote_received,
             f.PreVoteReply: self.voting.pre_vote_reply_received,
             f.StaleTerm: self.voting.stale_term_received,
             f.TimeoutNow: self.voting.timeout_now_received,
@@ -174,6 +174,7 @@ class RaftDriver:
             self._inbox = collections.deque(item for item in self._inbox if item[0] != peer)
             if self.core.library.leader == peer:
                 self.core.election.leader_lost(self.core.turn_after(peer))
+                self.contact.leader_lost()
                 self._step_when_due()
             self._tell_leadership(is_forced=True)
             self.request_step()
@@ -198,7 +199,12 @@ class RaftDriver:
             return
         if type(frame) in ANSWERS:
             self._answered(peer)
-            if type(frame) is f.PreVoteReply and frame.round == PROBE.round:
+        elif type(frame) is f.PreVoteReply:
+            if frame == DECLINED:
+                self.contact.declined(peer)
+            elif frame.round == PROBE.round or frame.granted:  # Whoever refuses a pre-vote may be following a leader.
+                self._answered(peer)
+            if frame.round == PROBE.round:
                 return
         if type(frame) in f.LOG_FRAMES:
             self._inbox.append((peer, frame))
@@ -214,6 +220,12 @@ class RaftDriver:
     def _answered(self, peer: str) -> None:
         if self.contact.answered(peer):
             self.guarded(self._tell_leadership)
+
+    def _pre_vote_received(self, peer: str, frame: f.PreVote) -> None:
+        if frame.round != PROBE.round:
+            self.voting.pre_vote_received(peer, frame)
+        elif self.contact.probed(peer, frame):
+            self.beat_timer.wake()
 
     def _handle(self, peer: str, frame: f.Frame) -> None:
         handler = self._handlers.get(type(frame))
@@ -471,7 +483,7 @@ class RaftDriver:
 
     def _do_beat(self) -> None:
         was_cut_off = self.contact.is_cut_off
-        self.contact.beat(self.core.clock.monotonic_ms() - self.beat_timer.due_ms)
+        self.contact.beat(self.core.clock.monotonic_ms() - self.beat_timer.due_ms, is_resting=self.rest.is_throttled)
         if self.contact.is_cut_off != was_cut_off:
             self._observe_and_tell()  # No step runs during a sync.
         self.heartbeats.beat(is_syncing=self._is_busy)

@@ -125,6 +125,9 @@ async def test_a_follower_that_was_away_or_slow_deposes_no_leader(
             return await leadership(cluster, [leader, beside]) == before
 
         await stays("the leader leads", is_undisturbed, seconds=UNDISTURBED_SECONDS)
+        if how != "slow":  # An empty response would keep a worker at a node that gets no messages.
+            poll = await http.get(away, "/topic/t/consume", consumerID="c", waitMs=20_000)
+            assert (poll.status, poll.body["code"]) == (503, "no_leader")
         proxies.heal()
         await cluster.wait_ready()
         await stays("the leader leads", is_undisturbed, seconds=UNDISTURBED_SECONDS)

@@ -53,10 +53,11 @@ class BeatTimer:
         self._beat()
 
     def set(self, *, is_alert: bool = False) -> None:
-        """Schedule the next beat; a follower's rest ends when its leader has been silent for the shortest timeout."""
+        """Schedule the next beat; a follower's rest ends when its leader has been silent for `ask_after_ms`."""
         core, delay_ms, now_ms = self._core, self._core.times.heartbeat_ms, self._core.clock.monotonic_ms()
         if self.may_rest and not is_alert:
-            delay_ms = max(1, min(core.election.live_until_ms - now_ms, RESTING_BEATS * delay_ms))
+            until_ms = core.election.live_until_ms - core.times.election_timeout_min_ms + core.times.ask_after_ms
+            delay_ms = max(1, min(until_ms - now_ms, RESTING_BEATS * delay_ms))
             self._rest = core.clock.call_later(delay_ms, self._fire)
         elif self._leader_rest.is_throttled:
             delay_ms = until_tick_ms(core.clock, self._leader_rest.interval_ms)

@@ -13,7 +13,7 @@ from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.commands.codec import Command, encode_command
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.raft import frames as f
-from falconq_cluster.raft.contact import PROBE
+from falconq_cluster.raft.contact import CUT_OFF_PROBE, PROBE
 from falconq_cluster.storage.store import Change, StoreClosedError
 from tests.memory_store import MemoryStore
 from tests.unit.broker.loopback import append
@@ -127,7 +127,7 @@ class HandNetwork:
         self.sent: list[tuple[str, f.Frame]] = []
 
     def send(self, peer: str, frame: f.Frame) -> None:
-        if peer in self.connected and frame != PROBE:  # test_contact.py has the probes.
+        if peer in self.connected and frame not in (PROBE, CUT_OFF_PROBE):  # test_contact.py has the probes.
             self.sent.append((peer, f.decode_frame(f.encode_frame(frame))))
 
     def send_bulk(self, peer: str, frame: f.Frame) -> None:

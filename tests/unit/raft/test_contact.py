@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 
 import pytest
 
@@ -14,7 +15,7 @@ from tests.unit.raft.quiet_cluster import QuietCluster
 pytestmark = pytest.mark.rule("P6")
 
 THREE, FIVE = ("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")
-NOTICE_MS = 800
+NOTICE_MS = 700
 """This leaves a client time to retry at another node within a second."""
 
 
@@ -59,16 +60,72 @@ def test_a_node_that_is_cut_off_ends_its_writes_and_never_sends_them_again(nodes
         assert sum(topic.retained_count for topic in topics) == 3
 
 
+def test_a_follower_that_is_cut_off_together_with_its_leader_notices_it_as_soon():
+    with QuietCluster.formed(nodes=FIVE) as cluster:
+        cluster.publish_many(1)
+        cluster.run(100)
+        pair, others = [cluster.leader, cluster.followers[0]], cluster.followers[1:]
+        cut(cluster, pair, others)
+        requests = [begin_publish(cluster, host) for host in pair]
+        cluster.run(NOTICE_MS + 50)
+        assert [request.state for request in requests] == [UNKNOWN, UNKNOWN]
+        for _ in range(20):  # Meanwhile the leader steps down.
+            cluster.run(50)
+            assert [is_cut_off(cluster, host) for host in (*pair, *others)] == [True, True, False, False, False]
+        cluster.heal()
+        cluster.until(lambda: not any(is_cut_off(cluster, host) for host in pair))
+        assert cluster.publish(pair[1]).state == DONE
+
+
+@pytest.mark.parametrize("nodes", [THREE, FIVE], ids=["three", "five"])
+def test_a_follower_that_reaches_all_but_its_leader_is_cut_off(nodes: tuple[str, ...]):
+    with QuietCluster.formed(nodes=nodes) as cluster:
+        cluster.publish_many(1)
+        cluster.run(100)
+        leader, host = cluster.leader, cluster.followers[0]
+        cut(cluster, [leader], [host])
+        request = begin_publish(cluster, host)
+        cluster.run(NOTICE_MS + 100)
+        assert request.state == OPEN, "TCP needs 600 ms for a packet that is lost twice"
+        cluster.run(180)
+        assert request.state == UNKNOWN
+        for _ in range(20):  # Meanwhile the others refuse its pre-votes.
+            cluster.run(50)
+            assert [each for each in cluster.hosts.values() if is_cut_off(cluster, each)] == [host]
+        cluster.run_.cluster.crash(leader, restart=False)
+        cluster.until(lambda: not is_cut_off(cluster, host))
+        assert cluster.publish(host).state == DONE
+
+
+def cut(cluster: QuietCluster, some: list[Host], others: list[Host]) -> None:
+    for one, other in product(some, others):
+        cluster.network.block(one.name, other.name)
+        cluster.network.block(other.name, one.name)
+
+
 def lose_leader(cluster: QuietCluster) -> list[Host]:
     followers = cluster.followers
     cluster.isolate(cluster.leader)
     return followers
 
 
+def deafen_leader(cluster: QuietCluster) -> list[Host]:
+    for host in cluster.followers:
+        cluster.network.block(host.name, cluster.leader.name)
+    return cluster.followers
+
+
 def kill_leader(cluster: QuietCluster) -> list[Host]:
     followers = cluster.followers
     cluster.run_.cluster.crash(cluster.leader, restart=False)
     return followers
+
+
+def kill_leader_while_the_others_stall(cluster: QuietCluster) -> list[Host]:
+    host, *others = kill_leader(cluster)
+    for other in others:
+        cluster.run_.cluster.pause(other, 500 * US_PER_MS)
+    return [host]
 
 
 def lose_leader_over_slow_links(cluster: QuietCluster) -> list[Host]:
@@ -95,7 +152,9 @@ def stall(chosen: Callable[[QuietCluster], list[Host]]) -> Callable[[QuietCluste
 
 TROUBLES = {
     "a silent leader": lose_leader,
+    "a leader that hears nothing": deafen_leader,
     "a killed leader": kill_leader,
+    "a killed leader and a short stall": kill_leader_while_the_others_stall,
     "an election over slow links": lose_leader_over_slow_links,
     "an election while disks hang": lose_leader_while_disks_hang,
     "a stalled leader": stall(lambda cluster: [cluster.leader]),
