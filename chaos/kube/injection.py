@@ -33,10 +33,14 @@ def was_in_force(fault: Resource) -> bool:
     """Returns whether all of the fault's records are injected while it should run, or were before its end."""
     experiment, metadata = fault.get("status", {}).get("experiment", {}), fault["metadata"]
     records = experiment.get("containerRecords") or []
+    spec = fault["spec"]
+    if "target" in spec and fault["kind"] == "NetworkChaos" and not spec.get("externalTargets"):
+        # With `mode: one` on both sides, Chaos Mesh may choose the same pod twice, and nothing is between them.
+        records = records if len({record["id"] for record in records}) > 1 else []
     if experiment.get("desiredPhase") == "Run" and all(record["phase"] == "Injected" for record in records):
         return bool(records)
     ends = [_seconds(metadata["deletionTimestamp"])] if "deletionTimestamp" in metadata else []
-    if length := fault["spec"].get("duration"):
+    if length := spec.get("duration"):
         ends.append(_seconds(metadata["creationTimestamp"]) + duration(length))
     return bool(records and ends) and all(_was_applied_before(record, min(ends)) for record in records)
 

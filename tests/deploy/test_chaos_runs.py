@@ -129,8 +129,9 @@ def record(phase, applied_at=None, pod="queues/falconq-0"):
     return {"id": pod, "phase": phase, "injectedCount": int(applied_at is not None), "events": events}
 
 
-def prove(target, monkeypatch, desired_phase, records, **metadata):
-    """Proves a partition of 20 seconds, whose object is in this state."""
+def prove(target, monkeypatch, desired_phase, records, other_side="queues/falconq-1", **metadata):
+    """Proves a partition of 20 seconds, whose object is in this state. Its other side is like its first record."""
+    records = [*records, *(each | {"id": other_side} for each in records[:1])]
     fault = aimed(partition(), target)
     fault["metadata"] |= {"uid": "1", "creationTimestamp": "2026-01-01T00:00:00Z", **metadata}
     fault["status"] = {"experiment": {"desiredPhase": desired_phase, "containerRecords": records}}
@@ -162,6 +163,11 @@ def test_a_fault_counts_if_it_was_injected_within_its_time(target, monkeypatch, 
 def test_a_fault_that_succeeds_only_when_it_is_withdrawn_fails(target, monkeypatch, desired_phase, records, metadata):
     with pytest.raises(DeployError, match="did not inject partition-leader"):
         prove(target, monkeypatch, desired_phase, records, **metadata)
+
+
+def test_a_partition_of_a_pod_from_itself_fails(target, monkeypatch):
+    with pytest.raises(DeployError, match="did not inject partition-leader"):
+        prove(target, monkeypatch, "Run", [record("Injected", 1)], other_side="queues/falconq-0")
 
 
 def test_a_fault_on_a_pod_of_the_same_name_in_another_namespace_fails(target, monkeypatch):
