@@ -10,6 +10,7 @@ import pytest
 
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
+from falconq_cluster.errors import FalconQError
 from tests.unit.gateway.observed_broker import LEASE, NONCE
 from tests.unit.gateway.rig import Rig, until
 
@@ -116,6 +117,23 @@ async def test_an_invalid_request_opens_no_stream(rig: Rig, query: str, headers:
         answer = await response.json(content_type=None)
     assert (response.status, answer["details"]["field"]) == (400, field)
     assert not rig.service.requests
+
+
+@pytest.mark.parametrize(("code", "status"), [("no_leader", 503), ("unknown_outcome", 504)])
+async def test_a_node_without_a_leader_sends_clients_on_and_lets_no_browser_give_up(
+    rig: Rig, code: str, status: int
+) -> None:
+    rig.service.error = FalconQError(code, "this node reaches no majority of the members")
+    async with rig.session.get(rig.url + EVENTS, headers={"Accept": "text/event-stream"}) as response:
+        assert (response.status, response.headers["Connection"]) == (status, "close")
+    of_browser = {"Accept": "text/event-stream", "Cache-Control": "no-cache"}
+    async with rig.session.get(rig.url + EVENTS, headers=of_browser) as response:
+        assert (response.status, response.content_type) == (200, "text/event-stream")
+        assert response.headers["Connection"] == "close"
+        assert parsed(await response.text()) == [{"retry": "1000", "event": "goodbye", "data": '{"reason":"draining"}'}]
+    rig.service.error = FalconQError("topic_not_found", "there is no such topic")
+    async with rig.session.get(rig.url + EVENTS, headers=of_browser) as response:
+        assert response.status == 404
 
 
 async def test_no_blank_line_stands_without_an_event_since_libraries_take_it_for_an_empty_one(rig: Rig) -> None:

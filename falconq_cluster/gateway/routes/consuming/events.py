@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from http import HTTPStatus
 
 import msgspec
 
@@ -17,7 +18,7 @@ from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.response import EVENT_STREAM, Response
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
-from falconq_cluster.errors import bad_field, quoted
+from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
     PROBLEMS_OF_WRITES,
@@ -40,6 +41,7 @@ RETRY_OF_AUTO = b"retry: 100\n"
 """A stream with `ack=auto` ends often, and its client should be back soon."""
 HEARTBEAT = b": heartbeat\n"
 RESUMING = b": connect again with the last id, which acknowledges the events up to it\n"
+UNAVAILABLE = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 SHARED = Choice(
     name="shared",
@@ -102,7 +104,8 @@ class EventRoutes(Routes):
     async def events(self, request: Request) -> Response:
         """Opens the stream. Errors are returned before the first event.
 
-        204 is the only status after which `EventSource` does not reconnect (WHATWG HTML, section 9.2.3).
+        `EventSource` gives up for good after any status but 200 (WHATWG HTML, section 9.2.3). So while this node can't
+        serve, it gets a stream that ends at once.
         """
         topic, consumer = request.topic, request.variable("consumer")
         query = request.parameters
@@ -118,13 +121,26 @@ class EventRoutes(Routes):
             worker_info=read_worker(request.header(WORKER_INFO.name)),
             deadline_ms=request.deadline_ms,
         )
-        await self._wait_min_index(request)
-        parts = await self._service.open_stream(stream)
+        headers = {"Cache-Control": "no-store"}
+        try:
+            await self._wait_min_index(request)
+            parts = await self._service.open_stream(stream)
+        except FalconQError as error:
+            if error.code.status not in UNAVAILABLE or not _is_of_event_source(request):
+                raise
+            # Behind a load balancer, only a new connection can reach another node.
+            body = RETRY + _goodbye(StreamEnd("draining"))
+            return Response(body, content_type=EVENT_STREAM, headers=headers | {"Connection": "close"})
         if parts is None:
             return Response(b"", status=204)
         retry = RETRY_OF_AUTO if stream.is_auto_acked else RETRY
-        headers = {"Cache-Control": "no-store"}
         return Response(b"", content_type=EVENT_STREAM, headers=headers, stream=_written(parts, retry))
+
+
+def _is_of_event_source(request: Request) -> bool:
+    """Returns whether the request has the two headers that every browser's `EventSource` sends."""
+    headers = request.all_headers
+    return headers.get("Accept") == "text/event-stream" and headers.get("Cache-Control") == "no-cache"
 
 
 def read_last_event_id(value: str | None) -> SeenDelivery | None:
