@@ -97,6 +97,7 @@ _OWN_WAYS = (
     Sample("a consume that waits", "GET", "/topic/orders_idle/consume?consumerID=c&waitMs=50"),
     Sample("a stream that waits", "GET", "/v1/topics/orders_idle/consumers/s/events"),
     Sample("a wait for a job", "GET", f"{ORDERS}/messages/<delayed>?consumer=billing&waitMs=50"),
+    Sample("a wait for a unique job", "GET", f"{ORDERS}/unique?key=doc-7&consumer=billing&waitMs=50"),
     Sample("a wait for steps", "GET", f"{ORDERS}/messages/<delayed>/steps?consumer=billing&waitMs=50"),
     Sample("a wait at one shard", "POST", "/v1/pull", {"topics": ["orders_idle"], "consumer": "c", "waitMs": 50}),
     Sample(
@@ -197,6 +198,7 @@ class EveryRequest:
         delayed = {"message": 1, "delayMs": 3_600_000, "keepOutcomeMs": 60_000}
         words["<delayed>"] = (await must("POST", f"{ORDERS}/messages", delayed))["id"]
         await must("POST", f"{ORDERS}/messages:batch", [{"message": 1}] * 3)
+        await must("POST", f"{ORDERS}/messages", delayed | {"uniqueKey": "doc-7"})
         dead, running = (await must("POST", f"{BILLING}/pull", {"max": 2, "leaseMs": 3_600_000}))["deliveries"]
         await must("POST", f"{BILLING}/ack", {"reject": [{"id": dead["lease"]["id"]}]})
         words["<dead>"] = (await must("GET", f"{ORDERS}/dead-letters"))["deadLetters"][-1]["id"]

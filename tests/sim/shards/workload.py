@@ -23,12 +23,14 @@ from tests.sim.faults.clocks import AllClocks
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import Nemesis
 from tests.sim.profiles import QUIET, Profile
+from tests.sim.shards import unique_jobs
 from tests.sim.shards.groups import Group, Groups, begin, state_of, until
 from tests.sim.shards.ledger import Ledger
 from tests.sim.world.cluster import Host
 from tests.sim.world.loop import Socket
 
 FAULTS = ("crash", "crash_inside", "leader_crash", "power_loss", "pause", "leader_isolated", "handover")
+FALSE_CLOCKS = ("clock_skew", "clock_jump", "all_clocks_jump", "wrong_clock")
 FAMILIES = 12
 PULL_MAX = 3
 
@@ -72,9 +74,12 @@ class ShardClients(Workload):
     async def _play(self) -> None:
         self._inject_faults(self.groups.start("shard-1", self._random.choice((1, 3))))
         self.groups.world.passes = self._passes
-        pauses_s = {self._publish: 0.15, self._read: 0.8, self._pull: 2, self._use_token: 3, self._place: 1}
+        pauses_s = {self._publish: 0.2, self._read: 0.8, self._pull: 2, self._use_token: 3, self._place: 1}
         pauses_s[self._move] = 1.5
-        await asyncio.gather(self._operate(), *(self._repeat(action, pause_s) for action, pause_s in pauses_s.items()))
+        has_true_clocks = not any(map(self._cluster.profile.has, FALSE_CLOCKS))
+        unique = unique_jobs.UniqueJobs(self.groups, self._random, self._host, has_true_clocks=has_true_clocks)
+        repeated = (self._repeat(action, pause_s) for action, pause_s in pauses_s.items())
+        await asyncio.gather(self._operate(), unique.play(lambda: self._is_over), *repeated)
         await until(self._has_settled, 60)
         await self.ledger.check()
         for consumer in self._consumers:
@@ -146,8 +151,14 @@ class ShardClients(Workload):
 
     async def _move(self) -> None:
         """Moves a family that is in use, and sometimes aborts that."""
-        random, path = self._random, f"/v1/shards/{self._random.choice((FIRST_SHARD, *self.groups.groups))}/moves"
-        family = self._family()
+        random, groups = self._random, self.groups.groups
+        family, targets = self._family(), [FIRST_SHARD, *groups]
+        if random.random() < 0.3:
+            family = unique_jobs.FAMILY
+            targets = [
+                name for name, each in groups.items() if not (each.live_hosts() and family in each.state().topics)
+            ]
+        path = f"/v1/shards/{random.choice(targets or [FIRST_SHARD])}/moves"
         await self.groups.request(self._host(), "POST", path, {"families": [family], "force": True})
         if random.random() < 0.2:
             await self.groups.request(self._host(), "POST", f"{path}:abort", {"families": [family]})
