@@ -202,7 +202,7 @@ sqs-tofu: $(VENV)/.installed ## OpenTofu applies examples/sqs, then plans no cha
 
 ##@ Speed
 
-bench: $(VENV)/.installed ## Speed beside NATS, RabbitMQ and moto, if installed; ARGS=cost, growth, outcomes, overload or shards for the others; needs wrk, or valgrind for cost
+bench: $(VENV)/.installed ## Speed beside NATS, RabbitMQ and moto, if installed; ARGS=cost, growth, outcomes, overload, shards or unique for the others; needs wrk, or valgrind for cost
 	$(BIN)/python -m bench $(ARGS)
 
 bench-compare: $(VENV)/.installed ## Speed of this tree and of the revision REV, in short turns, with intervals; needs wrk
