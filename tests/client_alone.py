@@ -24,6 +24,8 @@ from falconq_cluster.celery.schedules import sync_beat_schedule
 app = Celery(broker=sys.argv[1].replace("http", "falconq"))
 app.conf.beat_schedule = {"hourly": {"task": "report", "schedule": 3600}}
 assert len(sync_beat_schedule(app)) == 1
+app.conf.result_backend = app.conf.broker_url
+assert app.AsyncResult("unknown").state == "PENDING"
 """
 APPLY = """
 import sys

@@ -74,6 +74,12 @@ def client_of(url: str, options: Mapping[str, Any]) -> Client:
     return KombuClient(urls or f"{scheme}://localhost:{DEFAULT_PORT}", token=token, ca_file=options.get("ca_file"))
 
 
+def masked(url: str, mask: str = "**") -> str:
+    """Returns the URL with the mask in place of its token."""
+    head, at, hosts = url.rpartition("@")
+    return f"{head.partition('://')[0]}://:{mask}@{hosts}" if at else url
+
+
 def session_of(connection: Any) -> Session:
     """Returns a new session for a `kombu.Connection`. Raises `ValueError` for an invalid URL or option."""
     url, options = address_of(connection), connection.transport_options
@@ -128,8 +134,7 @@ class Transport(virtual.Transport):
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:  # noqa: FBT001, FBT002 (kombu)
         """Returns the URL with the token masked."""
-        head, at, hosts = uri.rpartition("@")
-        return uri if include_password or not at else f"{head.partition('://')[0]}://:{mask}@{hosts}"
+        return uri if include_password else masked(uri, mask)
 
     def establish_connection(self) -> Any:
         """Checks that a node responds. Raises `ProblemError` otherwise."""

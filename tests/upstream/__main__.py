@@ -1,4 +1,5 @@
 """`make celery-suites`: the integration tests that kombu and Celery publish, with FalconQ Cluster as their broker.
+It is Celery's result backend too, except in the tests that insist on Redis.
 
 It fails if a test fails, or if fewer tests pass than expected, so that a suite which skips itself is noticed.
 `--timed` runs the tests that need an idle machine. Other arguments go to pytest, and then any number may pass.
@@ -29,21 +30,35 @@ TIMED = ("multiple_on_body_failure", "with_large_header", "test_trace_log_argume
 CELERY = Suite(
     name="celery",
     tests="t/integration",
-    share_count=6,
-    passed_min=380,
+    share_count=5,
+    passed_min=253,
     not_applicable={
-        "::test_pubsub_|test_mem_leak_in": "Use no broker: subscriptions of the Redis backend, memory of eager tasks.",
+        "test_mem_leak_in": "Use no broker, and measure the memory of eager tasks.",
         "test_Inspect::test_scheduled": "Expects a worker to hold a task until its `eta`; here the cluster holds it.",
+        "test_error_propagates_from_chord$": "Waits a minute for a known fault of Celery, also with Redis.",
         "on_rabbitmq_msg_duplication": "Is written for RabbitMQ; Celery leaves it out for Redis too.",
         "|".join(TIMED): "Need an idle machine, and run with `ARGS=--timed`.",
+    },
+)
+CELERY_WITH_REDIS = replace(
+    CELERY,
+    has_redis=True,
+    share_count=3,
+    passed_min=121,
+    not_applicable={
+        **CELERY.not_applicable,
+        "::test_pubsub_|py::test_(decode_responses|failure_expires|chord_expires|chord_part_)": (
+            "Use no broker, and test only the Redis backend."
+        ),
     },
 )
 
 
 def main(arguments: list[str]) -> None:
-    suites = [KOMBU, CELERY]
+    suites = [KOMBU, CELERY, CELERY_WITH_REDIS]
     if arguments == ["--timed"]:
-        suites, arguments = [replace(CELERY, share_count=1, not_applicable={})], ["-k", " or ".join(TIMED)]
+        suites = [replace(suite, share_count=1, not_applicable={}) for suite in (CELERY, CELERY_WITH_REDIS)]
+        arguments = ["-k", " or ".join(TIMED)]
     prepare(sys.executable)
     wrong: list[str] = []
     with ThreadPoolExecutor(sum(suite.share_count for suite in suites)) as threads:
@@ -54,14 +69,14 @@ def main(arguments: list[str]) -> None:
     for suite, ended in zip(suites, shares, strict=True):
         reports = [report for share in ended for report in share.result()]
         outcomes = Counter({test: outcome for test, outcome, _ in reports}.values())  # A test's last report counts.
-        print(f"{suite.tree.name}: {', '.join(f'{count} {outcome}' for outcome, count in outcomes.most_common())}")
+        print(f"{suite.title}: {', '.join(f'{count} {outcome}' for outcome, count in outcomes.most_common())}")
         for reason, count in Counter(reason for _, outcome, reason in reports if outcome == "skipped").items():
             print(f"  {count} skipped: {reason}")
         for test in (test for test, outcome, _ in reports if outcome == "rerun"):
             print(f"  retried by the suite: {test}")
         wrong += [f"failed: {test}" for test, outcome, _ in reports if outcome == "failed"]
         if not arguments and outcomes["passed"] < suite.passed_min:
-            wrong.append(f"{outcomes['passed']} tests of {suite.name} passed, but {suite.passed_min} are expected")
+            wrong.append(f"{outcomes['passed']} tests of {suite.title} passed, but {suite.passed_min} are expected")
     if wrong:
         sys.exit("\n".join(wrong))
 

@@ -1,6 +1,7 @@
 """Runs a published suite, unchanged and from its source distribution, against real nodes.
 
-The tests mostly wait, so shares of them run at the same time. Each share has its own node, and a Redis for results.
+The tests mostly wait, so shares of them run at the same time. Each share has its own node, which also keeps the
+results. Only the tests that skip themselves with any other backend get a Redis.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -37,6 +38,12 @@ class Suite:
     passed_min: int
     not_applicable: Mapping[str, str]
     """For each pattern of test ids, the reason why those tests can't pass."""
+    has_redis: bool = False
+    """Whether Redis keeps the results. Then only the tests that need it run."""
+
+    @property
+    def title(self) -> str:
+        return f"{self.tree.name}-redis" if self.has_redis else self.tree.name
 
     @property
     def tree(self) -> Path:
@@ -60,16 +67,22 @@ def prepare(python: str) -> None:
 
 def run_share(suite: Suite, number: int, arguments: Sequence[str]) -> list[tuple[str, str, str]]:
     """Returns the test, outcome and reason of each report, in order. It prints pytest's output after a failure."""
-    log = BUILD / f"{suite.name}.{number}.log"
+    log = BUILD / f"{suite.title}.{number}.log"
     outcomes = log.with_suffix(".ndjson")
     outcomes.write_text("")
     (port,) = free_ports(1)
     redis = [tool("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    with running(redis), TemporaryDirectory() as folder, single_node(Path(folder)) as node, log.open("wb") as file:
+    with (
+        running(redis) if suite.has_redis else nullcontext(),
+        TemporaryDirectory() as folder,
+        single_node(Path(folder)) as node,
+        log.open("wb") as file,
+    ):
+        address = node.url.replace("http", "falconq") + "//"
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {
             "PATH": f"{PYTHON.parent}:{os.environ['PATH']}",
-            "TEST_BROKER": node.url.replace("http", "falconq") + "//",
-            "TEST_BACKEND": f"redis://127.0.0.1:{port}",
+            "TEST_BROKER": address,
+            "TEST_BACKEND": f"redis://127.0.0.1:{port}" if suite.has_redis else address,
             "REDIS_HOST": "127.0.0.1",
             "REDIS_PORT": str(port),
             "WORKER_LOGLEVEL": "INFO",  # Two tests read what the worker logs.

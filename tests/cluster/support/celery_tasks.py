@@ -1,4 +1,4 @@
-"""The program of docs/clients/tasks.md, with two more tasks, for the workers of test_celery.py."""
+"""The program of docs/clients/tasks.md, with more tasks, for the workers of test_celery.py."""
 
 from __future__ import annotations
 
@@ -17,13 +17,23 @@ guide: dict[str, Any] = {"__name__": "tasks"}
 exec(ADDRESS.sub(os.environ["BROKER"], program), guide)
 app = guide["app"]
 app.conf.update(broker_transport_options={"visibility_timeout": 3}, worker_hijack_root_logger=False)
+app.conf.result_backend = os.environ.get("BACKEND")
 
 
 @app.task(name="note")
-def note(text: str) -> None:
-    """Appends one line. Such a small write is atomic."""
+def note(text: str) -> str:
+    """Appends one line, and returns it. Such a small write is atomic."""
     with Path(os.environ["DONE"]).open("a") as file:
         file.write(f"{text}\n")
+    return text
+
+
+@app.task(name="join")
+def join(texts: list[str]) -> list[str]:
+    """The body of a chord, which notes each of its runs in another file."""
+    with Path(os.environ["DONE"]).with_name("joined").open("a") as file:
+        file.write("joined\n")
+    return texts
 
 
 @app.task(name="wait_for_ever")

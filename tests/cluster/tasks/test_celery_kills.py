@@ -1,4 +1,4 @@
-"""Celery tasks on three nodes, while leaders and a worker are killed."""
+"""A chord of Celery tasks on three nodes, while leaders and a worker are killed."""
 
 from __future__ import annotations
 
@@ -27,16 +27,21 @@ LATE_MAX = 5 * HELD
 the leader, and those that both surviving workers hold when the urgent ones run out."""
 
 
-async def test_every_task_runs_and_urgent_ones_first_although_a_worker_and_two_leaders_are_killed(
+async def test_every_task_runs_urgent_ones_first_and_the_body_once_although_a_worker_and_two_leaders_are_killed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     broker = "falconq://" + ",".join(node.url.removeprefix("http://") for node in cluster.running) + "//"
     done, log = tmp_path / "done", tmp_path / "log"
     done.touch()
-    with Celery(broker=broker, set_as_current=False) as app, ThreadPoolExecutor(CALLERS) as callers:
+    with Celery(broker=broker, backend=broker, set_as_current=False) as app, ThreadPoolExecutor(CALLERS) as callers:
+        # These are the steps of `chord(header)(body)`, which would send the header from one thread.
+        body = app.signature("join", task_id="body")
+        app.backend.apply_chord(("header", [app.AsyncResult(text) for text in TASKS]), body)
 
         def call(text: str) -> None:
-            app.send_task("note", (text,), priority=9 * text.startswith("high"))
+            app.send_task(
+                "note", (text,), task_id=text, group_id="header", chord=body, priority=9 * text.startswith("high")
+            )
 
         call(TASKS[0])  # Celery creates its pools with the first call, without a lock.
         calls = [asyncio.wrap_future(callers.submit(call, text)) for text in TASKS[1:]]
@@ -45,6 +50,7 @@ async def test_every_task_runs_and_urgent_ones_first_although_a_worker_and_two_l
         first.kill()
         await asyncio.gather(*calls)
         pools.reset()
+        app.backend.client.close()
     first.start()
     await cluster.wait_ready()
 
@@ -55,7 +61,11 @@ async def test_every_task_runs_and_urgent_ones_first_although_a_worker_and_two_l
 
         return probe
 
-    environment, options = os.environ | {"BROKER": broker, "DONE": str(done)}, ("--prefetch-multiplier", str(PREFETCH))
+    async def is_drained() -> bool:
+        return app.AsyncResult("body").ready() and not app.backend.client.topic("celery").stored_count
+
+    environment = os.environ | {"BROKER": broker, "BACKEND": broker, "DONE": str(done)}
+    options = ("--prefetch-multiplier", str(PREFETCH))
     with (
         worker("one", environment, log, *options) as kill,
         worker("two", environment, log, *options),
@@ -65,8 +75,12 @@ async def test_every_task_runs_and_urgent_ones_first_although_a_worker_and_two_l
         (await cluster.leader()).kill()
         assert not await reaches(COUNT)()
         with worker("three", environment, log, *options):
-            for count in (*range(1000, COUNT, 1000), COUNT):
+            for count in (*range(250, COUNT, 250), COUNT):
                 await until(f"{count} tasks are done; see {log}", reaches(count))
+            with app.backend.client:
+                await until(f"the body and all repeated tasks are done; see {log}", is_drained)
+                assert app.AsyncResult("body").result == TASKS
+    assert done.with_name("joined").read_text() == "joined\n"
     seen = done.read_text().split()
     assert {*seen} == {*TASKS}
     levels = [text[0] for text in dict.fromkeys(seen)]

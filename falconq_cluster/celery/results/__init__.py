@@ -1,0 +1,1 @@
+"""Celery's result backend for `result_backend = "falconq://…"`; see docs/clients/tasks.md."""

@@ -1,0 +1,223 @@
+"""The class that Celery loads for `result_backend = "falconq://…"`: it stores states, and waits for them."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from celery import exceptions, states
+from celery.backends.base import KeyValueStoreBackend
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
+
+from falconq_cluster.celery.names import TopicNames
+from falconq_cluster.celery.outages import Unavailable, briefly
+from falconq_cluster.celery.results.chords import Chord, Metas
+from falconq_cluster.celery.results.store import READERS, WRITE_S, Store
+from falconq_cluster.celery.transport import client_of, masked
+from falconq_cluster.client import ProblemError
+from falconq_cluster.client.errors import BodyTooLarge, UnknownOutcome
+from falconq_cluster.client.workers.leases import is_transient
+from falconq_cluster.tasks.queues import message_of, task_of
+
+log = logging.getLogger(__name__)
+
+TOPIC = "celery.results"
+INTERVAL_S = 0.5
+PAUSE_S_MIN = 0.005
+PAUSE_SHARE = 0.2
+"""A wait pauses for this share of the time that it has lasted, up to its `interval`."""
+NOTIFY_SHARE = 0.05
+"""`on_interval` may take this share of a wait. Celery's own reads all earlier tasks of a chain or chord, one by one."""
+POLL_S_MIN, POLL_S_MAX = 2.0, 30.0
+"""The timeout of a poll is the rest of its wait, within these bounds."""
+
+
+class ResultTooLarge(EncodeError):
+    """A result does not fit into a request. Celery fails a task whose result raises an `EncodeError`."""
+
+
+class ResultBackend(KeyValueStoreBackend):
+    """Keeps the states of tasks, saved groups and chords in one topic."""
+
+    key_t = staticmethod(bytes_to_str)
+    supports_autoexpire = True
+    supports_failure_expires = True
+    supports_native_join = True
+    supports_result_compression = True
+
+    def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+        """Sends no request. Raises `ValueError` for an invalid URL."""
+        super().__init__(app, url=url or "falconq://", **options)
+        self.thread_safe = True  # Celery would otherwise open connections for each thread or greenlet.
+        failure_expires = app.conf.result_failure_expires
+        self._failure_keep_s = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
+        self.chord_keep_s = _longest(self.expires, self.chord_expires)
+        self.client = client_of(self.url, app.conf.result_backend_transport_options or {})
+        topic = TopicNames(self.client, unquote(urlsplit(self.url).path).strip("/")).topic_of(TOPIC)
+        self.store = Store(self.client, topic, _longest(self.chord_keep_s, self._failure_keep_s))
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    def as_uri(self, include_password: bool = False) -> str:  # noqa: FBT001, FBT002 (Celery)
+        return str(self.url) if include_password else masked(self.url)
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        """A write with an unknown outcome is not safe, because Celery's retry would have another idempotency key."""
+        return isinstance(exc, ProblemError) and is_transient(exc) and exc.code.code != UnknownOutcome.kind
+
+    def get(self, key: str) -> bytes | None:
+        return _payload_of(self.store.get(key))
+
+    def mget(self, keys: Sequence[str]) -> list[bytes | None]:
+        return list(map(_payload_of, self.store.get_many(keys)))
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._write(key, value, self.expires)
+
+    def delete(self, key: str) -> None:
+        self.store.delete(key)
+
+    def _write(self, key: str, value: str | bytes, keep_s: float | None) -> None:
+        payload = ensure_bytes(value)
+        try:
+            self.store.set(key, message_of(payload), keep_s)
+        except BodyTooLarge as error:
+            raise ResultTooLarge(
+                f"the result has {len(payload):,} bytes, which is more than the nodes accept; store it elsewhere and "
+                f"return its address, or raise their setting body_bytes_max ({error.message})"
+            ) from error
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> Any:
+        """As in Celery's other backends, a success is final, so that a repeated task can't undo it."""
+        key = self.get_key_for_task(task_id)
+        if states.SUCCESS in (meta["status"] for meta in self.read_ready([task_id], WRITE_S).values()):
+            return result
+        meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
+        keep_s = self._failure_keep_s if state == states.FAILURE else self.expires
+        if getattr(request, "chord", None):
+            keep_s = _longest(keep_s, self.chord_keep_s)
+        try:
+            self._write(key, self.encode(meta), keep_s)
+        except ResultTooLarge as error:
+            if state not in states.EXCEPTION_STATES:
+                raise
+            # Celery has no further way to report a failure, so the caller would wait forever.
+            brief = {name: meta[name] for name in ("status", "date_done", "task_id")}
+            brief |= {"result": self.prepare_exception(error), "traceback": None, "children": []}
+            self._write(key, self.encode(brief), keep_s)
+        return result
+
+    def read_ready(
+        self, task_ids: Sequence[str], timeout_s: float, ready: Collection[str] = states.READY_STATES
+    ) -> Metas:
+        """Returns the results of those tasks that have ended."""
+        values = self.store.get_many([self.get_key_for_task(each) for each in task_ids], timeout_s)
+        return dict(self._filter_ready(zip(task_ids, map(_payload_of, values), strict=True), ready))
+
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float | None = INTERVAL_S,
+        no_ack: bool = True,  # noqa: FBT001, FBT002 (Celery)
+        on_interval: Callable[[], object] | None = None,
+    ) -> dict[str, Any]:
+        [(_, meta)] = self.get_many([task_id], timeout, interval, no_ack, on_interval=on_interval)
+        if on_interval and meta["status"] in states.PROPAGATE_STATES:
+            _notify(on_interval, POLL_S_MAX)  # It raises the error of an earlier task, which has caused this one.
+        return meta
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = INTERVAL_S,
+        no_ack: bool = True,  # noqa: FBT001, FBT002 (Celery)
+        on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: Collection[str] = states.READY_STATES,  # noqa: N803 (Celery)
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yields the results as the tasks end, also through outages. Raises Celery's `TimeoutError`.
+
+        A poll reads only a few tasks, which take turns, so the load does not grow with the size of a group. The next
+        poll follows at once if most had ended. The last poll before a timeout reads them all.
+        """
+        del no_ack
+        interval = INTERVAL_S if interval is None else interval
+        pending = list(dict.fromkeys(task_ids))
+        began = time.monotonic()
+        until, notify_at = math.inf if timeout is None else began + timeout, began + interval
+        poll_count, count = 0, READERS
+        while pending:
+            left_s = until - time.monotonic()
+            batch = pending if max_iterations or left_s <= 0 else pending[:count]
+            poll_s = min(max(left_s, POLL_S_MIN), POLL_S_MAX)
+            metas = self._poll(batch, poll_s, READY_STATES)
+            pending = pending[len(batch) :] + [each for each in batch if each not in metas]
+            for task_id, meta in metas.items():
+                if on_message is not None:
+                    on_message(meta)
+                yield task_id, meta
+            poll_count += 1
+            if not pending or poll_count == max_iterations:
+                return
+            if left_s <= 0:
+                raise exceptions.TimeoutError("The operation timed out.")
+            if on_interval and (now := time.monotonic()) >= notify_at:
+                _notify(on_interval, poll_s)
+                notify_at = now + max(interval, (time.monotonic() - now) / NOTIFY_SHARE)
+            count = max(2 * len(metas), READERS)
+            if 2 * len(metas) < len(batch):
+                now = time.monotonic()
+                time.sleep(max(min(max(PAUSE_SHARE * (now - began), PAUSE_S_MIN), interval, until - now), 0))
+
+    def _poll(self, task_ids: Sequence[str], timeout_s: float, ready: Collection[str]) -> Metas:
+        metas = {each: meta for each in task_ids if (meta := self._cache.get(each)) and meta["status"] in ready}
+        unknown = [each for each in task_ids if each not in metas]
+        try:
+            metas |= self.read_ready(unknown, timeout_s, ready)
+        except ProblemError as error:
+            if not is_transient(error):
+                raise
+            log.warning("Results can't be read at the moment: %s", error)
+        self._cache.update({each: meta for each, meta in metas.items() if meta["status"] == states.SUCCESS})
+        return metas
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
+        del body  # Each task of the header carries it.
+        group_id, results = header_result_args
+        Chord(self, group_id).begin(results)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if not request.group or not request.id:
+            return
+        # A task may ignore its result or its failure, but the chord needs them.
+        task = self.app.tasks.get(getattr(request, "task", None))
+        ignores = any(getattr(each, "ignore_result", False) for each in (request, task))
+        if (ignores or state != states.SUCCESS) and not self.read_ready([request.id], WRITE_S):
+            self.store_result(request.id, result, state, request=request)
+        Chord(self, request.group).note_end(request.id, request.chord)
+
+
+def _notify(on_interval: Callable[[], object], timeout_s: float) -> None:
+    with suppress(Unavailable), briefly(timeout_s):
+        on_interval()
+
+
+def _payload_of(value: Any) -> bytes | None:
+    return None if value is None else task_of(value)
+
+
+def _longest(*seconds: float | None) -> float | None:
+    """In Celery's settings, 0 and None mean forever."""
+    return max(each or 0 for each in seconds) if all(seconds) else None

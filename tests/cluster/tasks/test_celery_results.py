@@ -1,0 +1,240 @@
+"""Celery's result backend on a real node.
+
+Celery's own tests of states and workflows run in `make celery-suites`, and test_celery_kills.py has a large chord.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import pickle
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from celery import Celery, exceptions, states
+from celery.app.task import Context
+from celery.app.trace import build_tracer
+from kombu import pools
+
+from falconq_cluster.celery.results import chords
+from falconq_cluster.celery.results.backend import ResultTooLarge
+from falconq_cluster.client import Client
+from falconq_cluster.client.errors import Forbidden
+from tests.cluster.support.processes import Node, free_ports
+from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+
+ADMIN = "an-admin-token-for-these-tests"
+MakeApp = Callable[..., Any]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with single_node(tmp_path_factory.mktemp("node"), token=ADMIN, admin_token=ADMIN) as node:
+        yield node
+
+
+@pytest.fixture
+def client(node: Node) -> Iterator[Client]:
+    with Client(node.url, token=ADMIN) as client:
+        yield client
+
+
+@pytest.fixture
+def host() -> str:
+    """Each test has its own virtual host."""
+    return uuid4().hex
+
+
+@pytest.fixture
+def make_app(node: Node, host: str) -> Iterator[MakeApp]:
+    with ExitStack() as stack:
+
+        def make(token: str = ADMIN, address: str | None = None, **settings: Any) -> Any:
+            address = address or node.url.replace("http://", f"falconq://:{token}@") + f"/{host}"
+            app = stack.enter_context(Celery(broker=address, backend=address, set_as_current=False))
+            app.conf.update(settings)
+            stack.callback(app.backend.client.close)
+            return app
+
+        yield make
+        pools.reset()
+
+
+@pytest.mark.parametrize("settings", [{}, {"result_compression": "gzip"}])
+def test_a_state_replaces_the_last_one_until_it_is_a_success(
+    make_app: MakeApp, client: Client, host: str, settings: dict[str, str]
+) -> None:
+    app, task_id = make_app(**settings), "a long id/?" * 30
+    assert app.AsyncResult(task_id).state == states.PENDING
+    for state in states.STARTED, "PROGRESS", states.SUCCESS:
+        app.backend.store_result(task_id, {"in": state}, state)
+        assert app.AsyncResult(task_id).info == {"in": state}
+    app.backend.mark_as_failure(task_id, ValueError())
+    assert app.AsyncResult(task_id).get(timeout=0) == {"in": states.SUCCESS}
+    assert len(client.peek(f"{host}.celery.results").messages) == 1
+    assert ADMIN not in app.bugreport()
+    assert pickle.loads(pickle.dumps(app.backend)).url == app.backend.url
+
+
+async def test_results_expire_and_a_longer_expiry_raises_the_retention(make_app: MakeApp, client: Client) -> None:
+    app = make_app(result_expires=0.1, result_failure_expires=7200)
+    app.backend.mark_as_failure("failed", ValueError())
+    app.backend.mark_as_done("done", 1)
+
+    async def has_expired() -> bool:
+        return bool(app.AsyncResult("done").state == states.PENDING)
+
+    await until("the result has expired", has_expired)
+    assert app.AsyncResult("failed").state == states.FAILURE
+    assert client.topic(app.backend.store.topic).settings["retention"]["ms"] == 7_200_000
+    make_app(result_expires=None).backend.mark_as_done("kept", 1)
+    assert not client.topic(app.backend.store.topic).settings["retention"].get("ms")
+
+
+def test_a_consumer_of_the_topic_changes_no_state_and_ends_no_claim(make_app: MakeApp, client: Client) -> None:
+    backend = make_app().backend
+    backend.mark_as_started("task")
+    assert backend.store.claim("claim", "first", 600)
+    client.put_consumer(backend.store.topic, "curious")
+    assert len(client.pull(backend.store.topic, "curious", count=10)) == 1
+    assert not backend.store.claim("claim", "second", 600)
+    assert backend.get_state("task") == states.STARTED
+    backend.mark_as_done("task", 5)
+    assert len(client.pull(backend.store.topic, "curious", count=10)) == 1
+    assert backend.get_result("task") == 5
+    backend.forget("task")  # Both earlier states are still stored, as after `replaceWithinMs`.
+    assert backend.get_state("task") == states.PENDING
+
+
+def test_a_deleted_topic_returns_with_its_settings(make_app: MakeApp, client: Client) -> None:
+    backend = make_app().backend
+    backend.mark_as_done("before", 1)
+    client.delete_topic(backend.store.topic)
+    backend.mark_as_done("after", 2)
+    assert (backend.get_result("before"), backend.get_result("after")) == (None, 2)
+    assert client.topic(backend.store.topic).settings["autoCreateConsumers"] is False
+
+
+def test_narrow_tokens_work_or_name_the_missing_role(make_app: MakeApp, client: Client, host: str) -> None:
+    topic = f"{host}.celery.results"
+
+    def backend_with(*roles: str) -> Any:
+        return make_app(client.create_token(uuid4().hex, [f"{role}:{topic}" for role in roles]).token).backend
+
+    reader, writer = backend_with("consume"), backend_with("consume", "publish")
+    assert reader.get_state("task") == states.PENDING
+    with pytest.raises(Forbidden, match=f"manage:{topic}"):
+        writer.mark_as_done("task", 1)
+    client.put_topic(topic)
+    writer.mark_as_done("task", 1)
+    assert reader.wait_for("task")["result"] == 1
+    with pytest.raises(Forbidden, match=f"consume:{topic}"):
+        backend_with("publish").wait_for("task")
+
+
+def test_a_wait_ends_with_its_timeout_during_an_outage(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("falconq_cluster.celery.results.backend.POLL_S_MIN", 0.05)
+    app = make_app(address="falconq://:secret@" + ",".join(f"127.0.0.1:{port}" for port in free_ports(2)))
+    with pytest.raises(exceptions.TimeoutError):
+        app.AsyncResult("task").get(timeout=0.1)
+    assert "secret@" not in app.bugreport()
+
+
+def test_a_group_reports_a_failure_behind_many_waiting_tasks(make_app: MakeApp) -> None:
+    app = make_app()
+    app.backend.mark_as_failure("90", KeyError("late"))
+    with pytest.raises(KeyError, match="late"):
+        app.ResultSet([app.AsyncResult(str(number)) for number in range(100)]).get(timeout=DEADLINE_SECONDS)
+
+
+def begin_chord(app: Any, count: int) -> list[Callable[[], None]]:
+    """Returns a function for each task of the header, which ends it as a worker would."""
+    body = app.signature("body", task_id="body")
+    app.backend.apply_chord(("group", [app.AsyncResult(str(number)) for number in range(count)]), body)
+
+    def end(number: int) -> Callable[[], None]:
+        request = Context(id=str(number), group="group", chord=body, ignore_result=number == 0)
+        return lambda: app.backend.mark_as_done(request.id, number, request)
+
+    return [end(number) for number in range(count)]
+
+
+def test_tasks_that_end_together_and_repeatedly_send_one_body(make_app: MakeApp, client: Client, host: str) -> None:
+    app = make_app()
+    app.send_task("first")  # Celery creates its pools with the first call, without a lock.
+    ends = begin_chord(app, 8)
+    for end in ends[:0:-1] * 2:
+        end()
+    assert client.topic(f"{host}.celery").stored_count == 1
+    with ThreadPoolExecutor(16) as threads:
+        list(threads.map(lambda end: end(), ends * 2))
+    ends[3]()
+    [_, body] = client.peek(f"{host}.celery").messages
+    assert body.message["headers"]["argsrepr"] == "([0, 1, 2, 3, 4, 5, 6, 7],)"
+
+
+def test_a_redelivered_task_sends_the_body_if_it_died_with_the_claim(
+    make_app: MakeApp, client: Client, host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chords, "CLAIM_S", 0.3)
+    [end] = begin_chord(make_app(), 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(chords.Chord, "_send", lambda *_: sys.exit())
+        with pytest.raises(SystemExit):
+            end()
+    end()
+    assert client.topic(f"{host}.celery").stored_count == 1
+
+
+def test_an_expired_chord_fails_its_body(make_app: MakeApp, client: Client) -> None:
+    app = make_app()
+    ends = begin_chord(app, 2)
+    client.purge_topic(app.backend.store.topic)
+    ends[1]()
+    with pytest.raises(exceptions.ChordError, match="result_chord_expires"):
+        app.AsyncResult("body").get(timeout=0)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_result_or_error_that_is_too_large_fails_its_task_and_chord(make_app: MakeApp, *, fails: bool) -> None:
+    app = make_app()
+
+    @app.task(shared=False)
+    def large() -> str:
+        if fails:
+            raise ValueError("x" * 1_100_000)
+        return "x" * 1_100_000
+
+    body = app.signature("body", task_id="body")
+    app.backend.apply_chord(("group", [app.AsyncResult("task")]), body)
+    run_as_worker = build_tracer(large.name, large, app=app)
+    run_as_worker("task", (), {}, {"id": "task", "group": "group", "chord": body})
+    with pytest.raises(ResultTooLarge, match="body_bytes_max"):
+        app.AsyncResult("task").get(timeout=0)
+    with pytest.raises(exceptions.ChordError, match="ResultTooLarge"):
+        app.AsyncResult("body").get(timeout=0)
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_forked_process_reads_beside_its_parent(make_app: MakeApp) -> None:
+    backend = make_app().backend
+    for name in "parent", "child":
+        backend.mark_as_done(name, name)
+
+    def read(name: str) -> None:
+        for _ in range(20):
+            assert [backend.decode(each)["result"] for each in backend.mget([backend.get_key_for_task(name)] * 2)] == [
+                name
+            ] * 2
+
+    read("parent")
+    child = multiprocessing.get_context("fork").Process(target=read, args=("child",), daemon=True)
+    child.start()
+    read("parent")
+    child.join(DEADLINE_SECONDS)
+    assert child.exitcode == 0
