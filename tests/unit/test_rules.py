@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 CITED = re.compile(r"\b([PSL][0-9]{1,2})\b")
 RULE = re.compile(r"^## (P[0-9]+) ", re.MULTILINE)
 DEFECT = re.compile(r"^\| ([SL][0-9]+) \|", re.MULTILINE)
-MARK = re.compile(r"^ *@pytest\.mark\.rule\((.*)\)$", re.MULTILINE)
+MARK = re.compile(r"^(?: *@|pytestmark = )pytest\.mark\.rule\((.*)\)$", re.MULTILINE)
 CODE = sorted(
     path
     for folder in ("falconq_cluster", "tests", "chaos", "bench")
@@ -31,7 +31,7 @@ def rules() -> set[str]:
 
 def test_the_pages_explain_each_rule_and_each_defect():
     found = RULE.findall((ROOT / "docs" / "internals/protocol.md").read_text())
-    assert found == [f"P{number}" for number in range(1, 28)]
+    assert found == [f"P{number}" for number in range(1, 29)]
     assert {f"{kind}{number}" for kind, last in (("S", 22), ("L", 13)) for number in range(1, last + 1)} <= rules()
 
 

@@ -35,7 +35,7 @@ from falconq_cluster.machine.versions import EXPIRED_GAPS_VERSION, JOINED_GAPS_V
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
-from tests.sim.clients.retention import PARTITIONS, RETENTION_TOPICS
+from tests.sim.clients.retention import PARTITIONS, RECORD_BYTES, RETENTION_TOPICS
 from tests.sim.models.dead_letters import is_buried
 from tests.sim.models.edits import amended
 from tests.sim.models.retention_consumers import Consumer, LevelId, Message, leased, pulled, refused_attempt, settled
@@ -56,10 +56,15 @@ class KeepModel:
         self.results: dict[int, list[Result]] = {}
         """The results by log index, for comparison with the responses that clients received."""
         self.trimmed_count = 0
+        self._history_bytes: dict[str, tuple[int, int]] = {}
+        """By topic, the size of its histories before and after the present entry."""
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
         """Checks each result of the entry. `views` shows the state after the entry. Raises Violation."""
         self._now = self._now.after(applied)
+        for name in self.topics.keys() & views.state.topics.keys():
+            size = views.state.topics[name].outcomes.size_bytes
+            self._history_bytes[name] = self._history_bytes.get(name, (0,))[-1], size
         for operation, result in zip(operations, applied.results, strict=True):
             try:
                 self._applied(operation, result, applied.index, views)
@@ -130,6 +135,8 @@ class KeepModel:
         if version >= SETTLED_GAPS_VERSION and not isinstance(result, Refused):
             kept = [message for message in kept if not self.may_be_settled(topic, message)]
         refusal = _refusal_of(topic, operation, kept)
+        if isinstance(result, Refused) and not refusal and self._may_be_full_of_histories(topic, operation, kept):
+            refusal = "topic_full"
         match result:
             case Refused(code="expired"):
                 return
@@ -147,6 +154,13 @@ class KeepModel:
                     topic.known[key] = result, index, self._now.elapsed
             case _:
                 raise Violation(f"an append returned {result}")
+
+    def _may_be_full_of_histories(self, topic: KeptTopic, operation: AppendMany, kept: Sequence[Message]) -> bool:
+        """A topic that rejects shares its bytes with the histories of dead jobs. The mixed model checks their size."""
+        size = len(kept) * RECORD_BYTES + sum(len(part.records) for part in operation.parts)
+        history_bytes = max(self._history_bytes.get(topic.name, (0,)))
+        is_shared = topic.config.overflow == REJECT and history_bytes > 0
+        return is_shared and 0 < topic.config.retention.bytes <= size + history_bytes
 
     def _store(self, topic: KeptTopic, operation: AppendMany, result: Appended | AppendedMany, index: int) -> None:
         positions = result.places if isinstance(result, AppendedMany) else [_position_of(result)]

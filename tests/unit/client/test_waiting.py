@@ -47,5 +47,5 @@ def test_waits_beyond_the_long_polls_share_a_few_lookups_and_none_outlasts_its_t
 
 def test_each_poll_is_bounded_and_sees_all_that_was_acknowledged():
     poll = waiting(math.inf).next_poll(30)
-    assert poll.call.target.endswith("?waitMs=10000&consistency=linearizable")
+    assert poll.call.target.endswith("?consistency=linearizable&waitMs=10000")
     assert poll.timeout_s < math.inf

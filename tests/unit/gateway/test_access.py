@@ -36,6 +36,7 @@ async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) 
         if method == "HEAD":
             continue  # As GET.
         path = route.pattern.replace("{id}", "9.0").replace("{", "").replace("}", "")
+        path += "?key=k" * path.endswith("/unique")
         refused = {role for role, own in headers.items() if (await asked_raw(guarded, method, path, own)) in (401, 403)}
         match operation.role:
             case Role.EVERYBODY | Role.ANY:
