@@ -36,6 +36,9 @@ NOTIFY_SHARE = 0.05
 """`on_interval` may take this share of a wait. Celery's own reads all earlier tasks of a chain or chord, one by one."""
 POLL_S_MIN, POLL_S_MAX = 2.0, 30.0
 """The timeout of a poll is the rest of its wait, within these bounds."""
+FORGOTTEN = "forgotten"
+"""A forgotten result that a chord still needs is wrapped in an object with this field, and only the chord reads it."""
+ERROR_CHARS_MAX = 200
 
 
 class ResultTooLarge(EncodeError):
@@ -84,6 +87,18 @@ class ResultBackend(KeyValueStoreBackend):
     def delete(self, key: str) -> None:
         self.store.delete(key)
 
+    def _forget(self, task_id: str) -> None:
+        """A chord that has not ended keeps its tasks' results, because it would otherwise wait for them forever."""
+        key = self.get_key_for_task(task_id)
+        value = self.store.get(key)
+        if (payload := _payload_of(value)) is None:
+            return
+        meta = self.decode(payload)
+        if not meta.get("group_id") or not Chord(self, meta["group_id"]).is_open():
+            self.delete(key)
+        elif meta["status"] in states.READY_STATES:  # Any other state may be replaced by the result at this moment.
+            self.store.set(key, {FORGOTTEN: value}, self.chord_keep_s)
+
     def _write(self, key: str, value: str | bytes, keep_s: float | None) -> None:
         payload = ensure_bytes(value)
         try:
@@ -111,8 +126,10 @@ class ResultBackend(KeyValueStoreBackend):
             if state not in states.EXCEPTION_STATES:
                 raise
             # Celery has no further way to report a failure, so the caller would wait forever.
-            brief = {name: meta[name] for name in ("status", "date_done", "task_id")}
-            brief |= {"result": self.prepare_exception(error), "traceback": None, "children": []}
+            brief = {name: meta[name] for name in ("status", "date_done", "task_id", "group_id") if name in meta}
+            start = repr(self.exception_to_python(result))[:ERROR_CHARS_MAX]
+            failure = self.prepare_exception(ResultTooLarge(f"the task raised {start}…, and {error}"))
+            brief |= {"result": failure, "traceback": None, "children": []}
             self._write(key, self.encode(brief), keep_s)
         return result
 
@@ -122,6 +139,12 @@ class ResultBackend(KeyValueStoreBackend):
         """Returns the results of those tasks that have ended."""
         values = self.store.get_many([self.get_key_for_task(each) for each in task_ids], timeout_s)
         return dict(self._filter_ready(zip(task_ids, map(_payload_of, values), strict=True), ready))
+
+    def read_parts(self, task_ids: Sequence[str]) -> Metas:
+        """Returns the results of those tasks of a chord that have ended, even if they were forgotten."""
+        values = self.store.get_many([self.get_key_for_task(each) for each in task_ids], WRITE_S)
+        payloads = (_payload_of(each[FORGOTTEN] if _is_forgotten(each) else each) for each in values)
+        return dict(self._filter_ready(zip(task_ids, payloads, strict=True), states.READY_STATES))
 
     def wait_for(
         self,
@@ -204,7 +227,7 @@ class ResultBackend(KeyValueStoreBackend):
         # A task may ignore its result or its failure, but the chord needs them.
         task = self.app.tasks.get(getattr(request, "task", None))
         ignores = any(getattr(each, "ignore_result", False) for each in (request, task))
-        if (ignores or state != states.SUCCESS) and not self.read_ready([request.id], WRITE_S):
+        if (ignores or state != states.SUCCESS) and not self.read_parts([request.id]):
             self.store_result(request.id, result, state, request=request)
         Chord(self, request.group).note_end(request.id, request.chord)
 
@@ -214,8 +237,12 @@ def _notify(on_interval: Callable[[], object], timeout_s: float) -> None:
         on_interval()
 
 
+def _is_forgotten(value: Any) -> bool:
+    return isinstance(value, dict) and value.keys() == {FORGOTTEN}
+
+
 def _payload_of(value: Any) -> bytes | None:
-    return None if value is None else task_of(value)
+    return None if value is None or _is_forgotten(value) else task_of(value)
 
 
 def _longest(*seconds: float | None) -> float | None:

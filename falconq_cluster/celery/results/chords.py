@@ -46,7 +46,7 @@ class Backend(Protocol):
     chord_keep_s: float | None
 
     def get_key_for_chord(self, group_id: str, key: str) -> str: ...
-    def read_ready(self, task_ids: Sequence[str], timeout_s: float) -> Metas: ...
+    def read_parts(self, task_ids: Sequence[str]) -> Metas: ...
     def chord_error_from_stack(self, callback: Any, exc: Exception) -> object: ...
 
 
@@ -70,10 +70,14 @@ class Chord:
         if ids:
             self._set(self._missing, ids[-1])
 
+    def is_open(self) -> bool:
+        """Whether the group is the header of a chord whose body has not been sent."""
+        return self._store.get(self._header) not in (None, ENDED)
+
     def note_end(self, task_id: str, body: Any) -> None:
         """Sends or fails the body if this task, whose result is stored, was the last one."""
         missing = self._store.get(self._missing, WRITE_S)
-        if missing not in (None, task_id) and not self._backend.read_ready([missing], WRITE_S):
+        if missing not in (None, task_id) and not self._backend.read_parts([missing]):
             return
         header = self._store.get(self._header, WRITE_S)
         if header == ENDED:
@@ -97,7 +101,7 @@ class Chord:
         while unread:
             count = min(len(metas) + 2, READ_COUNT_MAX)
             unread, batch = unread[:-count], unread[-count:]
-            metas |= self._backend.read_ready(batch, WRITE_S)
+            metas |= self._backend.read_parts(batch)
             if unready := [each for each in batch if each not in metas]:
                 self._set(self._missing, unready[-1])
                 return None

@@ -61,7 +61,11 @@ class Store:
         if len(names) <= 1:
             return list(map(get, names))
         with ThreadPoolExecutor(READERS, "falconq-results") as threads:
-            return list(threads.map(get, names))
+            try:
+                values = threads.map(get, names)
+            except RuntimeError:  # Once the main thread has ended, Python lets the other threads use no pool.
+                values = map(get, names)
+            return list(values)
 
     def set(self, name: str, value: object, keep_s: float | None) -> None:
         """Stores a JSON value on the disks of a majority. Without `keep_s`, it never expires."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import multiprocessing
 import pickle
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -191,6 +192,34 @@ def test_a_redelivered_task_sends_the_body_if_it_died_with_the_claim(
     assert client.topic(f"{host}.celery").stored_count == 1
 
 
+def test_a_chord_gets_results_that_were_forgotten(make_app: MakeApp, client: Client, host: str) -> None:
+    app = make_app()
+    ends = begin_chord(app, 3)
+    for number in 1, 2:
+        ends[number]()
+        for _ in range(2):
+            app.AsyncResult(str(number)).forget()
+        assert app.AsyncResult(str(number)).state == states.PENDING
+    ends[0]()
+    [body] = client.peek(f"{host}.celery").messages
+    assert body.message["headers"]["argsrepr"] == "([0, 1, 2],)"
+    app.AsyncResult("0").forget()
+    assert not app.backend.read_parts(["0"])
+
+
+def test_a_thread_reads_a_group_after_the_main_thread_has_ended(make_app: MakeApp) -> None:
+    backend = make_app().backend
+    for name in "ab":
+        backend.mark_as_done(name, name)
+    program = """
+import sys, threading, celery
+app = celery.Celery(backend=sys.argv[1])
+group = app.ResultSet([app.AsyncResult(name) for name in "ab"])
+threading.Thread(target=lambda: (threading.main_thread().join(), print(*group.get()))).start()
+"""
+    assert subprocess.check_output([sys.executable, "-c", program, backend.url], timeout=DEADLINE_SECONDS) == b"a b\n"
+
+
 def test_an_expired_chord_fails_its_body(make_app: MakeApp, client: Client) -> None:
     app = make_app()
     ends = begin_chord(app, 2)
@@ -214,7 +243,7 @@ def test_a_result_or_error_that_is_too_large_fails_its_task_and_chord(make_app: 
     app.backend.apply_chord(("group", [app.AsyncResult("task")]), body)
     run_as_worker = build_tracer(large.name, large, app=app)
     run_as_worker("task", (), {}, {"id": "task", "group": "group", "chord": body})
-    with pytest.raises(ResultTooLarge, match="body_bytes_max"):
+    with pytest.raises(ResultTooLarge, match="raised ValueError.'xxx.*body_bytes_max" if fails else "body_bytes_max"):
         app.AsyncResult("task").get(timeout=0)
     with pytest.raises(exceptions.ChordError, match="ResultTooLarge"):
         app.AsyncResult("body").get(timeout=0)
