@@ -545,10 +545,10 @@ def dead_letter(
 ) -> None:
     """Moves the message to the dead letters; if the entry has no room, marks it for a later one.
 
-    The dead letters of an ordered consumer keep the order of their deaths, because a redrive repeats that.
+    That of an ordered consumer does not overtake one that had no room, because a redrive repeats their order.
     """
     first = consumer.in_flight.first_dead() if tx.keeps_facts and consumer.config.ordering else None
-    is_behind = first is not None and (first.partition, first.offset) != position
+    is_behind = first is not None and bool(first.row.reason) and (first.partition, first.offset) != position
     leave_run(tx, topic, consumer, position)
     consumer.in_flight.put(*position, dead)
     held = consumer.in_flight.get(*position)
