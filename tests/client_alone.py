@@ -21,10 +21,10 @@ import falconq_cluster.tasks.dramatiq, falconq_cluster.tasks.taskiq
 from celery import Celery
 from falconq_cluster.celery.schedules import sync_beat_schedule
 
-app = Celery(broker=sys.argv[1].replace("http", "falconq"))
+url = sys.argv[1].replace("http", "falconq")
+app = Celery(broker=url, backend=url)
 app.conf.beat_schedule = {"hourly": {"task": "report", "schedule": 3600}}
 assert len(sync_beat_schedule(app)) == 1
-app.conf.result_backend = app.conf.broker_url
 assert app.AsyncResult("unknown").state == "PENDING"
 """
 APPLY = """
