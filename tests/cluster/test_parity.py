@@ -40,9 +40,10 @@ PATHS = {
 VARYING = re.compile(
     r"\d{4}-\d\d-\d\dT[\d:.]+Z|[0-9a-f]{8}-[0-9a-f-]{27}|[0-9a-f]{32}|(?<=\"ReceiptHandle\":\")[^\"]+"
     r"|(?<=\"id\":\")\d+(?=\.\d+\")|(?<=\"currentId\":\")\d+|(?<=messages/)\d+"
-    r"|(?<=the id )\d+|(?<=\"index\":)\d+|(?<=\"version\":\")[^\"]+"
+    r"|(?<=\"jobId\":\")\d+|(?<=the id )\d+|(?<=\"index\":)\d+|(?<=\"version\":\")[^\"]+"
+    r"|(?<=\"durationMs\":)\d+"
 )
-"""Times, nonces and log indexes differ between any two runs."""
+"""Times, durations, nonces and log indexes differ between any two runs."""
 COMPARED_HEADERS = ("Content-Type", "Retry-After", "WWW-Authenticate", "Allow", "FalconQ-Reason", "x-amzn-query-error")
 LOGGED_FIELDS = ("event", "request", "topic", "code", "caller", "address", "status")
 
