@@ -49,6 +49,10 @@ def _is_of_request(kind: type) -> bool:
     return issubclass(kind, OF_REQUESTS)
 
 
+def _objects_of_requests() -> dict[int, object]:
+    return {id(each): each for each in gc.get_objects() if _is_of_request(type(each))}
+
+
 class Trial(EveryRequest):
     """The shards of one test, and what its requests have left."""
 
@@ -57,6 +61,9 @@ class Trial(EveryRequest):
         self.cycles: dict[str, str] = {}
         """Each kind of cycle, and what has left it first."""
         self.is_busy = False
+        gc.unfreeze()
+        self._of_earlier_tests = _objects_of_requests()
+        """What this process held before the trial. The references keep their ids from being used again."""
 
     def run(self, story: Callable[[], Awaitable[None]], *, members: int = 1) -> None:
         async def play() -> None:
@@ -98,7 +105,8 @@ class Trial(EveryRequest):
 
     def kept_kinds(self) -> list[str]:
         """Names the kinds of which more objects live than connections, which may keep a part of their last request."""
-        kept = Counter(type(each).__name__ for each in gc.get_objects() if _is_of_request(type(each)))
+        own = (each for key, each in _objects_of_requests().items() if key not in self._of_earlier_tests)
+        kept = Counter(type(each).__name__ for each in own)
         most = sum(len(node.loop.sockets) for node in self.groups.serving.values())
         return [name for name, count in kept.items() if count > most]
 
