@@ -74,6 +74,8 @@ async def test_every_task_that_was_sent_succeeds_or_is_a_dead_letter(cluster, tm
         processes = [stack.enter_context(worker(command, url, tmp_path)) for command in WORKERS.values()]
         app = stack.enter_context(Celery(broker=url.replace("http", "falconq"), set_as_current=False))
         stack.callback(pools.reset)
+        # Kombu creates its pools without a lock. Threads would each create one, and only the last would be closed.
+        assert app.producer_pool.connections is app.pool
         actors, tasks = DramatiqBroker(url), TaskiqBroker(url)
         stack.callback(actors.close)
         stack.push_async_callback(tasks.shutdown)
