@@ -113,8 +113,9 @@ async def test_what_is_rejected_or_fails_too_often_moves_once_while_leaders_die_
     again = await http.call("POST", f"{nodes[1].url}/v1/topics/jobs/dead-letters:redrive")
     assert (again.status, again.body["count"]) == (200, 0)
     assert await stored(http, nodes[1], "jobs.dead") == []
-    back = (await stored(http, nodes[0], "jobs"))[MESSAGES:]
+    everything = await stored(http, nodes[0], "jobs")
+    job_ids, back = {each["message"]: each["id"] for each in everything[:MESSAGES]}, everything[MESSAGES:]
     assert sorted(message["message"] for message in back) == sorted(letter["message"] for letter in dead)
     for message in back:
         assert message["priority"] == ("low", "high")[message["message"] % 2]
-        assert message["headers"] == {"falconq-dead-consumer": "c"}
+        assert message["headers"] == {"falconq-dead-consumer": "c", "falconq-job-id": job_ids[message["message"]]}
