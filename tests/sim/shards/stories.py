@@ -72,12 +72,17 @@ async def a_split_is_offered_an_early_backup(groups: Groups) -> None:
 
 
 async def a_deposed_leader_has_an_old_copy(groups: Groups) -> None:
-    """Its operation with a new token reaches the log after the token's revocation."""
+    """Its operation with a new token reaches the log after the token's revocation.
+
+    It stalls after proposing. If it noticed its isolation, it would not send the operation again.
+    """
     await groups.form(1, 3)
     other = groups["shard-1"]
     deposed = other.leader()
     other.isolate(deposed)
     creating = begin(groups.insist("POST", "/v1/tokens", {"name": "brief", "roles": ["admin"]}))
+    await asyncio.sleep(0.1)
+    other.pause(deposed, 2 * US_PER_S)
     await until(lambda: "brief" in other.state().tokens)
     revoking = begin(groups.insist("DELETE", "/v1/tokens/brief"))
     await until(lambda: "brief" not in other.state().tokens)

@@ -113,6 +113,12 @@ class StoryPlayer(PromiseCommands, ReleaseCommands, MemberCommands, DamageComman
         for host in self._hosts(names):
             self.cluster.crash(host, is_power_loss=True, restart=False)
 
+    def _unplug_losing_names(self, *names: str) -> None:
+        """Cuts the power, and no unsynced directory operation survives. With `unplug`, a random part does."""
+        for host in self._hosts(names):
+            host.disk.operations.clear()
+        self._unplug(*names)
+
     def _wipe(self, name: str) -> None:
         host = self._host(name)
         self.cluster.crash(host, restart=False)
