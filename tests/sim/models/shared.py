@@ -120,7 +120,7 @@ class SharedModel:
         self._warned: set[tuple[int, str]] = set()
         """The entries and lease ids for which a worker must learn of a cancellation."""
         self._forwards: defaultdict[_Job, list[tuple[int, _Job, bool]]] = defaultdict(list)
-        """For each step of a job, the entry, the step, and whether the job's first message has forwarded it."""
+        """For each step of a job, the entry, the step, and whether the first message forwarded it while stored."""
         self._cancelled: set[tuple[str, str]] = set()
         self._changed: set[tuple[str, str]] = set()
         self._purged_at: dict[str, int] = {}
@@ -170,7 +170,9 @@ class SharedModel:
                 for partition, offset, _ in leases:
                     message = consumer.leases[partition, offset].message
                     job = topic, job_id_of(message.id, message.headers)
-                    self._forwards[job].append((applied.index, step, message.headers is None))
+                    # A lease outlives its message. A job that was purged or dropped has ended, and gets no steps.
+                    is_gone = views.state.topics[topic].partitions[partition].levels[message.level].is_trimmed(offset)
+                    self._forwards[job].append((applied.index, step, message.headers is None and not is_gone))
                     _settle(consumer, (partition, offset), 0, is_final=True, is_acked=True)
             case CancelMessage(), Done():
                 message_id = f"{operation.log_index}.{operation.number}"
