@@ -14,7 +14,7 @@ MOVED_SEEDS = range(10, 301, 10)
 def test_the_fixed_seeds_move_rows_of_every_table():
     """A comparison of two empty tables proves nothing, so a new table needs operations that fill it in these runs."""
     never_moved = set(MOVED_TABLES)
-    for seed in MOVED_SEEDS:
+    for seed in sorted(MOVED_SEEDS, key=lambda seed: seed not in (10, 90)):  # These two are enough today.
         run = MovedRun(seed)
         run.run()
         never_moved -= run.replicas.effects.keys()

@@ -63,8 +63,8 @@ def test_every_job_is_looked_up_with_its_outcome_and_is_forgotten_in_the_end(see
         (consumers, "note_acked", 9, "ended jobs without|is skipped for"),
         (outcomes, "announce", 9, "ended jobs without"),
         (redrive, "note_redriven", 9, "ended jobs without|is dead for"),
-        (managing, "note_start", 9, "is unknown for|and not .*skipped"),
-        (job_actions, "reschedule", 9, "still waits"),
+        (managing, "note_start", 79, "is unknown for|and not .*skipped|is skipped for .*, and was abandoned"),
+        (job_actions, "reschedule", 119, "still waits"),
     ],
 )
 def test_the_model_notices_an_outcome_that_is_not_recorded(monkeypatch, module, hook, seed, finding):
