@@ -30,7 +30,7 @@ from schemathesis.core.failures import FailureGroup
 from schemathesis.core.result import Ok as Made
 from schemathesis.specs.openapi.checks import negative_data_rejection
 
-from tests.fuzz.pools import CONSUMERS, MADE_TOPICS, QUEUE, REJECTING, Pools
+from tests.fuzz.pools import CONSUMERS, KEEPING, MADE_TOPICS, OF_KEPT_JOBS, QUEUE, REJECTING, Pools
 from tests.unit.gateway.described import Described
 
 REQUEST_SECONDS = 15.0
@@ -84,6 +84,9 @@ MESSAGES: list[dict[str, Any]] = [
     {"message": number, "priority": priority} for number in range(3) for priority in ("low", "high")
 ]
 DELAYED: list[dict[str, Any]] = [{"message": number, "delayMs": 600_000} for number in range(5)]
+KEPT: list[dict[str, Any]] = [
+    {"message": number, "uniqueKey": f"key-{number}", "keepOutcomeMs": 3_600_000} for number in range(3)
+]
 TIMING = {"cron": "0 0 29 2 *"}
 AGES = frozenset(("oldestAgeMs",))
 """They are of the moment of asking, not of an index."""
@@ -91,6 +94,8 @@ AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "dueAt", "leaseExpir
     ("status", "nextTryAt", "leaseExpired", "startedAt", "runningMs", "worker")
 )
 """The same of one message and its job, whose lease may end at any moment."""
+OF_A_JOB = frozenset(("ahead", "steps", "parent"))
+"""An object with one of these fields describes a message, a job with its steps, or one step."""
 RELEASED = ("returned", "visible")
 """What a consumer and an SQS queue add a message to when its lease ends. That needs no entry, so only the sum with
 `inFlight` is of an index."""
@@ -182,6 +187,8 @@ class Fuzzer:
                     elif "{schedule}" in operation.path:
                         self._do(f"/v1/topics/{MADE_TOPICS[0]}/schedules/nightly", {"message": 1} | TIMING, "PUT")
                         strategy = st.tuples(strategy, st.sampled_from([True, True, False])).map(_of_known_schedule)
+                    elif operation.path.endswith(OF_KEPT_JOBS):
+                        strategy = st.tuples(strategy, st.sampled_from([*self._kept_jobs(), None])).map(_of_kept_job)
                     elif "{id}" in operation.path:
                         known = st.sampled_from([None, *self._pools.messages])
                         strategy = st.tuples(strategy, known).map(_of_known_message)
@@ -212,6 +219,11 @@ class Fuzzer:
         self._do(f"{topic}/consumers/c/ack", {"reject": [{"id": each["lease"]["id"]} for each in pulled]})
         page = self._do(f"{topic}/dead-letters?consistency=linearizable", None, "GET")
         return [(REJECTING, each["id"]) for each in page.get("deadLetters", [])]
+
+    def _kept_jobs(self) -> list[tuple[str, str]]:
+        """Publishes a few unique jobs with kept outcomes, and returns the key and id of each."""
+        results = self._do(f"/v1/topics/{KEEPING}/messages:batch", KEPT).get("results", [])
+        return [(job["uniqueKey"], each["id"]) for job, each in zip(KEPT, results, strict=False) if "id" in each]
 
     def _do(self, path: str, body: object, method: str = "POST") -> Any:
         """The answer of the first node that has one."""
@@ -423,6 +435,20 @@ def _of_known_message(drawn: tuple[Request, tuple[str, str] | None]) -> Request:
     return case
 
 
+def _of_kept_job(drawn: tuple[Request, tuple[str, str] | None]) -> Request:
+    """Addresses a waiting job by its id or its unique key. Its topic has no consumer that the request could name."""
+    case, known = drawn
+    if known is not None:
+        key, job_id = known
+        case.path_parameters |= {"topic": KEEPING}
+        case.query = {name: value for name, value in (case.query or {}).items() if name != "consumer"}
+        if "id" in case.path_parameters:
+            case.path_parameters["id"] = job_id
+        else:
+            case.query["key"] = key
+    return case
+
+
 def differences(one: Any, other: Any, path: str = "") -> Iterator[str]:
     """Names each place at which two answers differ, with both values."""
     if isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys():
@@ -441,7 +467,7 @@ def lasting(value: Any) -> Any:
         return [lasting(part) for part in value]
     if not isinstance(value, dict):
         return value
-    ages = AGES | AGES_OF_MESSAGES if "ahead" in value else AGES
+    ages = AGES | AGES_OF_MESSAGES if value.keys() & OF_A_JOB else AGES
     kept = {name: lasting(part) for name, part in value.items() if name not in ages}
     for name in RELEASED:
         if isinstance(kept.get(name), int) and isinstance(kept.get("inFlight"), int):

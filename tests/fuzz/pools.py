@@ -15,6 +15,10 @@ REJECTING = "rejected"
 """The topic whose dead letters are redriven singly."""
 QUEUE = "queued"
 """The topic that is an SQS queue."""
+KEEPING = "kept"
+"""The topic of unique jobs with kept outcomes."""
+OF_KEPT_JOBS = ("/unique", "/steps")
+"""Only the paths that end like this have that topic in their pool, so no request consumes or deletes it."""
 CONSUMERS = ("billing", "audit")
 LEARNED_MAX = 12
 """The latest ones: older ones are of topics that are gone."""
@@ -65,8 +69,9 @@ class Pools:
             lease = value.get("lease")
             if isinstance(lease, dict) and isinstance(lease.get("id"), str):
                 self._leases.append(lease["id"])
-            if isinstance(value.get("topic"), str) and isinstance(value.get("id"), str):
-                self._messages.append((value["topic"], value["id"]))
+            topic = value.get("topic")
+            if isinstance(topic, str) and topic != KEEPING and isinstance(value.get("id"), str):
+                self._messages.append((topic, value["id"]))
             for name, part in value.items():
                 if name in self._learned and isinstance(part, str):
                     self._learned[name].append(part)
@@ -79,11 +84,13 @@ class Pools:
     def put_into(self, document: dict[str, Any]) -> dict[str, Any]:
         """The document, with the pools beside its schemas of requests."""
         pooled = copy.deepcopy(document)
-        for methods in pooled["paths"].values():
+        for path, methods in pooled["paths"].items():
             for operation in methods.values():
                 for parameter in operation["parameters"]:
                     name = parameter["name"]
                     parameter["schema"] = self._beside(name, parameter["schema"])
+                    if name == "topic" and path.endswith(OF_KEPT_JOBS):
+                        parameter["schema"]["enum"].append(KEEPING)
                     if name == "FalconQ-Min-Index":
                         parameter["schema"]["maximum"] = MIN_INDEX_MAX
         for schema in pooled["components"]["schemas"].values():
