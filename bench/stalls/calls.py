@@ -52,6 +52,8 @@ class Call:
     prepare: Prepare | None = None
     refusals: Sequence[int] = ()
     """The statuses that a lone call may get in place of a success."""
+    is_for_queues: bool = True
+    """If SQS queues refuse the call, it goes to a plain topic beside the queue."""
 
     @property
     def title(self) -> str:
@@ -94,7 +96,7 @@ def _published(**fields: Any) -> Prepare:
 
 async def _unique_keys(topic: Topic, count: int) -> Sequence[Any]:
     keys = [secrets.token_hex(8) for _ in range(count)]
-    await topic.node.call("POST", f"{topic.path}/messages:batch", [JOB | {"uniqueKey": key} for key in keys])
+    await in_lanes(topic.node.call("POST", f"{topic.path}/messages", JOB | {"uniqueKey": key}) for key in keys)
     return keys
 
 
@@ -213,6 +215,10 @@ def _entries(client: Client, **fields: Any) -> dict[str, Any]:
     return {"Entries": [{"Id": str(at), "ReceiptHandle": each, **fields} for at, each in enumerate(client.item)]}
 
 
+def _unique(operation: str, detail: str = "", **more: Any) -> Call:
+    return Call(operation, detail, is_for_queues=False, **more)
+
+
 def _message(client: Client) -> Mapping[str, str]:
     return {"id": client.item}
 
@@ -277,10 +283,10 @@ OF_TOPICS = (
     Call("patchMessage", body={"priority": "high"}, variables=_message, prepare=_published(delayMs=HOUR_MS)),
     Call("listDelayedMessages", query="max=500"),
     Call("deleteMessage", variables=_message, prepare=_published()),
-    Call("createMessages", "unique", body=lambda c: [JOB | {"uniqueKey": f"{c.number}-{each}"} for each in range(100)]),
-    Call("createMessages", "replacing", body=[JOB | {"uniqueKey": "one", "ifWaiting": "replace"}] * 100),
-    Call("getUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
-    Call("deleteUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
+    _unique("createMessages", "unique", body=lambda c: [JOB | {"uniqueKey": f"{c.number}-{at}"} for at in range(100)]),
+    _unique("createMessages", "replacing", body=[JOB | {"uniqueKey": "one", "ifWaiting": "replace"}] * 100),
+    _unique("getUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
+    _unique("deleteUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
     Call("listDeadLetters", query="max=1000", prepare=_dead_letters),
     Call("redriveDeadLetter", variables=_message, prepare=_dead_letters),
     Call("listDeadLetters", "filtered", "max=1000&error=none"),

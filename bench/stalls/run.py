@@ -123,9 +123,10 @@ class Run:
     async def _call_each(self, chosen: Iterable[Call], topics: Sequence[str] = ("",), where: str = "") -> None:
         for topic in topics:
             for call in chosen:
-                title = " ".join(filter(None, (call.title, topic and f"on {topic}", where)))
+                name = topic if call.is_for_queues or not STATES[topic].is_queue else f"{topic}-plain"
+                title = " ".join(filter(None, (call.title, name and f"on {name}", where)))
                 if re.search(self._options.only, title):
-                    await self._call(call, Topic(self._node, topic), title)
+                    await self._call(call, Topic(self._node, name), title)
 
     async def _call(self, call: Call, topic: Topic, title: str) -> None:
         node, count = self._node, 1 + self._options.clients
