@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,8 @@ CONFIGURATION = ROOT / "deploy/prometheus/prometheus.yml"
 ANSWER_SECONDS = 60.0
 PAUSE_SECONDS = 0.02
 """Between two publishes of a client: Prometheus needs some of the processor, too."""
+REPAIR = "node, Time since the last check and repair: {{instance}} repair"
+"""This curve begins with a repair, which also fires an alert."""
 
 
 def panels() -> Iterator[tuple[str, dict[str, Any]]]:
@@ -118,9 +121,9 @@ def configuration(nodes: list[Node]) -> dict[str, Any]:
 
 
 @pytest.fixture
-async def loaded(tmp_path: Path, http: Http) -> AsyncIterator[Cluster]:
-    """A cluster whose clients publish and consume on every level, some beyond a quota, as long as the test runs."""
-    cluster = Cluster(tmp_path / "cluster", http, long_job_ms=1000)
+async def watched(tmp_path: Path, http: Http) -> AsyncIterator[Cluster]:
+    """A cluster that checks its data often, and has a quota, a schedule and a running job."""
+    cluster = Cluster(tmp_path / "cluster", http, long_job_ms=1000, store_check_interval_ms=3000)
     try:
         cluster.start()
         await cluster.wait_ready()
@@ -132,14 +135,22 @@ async def loaded(tmp_path: Path, http: Http) -> AsyncIterator[Cluster]:
         assert (await http.call("PUT", f"{topics}/stuck", json={"leaseMs": 3_600_000})).status == 201
         assert (await http.call("PUT", f"{topics}/stuck/schedules/often", json=schedule)).status == 201
         assert (await http.call("POST", f"{topics}/stuck/consumers/c/pull", json={"waitMs": 20_000})).status == 200
-        work = [asyncio.create_task(_work(http, node)) for node in cluster.nodes.values()]
         yield cluster
+    finally:
+        cluster.close(is_kept=False)
+
+
+@asynccontextmanager
+async def load(cluster: Cluster) -> AsyncIterator[None]:
+    """Clients publish and consume on every level, some beyond a quota."""
+    work = [asyncio.create_task(_work(cluster.http, node)) for node in cluster.nodes.values()]
+    try:
+        yield
+    finally:
         for task in work:
             task.cancel()
         ended = await asyncio.gather(*work, return_exceptions=True)
         assert all(isinstance(end, asyncio.CancelledError) for end in ended), ended
-    finally:
-        cluster.close(is_kept=False)
 
 
 async def _work(http: Http, node: Node) -> None:
@@ -156,11 +167,11 @@ async def _work(http: Http, node: Node) -> None:
 
 
 @pytest.fixture
-def prometheus(loaded: Cluster, tmp_path: Path) -> Iterator[str]:
+def prometheus(watched: Cluster, tmp_path: Path) -> Iterator[str]:
     """Where a Prometheus answers that scrapes the cluster."""
     (port,) = free_ports(1)
     file, log = tmp_path / "prometheus.yml", tmp_path / "prometheus.log"
-    file.write_text(yaml.safe_dump(configuration(list(loaded.nodes.values()))))
+    file.write_text(yaml.safe_dump(configuration(list(watched.nodes.values()))))
     words = [tool("prometheus"), f"--config.file={file}", f"--storage.tsdb.path={tmp_path / 'tsdb'}"]
     with log.open("wb") as output, running([*words, f"--web.listen-address=127.0.0.1:{port}"], output=output):
         yield f"http://127.0.0.1:{port}"
@@ -190,8 +201,32 @@ async def without_data(prometheus: str, asked: dict[str, str]) -> dict[str, str]
     return missing
 
 
+async def wait_for_data(prometheus: str, missing: dict[str, str]) -> None:
+    async def all_have_had_data() -> bool:
+        nonlocal missing
+        missing = await without_data(prometheus, missing)
+        return not missing
+
+    try:
+        await until("every expression has data", all_have_had_data)
+    except TimeoutError:
+        pytest.fail(f"without data: {missing}")
+
+
+async def lose_tables(cluster: Cluster) -> None:
+    """A follower starts without the tables of its store. The restart before that has put its rows into a table."""
+    node = (await cluster.followers())[0]
+    assert await asyncio.to_thread(node.terminate) == 0
+    node.start()
+    await cluster.wait_ready()
+    assert await asyncio.to_thread(node.terminate) == 0
+    for table in node.store.glob("*.ldb"):
+        table.unlink()
+    node.start()
+
+
 async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a_loaded_cluster(
-    prometheus: str,
+    watched: Cluster, prometheus: str
 ) -> None:
     async def answers() -> bool:
         try:
@@ -199,22 +234,18 @@ async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a
         except (aiohttp.ClientError, TimeoutError):
             return False
 
-    missing = expressions()
-
-    async def all_have_had_data() -> bool:
-        nonlocal missing
-        missing = await without_data(prometheus, missing)
-        return not missing
-
-    await until("Prometheus answers", answers)
-    try:
-        await until("every expression has data", all_have_had_data)
-    except TimeoutError:
-        pytest.fail(f"without data: {missing}")
-    assert len(await ask(prometheus, "falconq_raft_is_leader")) == 3
-    published = await ask(prometheus, expressions()["overview, Published, by priority: {{priority}}"])
-    busy = {sample["metric"]["priority"] for sample in published if float(sample["value"][1]) > 0}
-    assert busy == {"low", "high"}
-    assert await ask(prometheus, 'ALERTS{alertstate="firing"}') == []
-    _, rules = await fetch(f"{prometheus}/api/v1/rules")
-    assert {rule["health"] for group in rules["data"]["groups"] for rule in group["rules"]} == {"ok"}
+    healthy = expressions()
+    repaired = {REPAIR: healthy.pop(REPAIR)}
+    async with load(watched):
+        await until("Prometheus answers", answers)
+        await wait_for_data(prometheus, healthy)
+        assert len(await ask(prometheus, "falconq_raft_is_leader")) == 3
+        published = await ask(prometheus, healthy["overview, Published, by priority: {{priority}}"])
+        busy = {sample["metric"]["priority"] for sample in published if float(sample["value"][1]) > 0}
+        assert busy == {"low", "high"}
+        assert await ask(prometheus, 'ALERTS{alertstate="firing"}') == []
+        _, rules = await fetch(f"{prometheus}/api/v1/rules")
+        assert {rule["health"] for group in rules["data"]["groups"] for rule in group["rules"]} == {"ok"}
+    assert await without_data(prometheus, repaired) == repaired
+    await lose_tables(watched)
+    await wait_for_data(prometheus, repaired)
