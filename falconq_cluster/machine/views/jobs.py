@@ -350,8 +350,8 @@ class _Message:
         if consumer is None or at is None or self.only_for not in (0, keys.consumer_hash(name)):
             return False
         ends = (self._end_in(row) for row in self._ends.values()) if self._run is not None else ()
-        is_later = consumer.created_ms >= self.facts.published_ms  # Later times may follow a step back of the clock.
-        if is_later and any(
+        are_times_in_order = self._machine.state.clock.set_back_index < self._log_index
+        if are_times_in_order and any(
             0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))
         ):
             return False  # It came too late to change what has become of the job.
@@ -425,6 +425,9 @@ class _Message:
             if self._run is None:
                 return JobState(consumer=name, status="unknown", id=self.id)
             is_passed = True
+        is_inferred = self._run is None and not is_passed
+        if is_inferred and consumer and position and position.offset < self._start(consumer, position).received_to:
+            return JobState(consumer=name, status="unknown", id=self.id)  # It may have run before a seek.
         if self._run is not None or not is_passed:
             state = self._unreceived(name)
             return _as_skipped(state) if is_passed else state

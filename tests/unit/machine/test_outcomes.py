@@ -241,6 +241,15 @@ def test_small_dead_letters_of_an_ordered_key_do_not_overtake_large_ones():
     assert [int(each.message) for each in node.views.peek("t.dead", partition=0, offset=0, count=30)] == [*range(30)]
 
 
+def test_a_job_that_ran_is_not_called_expired_after_a_seek_back():
+    jobs = Jobs()
+    (job,) = jobs.publish(keep_ms=0, ttl_ms=100)
+    jobs.settle(SettleKind.ACK, *jobs.pull())
+    jobs.node.now_ms += 200
+    jobs.node.result(Seek(0, "t", "c", Start(StartKind.EARLIEST)))
+    assert jobs.state(job).status == "unknown"
+
+
 def test_a_consumer_that_starts_after_a_job_does_not_change_its_outcome():
     jobs = Jobs(retention=Retention(ms=60_000))
     (job,) = jobs.publish(delay_ms=10)

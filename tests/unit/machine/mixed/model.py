@@ -650,6 +650,7 @@ class Model:
                 held.until_ms = now_ms + item.ms
             elif item.kind is SettleKind.PROGRESS:
                 held.progress = detail
+                self.outcomes.progressed(topic, operation.consumer, message, detail)
             elif held.is_cancelled:
                 held.nonce, held.until_ms = b"", NEVER_MS
             else:

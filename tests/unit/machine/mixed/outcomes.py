@@ -39,6 +39,8 @@ class End:
     copy: Job | None = field(default=None, repr=False)
     """What a redrive has made of the dead letter."""
     progress: bytes = b""
+    later_progress: set[bytes] = field(default_factory=set)
+    """What a run after a seek has reported, if that was abandoned. A job shows its last progress."""
     steps: tuple[str, int, int, int] | None = None
     """The topic, the first id and the number of the messages that it has forwarded."""
     is_replayed: bool = False
@@ -134,6 +136,10 @@ class Outcomes:
             tries.error = item.reason
         if item.kind is SettleKind.RELEASE and not topic.consumers[name].in_flight[message].is_cancelled:
             self.given_back(topic, name, message)
+
+    def progressed(self, topic, name, message, progress):
+        if (end := topic.jobs[message.id].ends.get(name)) is not None:
+            end.later_progress.add(progress)
 
     def cancelled(self, tx, topic, name, message):
         job = topic.jobs[message.id]
@@ -262,7 +268,8 @@ class Outcomes:
             return
         if state.status == "acked":
             steps = state.steps and (state.steps.topic, state.steps.log_index, state.steps.number, state.steps.count)
-            assert (steps, state.progress) == (end.steps, end.progress), f"{what} with {steps} and {state.progress}"
+            assert steps == end.steps, f"{what} with {steps}"
+            assert state.progress in {end.progress, *end.later_progress}, f"{what} with {state.progress}"
             assert state.earlier_error == tries.error or state.redrive_count, f"{what} after {state.earlier_error!r}"
         elif end is None:
             assert state.error == tries.error or state.redrive_count, f"{what} with the error {state.error!r}"
