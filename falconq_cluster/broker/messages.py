@@ -11,12 +11,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.message import (
-    ChangeRequest,
-    JobLookup,
-    LookupRequest,
-    MessageId,
-)
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
@@ -27,12 +22,7 @@ from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError, detached, quoted
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.deliver import LeaseSettled, RetryJobs
-from falconq_cluster.machine.commands.edit import (
-    CancelMessage,
-    ChangeMessage,
-    EditOperation,
-    MessageChanged,
-)
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView

@@ -13,14 +13,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.directory import (
-    FIRST,
-    DeleteForeign,
-    Entry,
-    Move,
-    MoveState,
-    ShardState,
-)
+from falconq_cluster.machine.commands.directory import FIRST, DeleteForeign, Entry, Move, MoveState, ShardState
 from falconq_cluster.machine.operations.homes import topics_of
 from falconq_cluster.shards.admin.consent import messages_of
 from falconq_cluster.shards.directory import changes

@@ -41,13 +41,7 @@ from tests.sim.shards.workload import added_shard_profile
 from tests.sim.world.cluster import RESTART_US_MAX, Host, SimCluster
 from tests.sim.world.disk import markers_in
 from tests.sim.world.loop import AsyncWorld
-from tests.sim.world.nodes import (
-    RunningNode,
-    bounded_upkeep,
-    build_node,
-    controlled_library,
-    small_limits,
-)
+from tests.sim.world.nodes import RunningNode, bounded_upkeep, build_node, controlled_library, small_limits
 from tests.sim.world.store import SimStore
 from tests.sim.world.time import US_PER_MS, US_PER_S, Process, Violation
 

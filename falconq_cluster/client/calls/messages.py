@@ -32,14 +32,7 @@ from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
 from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
-from falconq_cluster.client.values import (
-    Duration,
-    Key,
-    Moment,
-    key_text,
-    milliseconds,
-    rfc3339,
-)
+from falconq_cluster.client.values import Duration, Key, Moment, key_text, milliseconds, rfc3339
 
 MINIMAL = {"Prefer": "return=minimal"}
 LINES = {"Content-Type": "application/x-ndjson"}

@@ -22,12 +22,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
-from falconq_cluster.machine.format.records import (
-    BATCH_HEADER_BYTES,
-    iter_records,
-    read_batch_header,
-    skip_records,
-)
+from falconq_cluster.machine.format.records import BATCH_HEADER_BYTES, iter_records, read_batch_header, skip_records
 from falconq_cluster.machine.format.rows import InFlightRow, decode_row
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState

@@ -22,13 +22,7 @@ from falconq_cluster.machine.commands.topics import (
     RemoveSettled,
 )
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.retention import (
-    drops_by_scan,
-    is_over,
-    is_over_size,
-    makes_gaps,
-    needed_by,
-)
+from falconq_cluster.machine.operations.retention import drops_by_scan, is_over, is_over_size, makes_gaps, needed_by
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState

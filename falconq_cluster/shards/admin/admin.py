@@ -16,13 +16,7 @@ from falconq_cluster.shards.directory import changes
 from falconq_cluster.shards.directory.changes import Entries, refused
 from falconq_cluster.shards.local import LocalShard
 from falconq_cluster.shards.moves.checks import check_known, check_leaving
-from falconq_cluster.shards.transport.calls import (
-    CALL_MS,
-    Candidate,
-    GetStatus,
-    Reach,
-    Status,
-)
+from falconq_cluster.shards.transport.calls import CALL_MS, Candidate, GetStatus, Reach, Status
 from falconq_cluster.shards.transport.copies import kept_copies
 from falconq_cluster.shards.transport.peers import Peers
 

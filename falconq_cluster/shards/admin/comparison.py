@@ -10,15 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from falconq_cluster.machine.commands.directory import (
-    NOWHERE,
-    Entry,
-    Home,
-    Move,
-    MoveState,
-    Shard,
-    ShardState,
-)
+from falconq_cluster.machine.commands.directory import NOWHERE, Entry, Home, Move, MoveState, Shard, ShardState
 from falconq_cluster.machine.state.directory import Directory
 from falconq_cluster.shards.admin.consent import families_named, messages_of
 from falconq_cluster.shards.directory import changes
@@ -26,9 +18,7 @@ from falconq_cluster.shards.directory.changes import refused
 from falconq_cluster.shards.directory.inspection import Examination, FamilySize
 from falconq_cluster.shards.local import LocalShard
 from falconq_cluster.shards.moves.handover import Handover
-from falconq_cluster.shards.transport.calls import (
-    Examine,
-)
+from falconq_cluster.shards.transport.calls import Examine
 from falconq_cluster.shards.transport.copies import kept_copies
 from falconq_cluster.shards.transport.peers import Peers
 

@@ -7,20 +7,13 @@ from collections.abc import Sequence
 from msgspec.structs import asdict
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.directory import (
-    Shard,
-)
+from falconq_cluster.machine.commands.directory import Shard
 from falconq_cluster.machine.versions import FAMILY_MOVES_VERSION
 from falconq_cluster.shards.admin.consent import families_named
 from falconq_cluster.shards.directory.changes import refused
 from falconq_cluster.shards.directory.inspection import Examination, FamilySize, Load, check_link
 from falconq_cluster.shards.local import LocalShard
-from falconq_cluster.shards.transport.calls import (
-    Examine,
-    GetFamilies,
-    GetStatus,
-    Status,
-)
+from falconq_cluster.shards.transport.calls import Examine, GetFamilies, GetStatus, Status
 from falconq_cluster.shards.transport.peers import Peers
 
 

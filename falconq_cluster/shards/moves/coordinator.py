@@ -12,10 +12,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.directory import (
-    MoveState,
-    ShardState,
-)
+from falconq_cluster.machine.commands.directory import MoveState, ShardState
 from falconq_cluster.machine.state.directory import Directory
 from falconq_cluster.machine.versions import RECORDED_MOVES_VERSION
 from falconq_cluster.shards.admin.consent import families_named, require_consent

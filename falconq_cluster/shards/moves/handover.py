@@ -7,17 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.machine.commands.directory import (
-    Home,
-    Shard,
-    ShardState,
-)
+from falconq_cluster.machine.commands.directory import Home, Shard, ShardState
 from falconq_cluster.shards.directory import changes
 from falconq_cluster.shards.directory.inspection import Examination, FamilySize
 from falconq_cluster.shards.local import LocalShard
-from falconq_cluster.shards.transport.calls import (
-    Examine,
-)
+from falconq_cluster.shards.transport.calls import Examine
 from falconq_cluster.shards.transport.peers import Peers
 
 

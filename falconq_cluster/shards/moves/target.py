@@ -20,11 +20,7 @@ import structlog
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.directory import (
-    Home,
-    MoveState,
-    Shard,
-)
+from falconq_cluster.machine.commands.directory import Home, MoveState, Shard
 from falconq_cluster.machine.commands.imports import EXPECTED_MAX, ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.operations.imports.imports import has_earlier_copy, has_imported
 from falconq_cluster.shards.directory import changes

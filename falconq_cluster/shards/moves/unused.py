@@ -10,12 +10,7 @@ from collections.abc import Sequence
 from weakref import WeakValueDictionary
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.directory import (
-    FIRST,
-    NOWHERE,
-    Home,
-    Shard,
-)
+from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Home, Shard
 from falconq_cluster.machine.operations.homes import FAMILY_MOVING, OTHER_SHARD
 from falconq_cluster.shards.directory import changes
 from falconq_cluster.shards.directory.changes import refused
@@ -23,9 +18,7 @@ from falconq_cluster.shards.directory.inspection import Examination
 from falconq_cluster.shards.local import LocalShard
 from falconq_cluster.shards.moves.coordinator import Coordinator
 from falconq_cluster.shards.moves.handover import Handover
-from falconq_cluster.shards.transport.calls import (
-    Join,
-)
+from falconq_cluster.shards.transport.calls import Join
 from falconq_cluster.shards.transport.peers import Peers
 
 

@@ -25,15 +25,7 @@ import yaml
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.client import (
-    AsyncClient,
-    Client,
-    Message,
-    NewMessage,
-    ProblemError,
-    RejectMessage,
-    RetryLater,
-)
+from falconq_cluster.client import AsyncClient, Client, Message, NewMessage, ProblemError, RejectMessage, RetryLater
 from falconq_cluster.client.answers import Published
 from falconq_cluster.client.errors import ConsumerNotFound, LeaseLost, MessageNotFound, UnknownPriority
 from tests.cluster.support.processes import free_ports

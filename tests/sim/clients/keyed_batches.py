@@ -8,13 +8,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import (
-    Append,
-    Appended,
-    AppendedKeyed,
-    AppendKeyed,
-    Duplicate,
-)
+from falconq_cluster.machine.commands.append import Append, Appended, AppendedKeyed, AppendKeyed, Duplicate
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.views.topics import Views

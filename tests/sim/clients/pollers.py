@@ -24,15 +24,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import DeleteConsumer
-from falconq_cluster.machine.commands.deliver import (
-    Leased,
-    LeasePull,
-    Pull,
-    Pulled,
-    Settle,
-    SettleItem,
-    SettleKind,
-)
+from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION

@@ -15,13 +15,7 @@ from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Sett
 from falconq_cluster.broker.delivery.lease_ids import as_ranges, lease_id
 from falconq_cluster.broker.proposals.waiters import ProposalResult
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import (
-    Append,
-    Appended,
-    AppendedKeyed,
-    AppendedMany,
-    Duplicate,
-)
+from falconq_cluster.machine.commands.append import Append, Appended, AppendedKeyed, AppendedMany, Duplicate
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import ConsumerResult

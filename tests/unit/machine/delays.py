@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from falconq_cluster.machine.commands.append import (
-    AppendMany,
-    DedupeId,
-    Part,
-)
+from falconq_cluster.machine.commands.append import AppendMany, DedupeId, Part
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
 

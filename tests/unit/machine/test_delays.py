@@ -7,13 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import (
-    Appended,
-    AppendedMany,
-    BatchPosition,
-    Duplicate,
-    ReleaseDelayed,
-)
+from falconq_cluster.machine.commands.append import Appended, AppendedMany, BatchPosition, Duplicate, ReleaseDelayed
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.topics import DeleteTopic, EraseDeleted
 from falconq_cluster.machine.events import DelayedAdded, DelayedReleased, LevelGrew

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.machine.edit_model import (
-    AmendingAndModel,
-)
+from tests.unit.machine.edit_model import AmendingAndModel
 
 TestAmendingAndModel = pytest.mark.slow(AmendingAndModel.TestCase)

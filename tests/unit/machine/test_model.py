@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from tests.unit.machine.list_model import (
-    MachineAndModel,
-)
+from tests.unit.machine.list_model import MachineAndModel
 
 TestMachineAndModel = MachineAndModel.TestCase

@@ -8,14 +8,7 @@ from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
-from falconq_cluster.machine.commands.consumers import (
-    NOTHING,
-    ConsumerSettings,
-    Expire,
-    Redrive,
-    Redriven,
-    SetConsumer,
-)
+from falconq_cluster.machine.commands.consumers import NOTHING, ConsumerSettings, Expire, Redrive, Redriven, SetConsumer
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.events import LeftUndone

@@ -7,13 +7,7 @@ from random import Random
 
 import pytest
 
-from falconq_cluster.raft.elections.timer import (
-    LATE_GRACE_MS,
-    LATE_MS,
-    LOST_LEADER_MS,
-    Election,
-    ElectionTimes,
-)
+from falconq_cluster.raft.elections.timer import LATE_GRACE_MS, LATE_MS, LOST_LEADER_MS, Election, ElectionTimes
 
 
 class Hand:
