@@ -42,7 +42,7 @@ class RabbitWire(Taker):
     """AMQP 0-9-1 with one channel."""
 
     acknowledgement = (struct.pack(">HH", 60, 60) + CONSUMER,)
-    """The method of a delivery, since confirms are read as they are: one of them may stand for many.
+    """Deliveries are counted by this method frame. Confirms are parsed instead, because one may cover many messages.
     Its header would not do, because it grows when a message that the last turn has left is redelivered."""
 
     def __init__(self, connection: socket.socket) -> None:

@@ -15,7 +15,7 @@ class Target(msgspec.Struct, frozen=True):
 
 
 class Homes:
-    """This class serves a cluster without shards. The gateway installs a subclass."""
+    """This class serves a cluster without shards. With shards, `Placer` in shards/placement.py replaces it."""
 
     async def place(self, topic: str, beside: str, deadline_ms: int) -> None:
         """Chooses a home for a topic that is about to be created. `beside` is its dead-letter topic, or ""."""

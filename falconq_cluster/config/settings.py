@@ -33,10 +33,9 @@ from falconq_cluster.config.sources import (
     UrlField,
     load_from_all_sources,
 )
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.tls import TlsFiles
 
-RETENTION_DEFAULT_MS = 1_209_600_000
-"""This is two weeks, and must equal the default in machine/commands/capacity.py."""
 KIB = 1024
 MIB = 1024 * KIB
 

@@ -233,7 +233,7 @@ class Gateway:
         """Refuses new connections, waits at most `within_ms` for requests in progress, then closes everything."""
         self._pipeline.is_draining = True
         self._service.end_waits()
-        self._shards.peers.hurry()
+        self._shards.peers.cut_short()
         if self._server is None:
             return
         for listener in self._listeners:

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 import msgspec
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.events import Event
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
@@ -24,6 +23,7 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.versions import (
     JOB_FACTS_VERSION,
     JOBS_VERSION,

@@ -6,6 +6,14 @@ Rules:
 - New rows and results, and what a leader proposes on its own, ask for the version in the same way.
 - A version is never taken back. A release reads all versions up to its own, and refuses data of a later one before it
   reads any.
+
+What only old versions or their data need has the version in its name. None of it can be deleted:
+- Before version 8: delivery/ordering_before_v8.py, state/ordering_keys_before_v8.py, `Queue.take_in_order_before_v8`,
+  and the fields `gate_before_v8` and `order_keys_before_v8`.
+- Before version 10: operations/delayed/purges_before_v10.py, `Room.may_pass_before_v10`, `_plant_before_v10` in
+  operations/directory.py, and `expect_before_v10` in shards/moves/target.py.
+- Before version 11: `_may_be_there_before_v11` in operations/dead_letters/history.py.
+- The modules named legacy.py convert data from before release 0.1.0.
 """
 
 from __future__ import annotations

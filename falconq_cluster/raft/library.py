@@ -56,7 +56,6 @@ PRIVATE_NAMES = (
     "_SyncObj__setCurrentTerm",
     "_SyncObj__setState",
     "_SyncObj__tryLogCompaction",
-    "_SyncObj__votedForNodeId",
 )
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 Message = dict[str, Any]
@@ -255,11 +254,6 @@ class RaftLibrary(SyncObj):
     @property
     def term(self) -> int:
         return self._SyncObj__raftCurrentTerm
-
-    @property
-    def voted_for(self) -> str | None:
-        vote = self._SyncObj__votedForNodeId
-        return None if vote is None else str(vote)
 
     @property
     def leads(self) -> bool:

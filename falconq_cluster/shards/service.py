@@ -13,7 +13,7 @@ from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.pacing import paced
 from falconq_cluster.errors import FalconQError, StopProcess
 from falconq_cluster.machine.commands.directory import MoveState
-from falconq_cluster.shards.admin.accept import Accepting
+from falconq_cluster.shards.admin.accept import ShardAcceptor
 from falconq_cluster.shards.admin.admin import Admin
 from falconq_cluster.shards.admin.adopt import Adoption
 from falconq_cluster.shards.follower import Follower
@@ -77,12 +77,12 @@ class Shards:
         local.use_homes(self.placer)
         handover, importer = Handover(local, peers), Importer(local, peers)
         self.admin = Admin(local, peers, server.candidates)
-        self.accepting = Accepting(local, peers, self.admin, self.health, handover)
+        self.acceptor = ShardAcceptor(local, peers, self.admin, self.health, handover)
         self.adoption = Adoption(local, peers, handover, server)
         self.moves = Coordinator(local, peers)
         self.unused = UnusedFamilies(local, peers, self.moves, handover)
         server.handlers |= {
-            calls.Expect: importer.expect,
+            calls.Expect: importer.expect_before_v10,
             calls.GetMoves: importer.moves,
             calls.GetRows: Exports(local).rows,
             calls.Fence: self.moves.fence,

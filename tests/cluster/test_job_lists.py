@@ -31,7 +31,7 @@ class Topic:
         self.shards, self.name, self.path = shards, name, f"/v1/topics/{name}"
 
     async def send(self, method: str, path: str = "", body: object = None) -> Any:
-        return (await self.shards.insist(method, self.path + path, body)).body
+        return (await self.shards.until_ok(method, self.path + path, body)).body
 
     async def read(self, path: str) -> Any:
         return await self.send("GET", f"{path}{'&' if '?' in path else '?'}consistency=linearizable")
@@ -50,7 +50,7 @@ class Topic:
         """Waits until a row of this topic in /v1/cluster/`kind` has these names and satisfies the condition."""
 
         async def probe() -> Any:
-            rows = (await self.shards.insist("GET", f"/v1/cluster/{kind}?shard={HOME}&filter={self.name}")).body[kind]
+            rows = (await self.shards.until_ok("GET", f"/v1/cluster/{kind}?shard={HOME}&filter={self.name}")).body[kind]
             return next((row for row in rows if names.items() <= row.items() and is_wanted(row)), None)
 
         return await until(f"the {kind} show what is expected", probe)
@@ -93,7 +93,7 @@ async def test_a_failing_job_says_why_and_can_be_retried_now_or_given_up(topic: 
     assert await topic.send("POST", "/consumers/c/jobs/give-up", {"ids": [third]}) == {"count": 1, "failed": []}
     [letter] = (await topic.read("/dead-letters?key=zed"))["deadLetters"]
     assert (letter["reason"], letter["error"]) == ("givenUp", "KeyError: 'zed'")
-    token = (await topic.shards.insist("POST", "/v1/tokens", {"name": "worker", "roles": ["consume"]})).body["token"]
+    token = (await topic.shards.until_ok("POST", "/v1/tokens", {"name": "worker", "roles": ["consume"]})).body["token"]
     as_worker = {"Authorization": f"Bearer {token}"}
     for path in ("/consumers/c/jobs/retry", "/consumers/c/jobs/give-up", "/dead-letters/delete"):
         refused = await topic.shards.call(
@@ -158,7 +158,7 @@ async def test_a_hung_job_names_its_worker_and_its_schedule_says_what_it_waits_f
 async def test_workers_are_listed_if_they_stream_or_wait_for_topics_of_several_shards(topic: Topic) -> None:
     shards, admin = topic.shards, {"Authorization": f"Bearer {ADMIN}"}
     await shards.place(elsewhere="shard-0")
-    await shards.insist("PUT", "/v1/topics/elsewhere", {})
+    await shards.until_ok("PUT", "/v1/topics/elsewhere", {})
     await topic.send("PUT", "/consumers/c", {})
     body = {"topics": ["elsewhere", topic.name], "consumer": "c"}
     await shards.call(shards.node(), "POST", "/v1/pull", body, headers=admin | {"Worker-Info": "id=idle"})

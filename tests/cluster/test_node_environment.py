@@ -85,7 +85,7 @@ async def test_balance_spreads_leaders_over_the_machines_that_members_report(tmp
                 node.settings["host_name"] = f"machine-{node.name}"
             shard.start()
         await cluster["shard-0"].wait_ready()
-        await cluster.insist("POST", "/v1/shards", {"name": "shard-1"})
+        await cluster.until_ok("POST", "/v1/shards", {"name": "shard-1"})
         await cluster["shard-1"].wait_ready()
         await cluster.wait_members()
 

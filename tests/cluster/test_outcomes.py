@@ -102,10 +102,11 @@ async def test_a_thousand_callers_get_their_own_outcomes_through_killed_leaders_
         with sharded(tmp_path, http) as cluster:
             await cluster.form(3, 1)
             nodes = [node for shard in cluster for node in shard.nodes.values()]
-            await cluster.insist("PUT", TOPIC, {"leaseMs": HOUR_MS})
+            await cluster.until_ok("PUT", TOPIC, {"leaseMs": HOUR_MS})
             batch = [{"message": number, "keepOutcomeMs": HOUR_MS} for number in range(CALLERS)]
             names = [
-                each["id"] for each in (await cluster.insist("POST", f"{TOPIC}/messages:batch", batch)).body["results"]
+                each["id"]
+                for each in (await cluster.until_ok("POST", f"{TOPIC}/messages:batch", batch)).body["results"]
             ]
             callers = asyncio.gather(*(ended(http, nodes, name, number) for number, name in enumerate(names)))
 
@@ -114,7 +115,7 @@ async def test_a_thousand_callers_get_their_own_outcomes_through_killed_leaders_
                 return sum(counts) > 0.9 * CALLERS
 
             async def pull() -> list[dict[str, Any]]:
-                return (await cluster.insist("POST", f"{TOPIC}/consumers/c/pull", {"max": CALLERS // 4})).body[
+                return (await cluster.until_ok("POST", f"{TOPIC}/consumers/c/pull", {"max": CALLERS // 4})).body[
                     "deliveries"
                 ]
 

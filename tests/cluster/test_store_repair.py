@@ -68,12 +68,12 @@ async def test_each_member_repairs_its_data_index_and_filter_under_load(tmp_path
             for turn, part in enumerate(PARTS):
                 for number, node in enumerate(cluster.running):
                     if number == turn:
-                        await shards.insist("POST", "/v1/cluster/leader?shard=shard-0", {"to": node.name})
+                        await shards.until_ok("POST", "/v1/cluster/leader?shard=shard-0", {"to": node.name})
                     await load.progress()
                     before = (await check_of(cluster, node))["repairedAt"]
                     with load.fault(f"a bit flips in the {part} of {node.name}"):
                         table = flip_in(node.store, part)
-                        await shards.insist("POST", "/v1/cluster/data:check?shard=shard-0")
+                        await shards.until_ok("POST", "/v1/cluster/data:check?shard=shard-0")
                         await wait_repaired(cluster, node, before)
                     assert (node.data / SET_ASIDE / table.name).exists()
                     await load.progress()

@@ -80,7 +80,7 @@ async def stored(client):
 
 
 async def delayed(shards):
-    page = await shards.insist("GET", "/v1/topics/orders/delayed-messages")
+    page = await shards.until_ok("GET", "/v1/topics/orders/delayed-messages")
     return [(each["message"], each["priority"], each["partitionKey"], each["dueAt"]) for each in page.body["messages"]]
 
 
@@ -122,7 +122,7 @@ async def test_a_topic_of_any_shard_comes_back_while_the_cluster_runs(tmp_path, 
         assert (len(wanted), len(waiting)) == (len(UNSETTLED), 1)
         (tmp_path / "falconq.backup").write_bytes(await shards.backup(home))
         await (client.delete_topic if is_deleted else client.purge_topic)("orders")
-        position = (await shards.insist("GET", "/v1/shards")).body["position"]
+        position = (await shards.until_ok("GET", "/v1/shards")).body["position"]
 
         steps = APPLY + PUBLISH + PUBLISH_DELAYED if is_deleted else PUBLISH + PUBLISH.splitlines()[-1]
         output = await follow(EXPORT + steps, tmp_path, shards.node(home))
@@ -134,7 +134,7 @@ async def test_a_topic_of_any_shard_comes_back_while_the_cluster_runs(tmp_path, 
         assert await declared(client) == settings
         assert await delayed(shards) == waiting
         assert (await client.consumer("orders", "billing")).lag_count == len(UNSETTLED)
-        assert (await shards.insist("GET", "/v1/shards")).body["position"] == position
+        assert (await shards.until_ok("GET", "/v1/shards")).body["position"] == position
 
 
 async def back_up_a_month_ago(tmp_path):

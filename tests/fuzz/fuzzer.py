@@ -390,7 +390,7 @@ def _with_whole_numbers(case: Request) -> Request:
 
 
 def _of_held_message(drawn: tuple[Request, tuple[str, str, str] | None]) -> Request:
-    """With a lease that holds: one that is drawn is of another consumer, or over."""
+    """Gives the request a valid lease, because a generated one would have expired or be another consumer's."""
     case, held = drawn
     if held is not None:
         topic, consumer, lease = held

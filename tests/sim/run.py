@@ -14,13 +14,11 @@ from dataclasses import dataclass, field
 from random import Random
 
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.retention import removes_settled
-from falconq_cluster.machine.stored_settings import Retention
-from falconq_cluster.machine.views.retention_scan import trim_now
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS, Retention
 from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
 from tests.sim.clients.reads import SHOWN, Read
@@ -44,6 +42,7 @@ from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.nodes import RunningNode, bounded_upkeep, build_node, controlled_library, small_limits
 from tests.sim.world.store import SimStore
 from tests.sim.world.time import US_PER_MS, US_PER_S, Process, Violation
+from tests.unit.machine.scans import trim_now
 
 LEADER_WITHIN_US = 5 * US_PER_S
 CONVERGED_WITHIN_US = 30 * US_PER_S

@@ -232,7 +232,7 @@ def test_a_request_that_reaches_its_deadline_leaves_nothing(trial: Trial, cause:
                 for host in group.hosts.values():
                     group.rejoin(host)
             for name in groups.groups:
-                await groups.insist("GET", "/topics?consistency=linearizable", shard=name)
+                await groups.until_ok("GET", "/topics?consistency=linearizable", shard=name)
             await until(lambda: not trial.kept_kinds(), step_s=1)
         await trial.check(cause)
 

@@ -158,7 +158,6 @@ from falconq_cluster.machine.stored_settings import (
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.export import Export
-from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.replica import Replica
@@ -169,6 +168,7 @@ from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from tests.stored.opened import archive_of, without_owner
 from tests.unit.machine.helpers import Node
+from tests.unit.machine.scans import remove_settled_now, trim_now
 
 RELEASED_VERSION = 10
 """The cluster version of the latest release."""

@@ -16,7 +16,8 @@ from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.settings import Settings, load_settings
 from falconq_cluster.config.units import parse_duration_ms, parse_size
 from falconq_cluster.errors import ConfigurationError
-from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS, Capacity
+from falconq_cluster.machine.commands.capacity import Capacity
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 
 ISSUER = {"jwt_issuer": "i", "jwt_keys": "https://i/keys", "jwt_roles": "sub=a -> admin"}
 INPUTS = Path(__file__).parents[1] / "inputs"

@@ -17,11 +17,11 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from falconq_cluster.node import compaction
 from falconq_cluster.node.compaction import COMPACTED_BYTES_MIN, Compaction
 from falconq_cluster.storage.leveldb import LevelStore
 from tests.unit.broker.manual_clock import ManualClock
+from tests.unit.machine.scans import is_due, trim_now
 
 MIB = 1 << 20
 

@@ -304,13 +304,13 @@ export interface components {
             priority: string;
             /** @description Number of its priority level; 0 is the least urgent. */
             level: number;
-            /** @description Offset in its partition; null while the message is scheduled. */
+            /** @description Offset in its partition; null while the message is delayed. */
             offset: number | null;
             /** @description Its partition. */
             partitionID: number;
             /**
              * Format: date-time
-             * @description When it entered its level; null while the message is scheduled.
+             * @description When it entered its level; null while the message is delayed.
              */
             timestamp: string | null;
             /**
@@ -686,7 +686,7 @@ export interface components {
             topic: string;
             /** @description Partition number. */
             partitionID: number | null;
-            /** @description Offset in its partition; null while the message is scheduled. */
+            /** @description Offset in its partition; null while the message is delayed. */
             offset: number | null;
             /** @description Name of its priority level. */
             priority: string | null;

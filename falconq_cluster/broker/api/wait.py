@@ -8,21 +8,21 @@ from collections.abc import Callable
 class Wait:
     """The wait of one request."""
 
-    __slots__ = ("end", "is_hurried", "waited_ms")
+    __slots__ = ("end", "is_cut_short", "waited_ms")
 
-    def __init__(self, waited_ms: int = 0, *, is_hurried: bool = False) -> None:
+    def __init__(self, waited_ms: int = 0, *, is_cut_short: bool = False) -> None:
         self.waited_ms = waited_ms
         """How long the request has already waited for messages in another shard."""
-        self.is_hurried = is_hurried
+        self.is_cut_short = is_cut_short
         """Whether the node that relays the request is stopping, so that the wait must end."""
         self.end: Callable[[], None] | None = None
         """The broker sets this function, which ends the poll."""
 
     def left_ms(self, wait_ms: int) -> int:
         """Returns what is left of the wait that the request asks for. A long poll stays one, however short."""
-        return min(wait_ms, 1 if self.is_hurried else max(wait_ms - self.waited_ms, 1))
+        return min(wait_ms, 1 if self.is_cut_short else max(wait_ms - self.waited_ms, 1))
 
-    def hurry(self) -> None:
-        self.is_hurried = True
+    def cut_short(self) -> None:
+        self.is_cut_short = True
         if self.end is not None:
             self.end()

@@ -105,7 +105,7 @@ class Dispatcher:
         """Starts a pull or consume. `done` is called once, with the deliveries or an error."""
         poll = (ConsumePoll if request.is_consume else LeasePoll)(self._engine, request, done, self.cancelled)
         if request.wait is not None:
-            request.wait.end = partial(self.hurry, poll)
+            request.wait.end = partial(self.cut_short, poll)
         companion = self._planner.companion_of(poll)
         if companion is None:
             self.begin(poll)
@@ -127,7 +127,7 @@ class Dispatcher:
             for poll in self._polls_of(consumer):
                 self._finish_empty(poll)
 
-    def hurry(self, poll: Poll) -> None:
+    def cut_short(self, poll: Poll) -> None:
         """Gives the poll an empty response if it waits, and otherwise keeps it from waiting later."""
         if poll in self._waiting.get(poll.consumer, {}).get(poll.waiting_key, ()):
             self._finish_empty(poll)

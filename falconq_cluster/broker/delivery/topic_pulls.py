@@ -68,7 +68,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
             Random(engine.random_bytes(SEED_BYTES)).shuffle(self._consumers)  # noqa: S311 (no secret)  # nosec B311
         self._until_ms = engine.clock.monotonic_ms() + options.wait_left_ms
         if options.wait is not None:
-            options.wait.end = self.hurry
+            options.wait.end = self.cut_short
         self._budget = PullBudget(options.count, options.bytes_max, node_bytes_max=engine.limits.pull_bytes_max)
         self._results: dict[ConsumerName, Deliveries | FalconQError] = {}
         """The result for each consumer since the topics were last watched."""
@@ -90,11 +90,11 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._release_taken()
         super().finish(result)
 
-    def hurry(self) -> None:
+    def cut_short(self) -> None:
         """Ends the wait. Messages that are being taken are still returned."""
         self._until_ms = 0
         for watch in list(self._watches):
-            self._dispatcher.hurry(watch)
+            self._dispatcher.cut_short(watch)
 
     def _release_taken(self) -> None:
         self._dispatcher.responses.unread_bytes -= self._taken_bytes

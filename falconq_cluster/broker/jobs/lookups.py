@@ -97,11 +97,11 @@ class Lookups:
 
     def _may_wait(self, request: LookupRequest, wait: JobWait | None) -> bool:
         is_over = self._engine.raft.is_cut_off or (wait is not None and wait.is_over)
-        return request.wait_ms > 0 and not self.is_hurried(request) and not is_over
+        return request.wait_ms > 0 and not self.is_cut_short(request) and not is_over
 
-    def is_hurried(self, request: LookupRequest) -> bool:
+    def is_cut_short(self, request: LookupRequest) -> bool:
         """Whether this node is stopping, or the one that relays the request."""
-        return self._waits.is_ending or (request.wait is not None and request.wait.is_hurried)
+        return self._waits.is_ending or (request.wait is not None and request.wait.is_cut_short)
 
     def _is_pending(self, request: LookupRequest, job: JobView | None) -> bool:
         return job is not None and job.together.status not in ENDED and has_consumer(self._engine.views(), request, job)
@@ -122,7 +122,7 @@ class Lookups:
 
     def _unconfirmed(self, request: LookupRequest, job: JobView | None, *, has_run_out: bool) -> JobLookup | None:
         """Returns the response if it needs no confirmation."""
-        if job is None or (has_run_out and not self.is_hurried(request)):
+        if job is None or (has_run_out and not self.is_cut_short(request)):
             return None
         if any(each.status in ENDED and each.status != "acked" for each in (job.together, *job.consumers)):
             return None

@@ -56,11 +56,11 @@ class StepLookups:
             await self._confirm_read(clock.monotonic_ms() + timeout_ms)
             found = await self._walk(request, check_topic)
             pending = [(each.topic, each.id) for each in found.steps if each.job.state.status not in ENDED]
-            if not pending or clock.monotonic_ms() >= until_ms or self._lookups.is_hurried(request):
+            if not pending or clock.monotonic_ms() >= until_ms or self._lookups.is_cut_short(request):
                 return found
             del found  # The results must not stay in memory during the wait.
             for topic, job in pending:
-                if (now_ms := clock.monotonic_ms()) >= until_ms or self._lookups.is_hurried(request):
+                if (now_ms := clock.monotonic_ms()) >= until_ms or self._lookups.is_cut_short(request):
                     break
                 wait_ms, deadline_ms = request.wait_ms - (now_ms - began_ms), now_ms + timeout_ms
                 await self._wait(replace(self._of_step(request, topic, job), wait_ms=wait_ms, deadline_ms=deadline_ms))

@@ -39,7 +39,7 @@ STEP_MS_MAX = 10
 """It also ends after this long, because some times cost much more than others."""
 CHECK_COUNT, CHECK_EVERY_MS = 20, 1_000
 """This many schedules are checked at this interval for a next run that is too far ahead."""
-HURRIED_CHECK_COUNT, HURRIED_CHECK_EVERY_MS = 100, 20
+CATCH_UP_CHECK_COUNT, CATCH_UP_CHECK_EVERY_MS = 100, 20
 """The same for the first round after an election, or after log time has gone back."""
 
 
@@ -58,7 +58,7 @@ class ScheduleRunner:
         self._round: Iterator[ScheduleName] = iter(())
         self._round_ms = 0
         """When the round goes on, by the monotonic clock."""
-        self._is_hurried = False
+        self._is_catching_up = False
 
     def take(self) -> list[bytes]:
         """Returns the command that the leader should append now, if there is one."""
@@ -82,8 +82,8 @@ class ScheduleRunner:
         self.consider()
 
     def resume(self) -> None:
-        """Begins a hurried round, because this node may have become the leader, or log time may have gone back."""
-        self._round, self._round_ms, self._is_hurried = self._all_schedules(), 0, True
+        """Begins a fast round, because this node may have become the leader, or log time may have gone back."""
+        self._round, self._round_ms, self._is_catching_up = self._all_schedules(), 0, True
         self.consider()
 
     def consider(self) -> None:
@@ -165,9 +165,9 @@ class ScheduleRunner:
             return []
         rewinds: list[Rewind] = []
         if started_ms >= self._round_ms:
-            for _ in range(HURRIED_CHECK_COUNT if self._is_hurried else CHECK_COUNT):
+            for _ in range(CATCH_UP_CHECK_COUNT if self._is_catching_up else CHECK_COUNT):
                 if (found := next(self._round, None)) is None:
-                    self._round, self._is_hurried = self._all_schedules(), False
+                    self._round, self._is_catching_up = self._all_schedules(), False
                     break
                 row = state.topics[found[0]].schedules[found[1]]
                 if misplaced(state, found[0]) is None:
@@ -176,7 +176,7 @@ class ScheduleRunner:
                 if self._clock.monotonic_ms() >= started_ms + STEP_MS_MAX:
                     break
             self._round_ms = self._clock.monotonic_ms() + (
-                HURRIED_CHECK_EVERY_MS if self._is_hurried else CHECK_EVERY_MS
+                CATCH_UP_CHECK_EVERY_MS if self._is_catching_up else CHECK_EVERY_MS
             )
         self._wake_in(self._round_ms - started_ms)
         return rewinds

@@ -119,7 +119,7 @@ class ShardConnection(LaneConnection):
 
     def _begin_request(self, meta: bytearray) -> None:
         self.hop = hop = _hops.decode(meta)
-        self.wait = Wait(hop.waited_ms, is_hurried=hop.is_hurried)
+        self.wait = Wait(hop.waited_ms, is_cut_short=hop.is_hurried)
         self._lane = self._lanes[hop.signer is not None]
 
     def _frame_received(self, kind: int, meta: bytearray, data: bytes) -> None:
@@ -132,7 +132,7 @@ class ShardConnection(LaneConnection):
             self.wait = Wait()
             self._call = self._loop.create_task(self._serve_call(_calls.decode(meta)))
         elif kind == Kind.HURRY and self.wait is not None:
-            self.wait.hurry()
+            self.wait.cut_short()
         else:
             self.force_close()
 

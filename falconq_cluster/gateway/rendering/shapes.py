@@ -30,7 +30,7 @@ class PublishAnswer(msgspec.Struct, frozen=True, rename="camel"):
     status: Annotated[str, describe("Outcome of the request.", const=COMMITTED)]
     topic: Annotated[str, describe("Topic name.")]
     partition: Annotated[int | None, describe("Partition number.")] = msgspec.field(name="partitionID")
-    offset: Annotated[int | None, describe("Offset in its partition; null while the message is scheduled.")]
+    offset: Annotated[int | None, describe("Offset in its partition; null while the message is delayed.")]
     priority: Annotated[str | None, describe("Name of its priority level.")]
     level: Annotated[int | None, describe("Number of its priority level; 0 is the least urgent.")]
     id: Annotated[str | None, describe("Permanent message id.")]

@@ -208,7 +208,8 @@ class AppendMany(TopicRequest, frozen=True, tag=30):
     parts: list[Part]
     may_create: bool
     expected: tuple[tuple[int, int], ...] = ()
-    """(partition, its last offset before the operation, -1 of an empty one); else `offset_conflict`."""
+    """Each pair is a partition and the last offset that it must have, or -1 if it must be empty. A mismatch is refused
+    with `offset_conflict`."""
     dedupe_id: DedupeId | None = None
     """Has a digest: a retry of the same messages may be cut into other parts."""
     routed_by: int = 0

@@ -14,6 +14,7 @@ import msgspec
 
 from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -47,10 +48,6 @@ CEILINGS = Capacity(
 )
 """The highest values a node may set. One command may visit every topic, partition, consumer and in-flight message of a
 consumer, and must stay under 5 ms (P12); the other ceilings bound memory and start-up time."""
-
-
-RETENTION_DEFAULT_MS = 1_209_600_000
-"""How long a new topic keeps its messages unless its creator or the node says otherwise: two weeks. Published."""
 
 
 class WithinCapacity(Operation, frozen=True, tag=50):

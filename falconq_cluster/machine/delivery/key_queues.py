@@ -89,9 +89,9 @@ class KeyQueues:
             return max(limit - self.unsettled_count(entry.key), 0) if limit else UNLIMITED
         if queue is not entry.queues[-1] or not queue.count or self.unsettled_count(entry.key):
             return 0
-        if entry.key in in_flight.order_keys:
+        if entry.key in in_flight.order_keys_before_v8:
             # The key has messages in flight or blocked since before cluster version 8.
-            return int(in_flight.order_keys.is_free(entry.key, queue.level, RUN.unpack_from(queue.head)[:2]))
+            return int(in_flight.order_keys_before_v8.is_free(entry.key, queue.level, RUN.unpack_from(queue.head)[:2]))
         return min(self._consumer.messages_per_key, limit or UNLIMITED)
 
     # The runs of a queue.

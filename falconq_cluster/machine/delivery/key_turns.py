@@ -365,4 +365,8 @@ class KeyTurns:
         if not self._queues.is_ordered(key):
             return key + UNRANKED
         # A key that has blocked messages from before cluster version 8 keeps their form until they are settled.
-        return key if key in self._consumer.in_flight.order_keys else key + self._tx.next_number().to_bytes(8, "big")
+        return (
+            key
+            if key in self._consumer.in_flight.order_keys_before_v8
+            else key + self._tx.next_number().to_bytes(8, "big")
+        )

@@ -16,7 +16,7 @@ from operator import attrgetter
 
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.consumers import note_expired
-from falconq_cluster.machine.delivery.ordering import OrderingGate
+from falconq_cluster.machine.delivery.ordering_before_v8 import OrderingGate
 from falconq_cluster.machine.delivery.taken import TakenBits, bits_per_step, pass_taken
 from falconq_cluster.machine.delivery.undeliverable import ROW_STEPS
 from falconq_cluster.machine.format.keys import RecordBatch
@@ -93,7 +93,7 @@ class Room:
     """Partitions in which expired messages were skipped."""
     passed_max: int = 1
 
-    def may_pass(self, partition: int) -> bool:
+    def may_pass_before_v10(self, partition: int) -> bool:
         """Whether another expired batch may be skipped before cluster version 10; if not, the pull ends (P12)."""
         if self.passes_left and (partition in self.passed or len(self.passed) < self.passed_max):
             self.passes_left -= 1
@@ -190,7 +190,7 @@ class Queue:
     def _may_skip(self) -> bool:
         room, partition = self._room, self.partition.number
         if not self._tx.skips_apart:
-            return room.may_pass(partition)
+            return room.may_pass_before_v10(partition)
         skips = self._tx.skips
         if skips.steps_left < 1:
             self._is_left = room.is_out_of_steps = True
@@ -232,7 +232,9 @@ class Queue:
             self.skip()  # Gaps that are still ahead would count as lag.
         return taken_count
 
-    def take_in_order(self, taken: Taken, count_max: int, gate: OrderingGate, *, is_one_batch: bool = False) -> int:
+    def take_in_order_before_v8(
+        self, taken: Taken, count_max: int, gate: OrderingGate, *, is_one_batch: bool = False
+    ) -> int:
         """The same for a consumer with an order: messages whose ordering key is taken are blocked."""
         room, taken_count, partition = self._room, 0, self.partition.number
         first = self._find_batch() if is_one_batch else None

@@ -28,7 +28,7 @@ from falconq_cluster.machine.delivery.facts import note_success, note_try
 from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
 from falconq_cluster.machine.delivery.key_turns import KeyTurns
-from falconq_cluster.machine.delivery.ordering import OrderingGate
+from falconq_cluster.machine.delivery.ordering_before_v8 import OrderingGate
 from falconq_cluster.machine.delivery.outcomes import note_acked
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
 from falconq_cluster.machine.delivery.rates import RECHECK_MS
@@ -308,7 +308,7 @@ class _Choice:
 class _PartitionChoice(_Choice):
     """The partitions take turns, and each delivers all that it may before the next."""
 
-    __slots__ = ("gate",)
+    __slots__ = ("gate_before_v8",)
 
     def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState, demand: Demand) -> None:
         super().__init__(tx, topic, consumer, demand)
@@ -319,7 +319,7 @@ class _PartitionChoice(_Choice):
     def _open(self) -> None:
         tx, topic, consumer, demand = self.tx, self.topic, self.consumer, self.demand
         self.has_order = consumer.config.ordering is not Ordering.NONE and demand.fresh_max is not None
-        self.gate = OrderingGate(tx, topic, consumer) if self.has_order else None
+        self.gate_before_v8 = OrderingGate(tx, topic, consumer) if self.has_order else None
         if not self.has_order and consumer.key_index is not None:
             tx.key_work.allow(demand.count_max)
             if demand.fresh_max is not None:
@@ -333,7 +333,7 @@ class _PartitionChoice(_Choice):
             for partition in self.asked[first:] + self.asked[:first]
             if (cursor := self.cursors[partition.number][number]).delivered_count + cursor.taken_count
             < partition.levels[number].appended_count
-            and (self.gate is None or self.gate.is_open(partition.number, number))
+            and (self.gate_before_v8 is None or self.gate_before_v8.is_open(partition.number, number))
         )
         returned_count = 0
         if self.demand.fresh_max is not None:
@@ -372,9 +372,9 @@ class _PartitionChoice(_Choice):
     def take_from(self, level: _Level, queue: Queue, count_max: int, *, is_one_batch: bool = False) -> int:
         """Takes up to `count_max` new messages of one partition; returns how many."""
         partition, taken = queue.partition, self.taken
-        if self.gate is not None:
-            count = queue.take_in_order(taken, count_max, self.gate, is_one_batch=is_one_batch)
-            taken.blocked_count = self.gate.blocked_count
+        if self.gate_before_v8 is not None:
+            count = queue.take_in_order_before_v8(taken, count_max, self.gate_before_v8, is_one_batch=is_one_batch)
+            taken.blocked_count = self.gate_before_v8.blocked_count
             self.tx.cursors_changed(self.topic, self.consumer, partition.number)
         else:
             count = queue.take(taken, count_max)

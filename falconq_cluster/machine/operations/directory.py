@@ -122,11 +122,11 @@ def _set_copy(tx: Transaction, copy: CopyState) -> None:
 
 def _follow(tx: Transaction, old: Entry | None, entry: Entry) -> None:
     if isinstance(entry, Home):
-        _plant(tx, old, entry)
+        _plant_before_v10(tx, old, entry)
         see_home(tx, entry)
 
 
-def _plant(tx: Transaction, old: Entry | None, entry: Home) -> None:
+def _plant_before_v10(tx: Transaction, old: Entry | None, entry: Home) -> None:
     """Creates the topics of a family that a release before 0.4.0 has placed here without messages."""
     if entry.seeds is None or entry.shard != tx.state.directory.copy.number:
         return

@@ -28,7 +28,7 @@ from falconq_cluster.machine.events import MembersChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, MemberChanges
 from falconq_cluster.machine.operations.clock import note_upgrade
-from falconq_cluster.machine.operations.delayed.purge_repair import repair_all
+from falconq_cluster.machine.operations.delayed.purges_before_v10 import repair_all
 from falconq_cluster.machine.operations.retention import note_older_expiring
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import EXACT_DELAYS_VERSION, EXPIRED_GAPS_VERSION, PURGE_REPAIR_VERSION

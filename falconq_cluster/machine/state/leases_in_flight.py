@@ -21,7 +21,7 @@ from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.state.key_holders import UNRANKED, KeyHolders, is_held_by_key, is_ranked
 from falconq_cluster.machine.state.lease_runs import LeaseRun, LeaseRuns
-from falconq_cluster.machine.state.ordering_keys import OrderingKeys
+from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
 from falconq_cluster.machine.state.timeline import Timeline
 
 _SLACK = 64
@@ -133,7 +133,7 @@ class InFlight:
         "_total",
         "counts",
         "holders",
-        "order_keys",
+        "order_keys_before_v8",
         "runs",
     )
 
@@ -158,7 +158,7 @@ class InFlight:
         """(partition, level) -> heap of offsets."""
         self.counts: dict[int, int] = {}
         """By priority, the number of messages; for metrics."""
-        self.order_keys = OrderingKeys()
+        self.order_keys_before_v8 = OrderingKeys()
         self.holders = KeyHolders()
         self.runs = LeaseRuns()
         """These three are for reading only."""
@@ -337,7 +337,7 @@ class InFlight:
                 self._hold_back(held, is_held_back=True)
             self._see_holders(row.order_key)
         else:
-            self.order_keys.enter((partition, offset), row)
+            self.order_keys_before_v8.enter((partition, offset), row)
             self._see_order_key(row.order_key)
 
     def put_run(self, run: LeaseRun) -> None:
@@ -381,7 +381,7 @@ class InFlight:
             self.holders.remove(row.order_key, partition, offset)
             self._see_holders(row.order_key)
         else:
-            self.order_keys.leave((partition, offset), row)
+            self.order_keys_before_v8.leave((partition, offset), row)
             self._see_order_key(row.order_key)
 
     def take(self, held: InFlightMessage) -> None:
@@ -396,7 +396,7 @@ class InFlight:
         if is_held_by_key(order_key):
             self.holders.add(order_key, *position)
         else:
-            self.order_keys.claim(order_key, position)
+            self.order_keys_before_v8.claim(order_key, position)
             self._see_order_key(order_key)
 
     def forget(self) -> None:
@@ -413,7 +413,7 @@ class InFlight:
         self._idle.clear()
         self._numbered.clear()
         self._offsets.clear()
-        self.order_keys.clear()
+        self.order_keys_before_v8.clear()
         self.holders.clear()
 
     def advance(self, now_ms: int) -> bool:
@@ -463,7 +463,7 @@ class InFlight:
 
     def _see_order_key(self, order_key: bytes) -> None:
         """Makes the next blocked message of the key ready, and blocks the one that it replaces."""
-        before, after = self.order_keys.changed(order_key)
+        before, after = self.order_keys_before_v8.changed(order_key)
         for position, is_next in ((before, False), (after, True)):
             held = None if position is None else self._held.get(position)
             if held is not None and held.row.is_blocked:

@@ -10,17 +10,10 @@ Rules (P12, P13, P15):
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from falconq_cluster.machine.commands import topics as keeping
-from falconq_cluster.machine.commands.topics import (
-    ApplyRetention,
-    ApplyRetentionWithGaps,
-    DropOverflow,
-    FullTopic,
-    LevelGaps,
-    RemoveSettled,
-)
+from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, FullTopic, LevelGaps
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.retention import drops_by_scan, is_over, is_over_size, makes_gaps, needed_by
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
@@ -208,36 +201,3 @@ class RetentionScanner:
 def retention_command(over: list[str], scans: list[keeping.RetentionScan], gaps: list[LevelGaps]) -> ApplyRetention:
     found = tuple(scan for scan in scans if scan.item_count)
     return ApplyRetentionWithGaps(over, found, levels=gaps) if gaps else ApplyRetention(over, found)
-
-
-def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetention:
-    """Returns the command for these topics, from complete scans in one call. It is for tests, which may block."""
-    found, over, gaps = [], [], []
-    for topic in (machine.state.topics[name] for name in names if name in machine.state.topics):
-        times = {"log_time_ms": now_ms, "elapsed_ms": now_ms - machine.ahead_ms}
-        scan = RetentionScanner(machine, topic, **times, finds_settled=False)
-        scan.look(1 << 60)
-        found.append(scan.found)
-        gaps += scan.gaps
-        if scan.is_over:
-            over.append(topic.name)
-    return retention_command(over, found, gaps)
-
-
-def remove_settled_now(machine: Machine, name: str, now_ms: int) -> RemoveSettled | DropOverflow:
-    """Returns the command for the settled messages of this topic, from a complete scan. It is for tests too."""
-    scan = RetentionScanner(
-        machine, machine.state.topics[name], log_time_ms=now_ms, elapsed_ms=now_ms - machine.ahead_ms
-    )
-    scan.look(1 << 60)
-    return (
-        DropOverflow([scan.full_topic])
-        if scan.is_full
-        else RemoveSettled(scan.settled.found, not scan.settled.has_more)
-    )
-
-
-def is_due(machine: Machine, name: str, now_ms: int) -> bool:
-    """Whether there is something to trim or erase."""
-    command = trim_now(machine, [name], now_ms)
-    return command != ApplyRetention([])

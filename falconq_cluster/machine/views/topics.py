@@ -211,7 +211,7 @@ class Views(StoredMessages):
         if rates.next_unthrottle is not None and rates.next_unthrottle[0] <= elapsed_ms:
             fresh_count = max(fresh_count, sum(self.pending(name, consumer)), 1)
         elif rates.next_unthrottle is not None and index and not any(ring.count for ring in index.rings[level_min:]):
-            # All due retries of these levels that are sorted belong to throttled keys.
+            # No key has a turn, so the due retries in key queues are all throttled. Count only the others.
             ready_count = sum(map(in_flight.ready_count, range(level_min, len(topic.config.levels))))
             ready_count += has_unsorted(self.state, topic, state, elapsed_ms)
         return min(fresh_count + ready_count + due_count, max(room, due_count), total_allowed(state, elapsed_ms))

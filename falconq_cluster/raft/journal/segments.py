@@ -43,7 +43,6 @@ BASE = 4
 """Replaces the log with this one entry; fields as in ENTRY, body = BASE_COMMAND."""
 CUT = 5
 """Entries before index `number` are no longer needed."""
-KINDS = frozenset((ENTRY, TRUNCATE, META, BASE, CUT))
 
 BASE_COMMAND = b"\x01"
 """PySyncObj's no-op."""

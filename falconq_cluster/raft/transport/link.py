@@ -72,7 +72,7 @@ class PeerLink:
         self._has_proven = False
         """Whether this node has proven itself on its own dial, so that the peer may accept it."""
         self._wake = asyncio.Event()
-        self._hurry = asyncio.Event()
+        self._retry_now = asyncio.Event()
         self._backoff_ms = limits.backoff_min_ms
         self._lookup: asyncio.Future[Sequence[str]] | None = None
         self._last_failure = ""
@@ -108,7 +108,7 @@ class PeerLink:
         self._welcomed = connection
         # The peer is reachable again, so if this connection fails, the next dial comes soon.
         self._backoff_ms = self._limits.backoff_min_ms
-        self._hurry.set()
+        self._retry_now.set()
         return None
 
     def take(self, connection: PeerConnection) -> None:
@@ -240,13 +240,13 @@ class PeerLink:
 
     async def _pause(self) -> None:
         """Wait for 50 to 100 % of the back-off, or until the peer connects."""
-        self._hurry.clear()
+        self._retry_now.clear()
         half_ms = self._backoff_ms // 2
         delay_ms = half_ms + secrets.randbelow(half_ms + 1)
         self._backoff_ms = min(self._backoff_ms * 2, self._limits.backoff_max_ms)
         try:
             async with asyncio.timeout(delay_ms / 1000):
-                await self._hurry.wait()
+                await self._retry_now.wait()
         except TimeoutError:
             pass
 

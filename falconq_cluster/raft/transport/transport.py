@@ -199,12 +199,6 @@ class PeerTransport:
         connection = self._peers[peer].main.current
         return connection.pending_bytes if connection is not None else 0
 
-    def bulk_pending(self, peer: str) -> int:
-        """Bulk bytes that wait for the connection or for the peer to read; senders must keep this small."""
-        state = self._peers[peer]
-        connection = state.bulk.current
-        return state.waiting_bytes + (connection.pending_bytes if connection is not None else 0)
-
     # ConnectionOwner
 
     def authenticated(self, connection: PeerConnection) -> None:

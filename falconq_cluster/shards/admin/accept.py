@@ -53,7 +53,7 @@ class _Offer(NamedTuple):
         )
 
 
-class Accepting:
+class ShardAcceptor:
     """Accepts groups on a member of shard 0."""
 
     def __init__(self, local: LocalShard, peers: Peers, admin: Admin, health: Health, handover: Handover) -> None:

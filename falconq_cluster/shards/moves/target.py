@@ -116,7 +116,7 @@ class Importer:
             moves.append(Progress(families, source, phase, known.copied_bytes, known.total_bytes, known.error))
         return Moves(moves, is_leader)
 
-    async def expect(self, call: Expect) -> list[str]:
+    async def expect_before_v10(self, call: Expect) -> list[str]:
         """Begins or aborts a move. An abort includes the other families of the same groups, and returns them all."""
         local = self._local
         await local.catch_up()

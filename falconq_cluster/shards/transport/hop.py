@@ -33,7 +33,7 @@ class Hop(msgspec.Struct, array_like=True):
     placement: Placement = Placement.HERE
     """The home sets this for its response."""
     is_hurried: bool = False
-    """Whether the relaying node is stopping, so that a long poll must end."""
+    """Whether the relaying node is stopping, so that a long poll is cut short."""
     traceparent: str = ""
     """It names the span of the relaying node, if that node traces the request."""
     origin: str = ""

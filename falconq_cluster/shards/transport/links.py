@@ -142,7 +142,7 @@ class Link(asyncio.Protocol):
         while self._unwritten and self.is_open and not self._is_writing_paused:
             self._transport.write(self._unwritten.popleft())
 
-    def hurry(self) -> None:
+    def cut_short(self) -> None:
         """Ends a stream, or tells the other side to end a long poll."""
         if self.is_streaming:
             self.close()

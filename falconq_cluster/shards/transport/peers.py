@@ -59,7 +59,7 @@ class Peers:
         if pool is None:
             pool = self._pools[shard.name, shard.cluster_id] = self.new_pool(shard.name, shard.cluster_id, ())
             if self.is_stopping:
-                pool.hurry()
+                pool.cut_short()
         pool.set_members(shard.members)
         return pool
 
@@ -111,11 +111,11 @@ class Peers:
             counts.update({(pool.shard, outcome): count for outcome, count in pool.counts.items()})
         return counts
 
-    def hurry(self) -> None:
+    def cut_short(self) -> None:
         """Ends the long polls and streams that this node relays, because it is stopping."""
         self.is_stopping = True
         for pool in self._pools.values():
-            pool.hurry()
+            pool.cut_short()
 
     def close(self) -> None:
         for pool in self._pools.values():

@@ -117,7 +117,7 @@ class PendingRequest:
         if link is None:
             return
         if self._kind == Kind.CALL:
-            link.hurry()  # Most watches end like this, and a new link would cost more than their response.
+            link.cut_short()  # Most watches end like this, and a new link would cost more than their response.
         else:
             link.close()
 
@@ -153,7 +153,7 @@ class Pool:
         self._polls_count = 0
         """The long polls in progress, and the streams that have no response yet."""
         self._opening_count = 0
-        self._is_hurried = False
+        self._is_cut_short = False
         self._sweep: Timer | None = None
 
     @property
@@ -201,11 +201,11 @@ class Pool:
         while self._idle:
             self._idle.pop().close()
 
-    def hurry(self) -> None:
+    def cut_short(self) -> None:
         """Ends all long polls and streams, because this node is stopping."""
-        self._is_hurried = True
+        self._is_cut_short = True
         for link in list(self._busy):
-            link.hurry()
+            link.cut_short()
 
     def close(self) -> None:
         self._group.pools.pop(self, None)
@@ -246,7 +246,7 @@ class Pool:
         deadline_ms = self._clock.monotonic_ms() + hop.remaining_ms
 
         def framed() -> bytes:
-            hop.remaining_ms, hop.is_hurried = deadline_ms - self._clock.monotonic_ms(), self._is_hurried
+            hop.remaining_ms, hop.is_hurried = deadline_ms - self._clock.monotonic_ms(), self._is_cut_short
             return frame(Kind.REQUEST, hop, request)
 
         try:

@@ -109,10 +109,10 @@ async def test_a_relayed_response_is_that_of_the_home_and_names_it(shards: Shard
 async def test_the_relay_follows_the_leader(shards: Shards) -> None:
     await shards.place(led="shard-1")
     for member in ("n2", "n3"):
-        await shards.insist("POST", "/v1/cluster/leader?shard=shard-1", {"to": member}, shard="shard-1")
+        await shards.until_ok("POST", "/v1/cluster/leader?shard=shard-1", {"to": member}, shard="shard-1")
 
         async def reaches_leader() -> bool:
-            headers = (await shards.insist("POST", "/v1/topics/led/messages", {"message": 1})).headers
+            headers = (await shards.until_ok("POST", "/v1/topics/led/messages", {"message": 1})).headers
             return headers["FalconQ-Node"] == headers.get("FalconQ-Leader")
 
         await until("a relayed publish reaches the leader", reaches_leader)
@@ -265,7 +265,7 @@ async def test_a_topic_and_its_dead_letter_topic_end_up_together(shards: Shards,
 async def test_a_refused_request_moves_no_family(shards, request, settings, version, is_target_used, status) -> None:
     topic, failed = (f"{name}-{request.node.callspec.id}" for name in ("kept", "failed"))
     await shards.place(**{topic: "shard-2", failed: "shard-0"})
-    await shards.insist("PUT", f"/v1/topics/{topic}", {"partitions": 2})
+    await shards.until_ok("PUT", f"/v1/topics/{topic}", {"partitions": 2})
     if is_target_used:
         await publish(shards, failed)
     body, headers = settings | {"deadLetterTopic": failed}, AS_ADMIN | {"If-Match": version}
@@ -354,4 +354,4 @@ async def test_a_stopping_node_ends_the_long_polls_that_it_relays(shards: Shards
     assert await asyncio.to_thread(node.terminate) == 0
     assert [answer.status for answer in await polling] == [204, 200]
     assert "requests_were_cut_off" not in node.log_tail()
-    await shards.insist("POST", "/v1/topics/indexed/messages", {"message": "through another member"})
+    await shards.until_ok("POST", "/v1/topics/indexed/messages", {"message": "through another member"})

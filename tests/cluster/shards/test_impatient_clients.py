@@ -28,7 +28,7 @@ async def shards(tmp_path, http):
     async with running_shards(tmp_path, http, 1, 1, request_work_ms_max=1) as made:
         await made.place(far=HOME, idle=HOME)
         for path in ("far", "idle", "idle/consumers/c"):
-            await made.insist("PUT", f"/v1/topics/{path}", {})
+            await made.until_ok("PUT", f"/v1/topics/{path}", {})
         yield made
 
 
@@ -55,7 +55,9 @@ async def test_a_publish_gets_its_response_on_a_link_that_a_leaving_client_has_j
     relay.pause()
     await asyncio.sleep(SPARE_SECONDS)  # A paused node can't show that those timers are due.
     home.resume()
-    await shards.insist("GET", "/v1/topics/far?consistency=linearizable", shard=HOME)  # It has responded to the lists.
+    await shards.until_ok(
+        "GET", "/v1/topics/far?consistency=linearizable", shard=HOME
+    )  # It has responded to the lists.
     for _, writer in staying:
         writer.write(PUBLISH)
     relay.resume()
@@ -84,11 +86,11 @@ async def test_moves_end_beside_impatient_publishers(shards):
         assert (await publish(shards, family, family)).status == 201
 
     async def has_moved(family):
-        return (await shards.insist("GET", f"/v1/families/{family}")).body["shard"] == FIRST
+        return (await shards.until_ok("GET", f"/v1/families/{family}")).body["shard"] == FIRST
 
     async with impatient_clients(shards.node(), PUBLISH, 40, patience_s=0.05):
         for family in families:
-            await shards.insist("POST", f"/v1/shards/{FIRST}/moves", {"families": [family], "force": True})
+            await shards.until_ok("POST", f"/v1/shards/{FIRST}/moves", {"families": [family], "force": True})
         for family in families:
             await until(f"{family} has moved", partial(has_moved, family))
     assert [await stored(shards, family) for family in families] == [[family] for family in families]

@@ -20,13 +20,13 @@ class Ids:
     async def publish(self, count=1):
         """Each id must be above all earlier ones, or else the log would reach one of them sooner or later."""
         for _ in range(count):
-            published = await self._cluster.insist("POST", "/v1/topics/pdfs/messages", {"message": 1})
+            published = await self._cluster.until_ok("POST", "/v1/topics/pdfs/messages", {"message": 1})
             index = int(published.body["id"].partition(".")[0])
             assert index > self.last
             self.last = index
 
     async def delete_topic(self):
-        await self._cluster.insist("DELETE", "/v1/topics/pdfs")
+        await self._cluster.until_ok("DELETE", "/v1/topics/pdfs")
 
 
 async def test_a_topic_that_is_created_again_in_another_shard_continues_above_its_ids(tmp_path, http):
@@ -59,7 +59,7 @@ async def test_a_family_that_existed_before_there_were_shards_continues_above_it
         await cluster.add("shard-1")
         await cluster.run("shard", "close", FIRST)
         await ids.publish()
-        assert (await cluster.insist("GET", "/v1/families/pdfs")).body["shard"] == "shard-1"
+        assert (await cluster.until_ok("GET", "/v1/families/pdfs")).body["shard"] == "shard-1"
 
 
 @pytest.mark.parametrize("way", ["restored", "empty", "removed"])
@@ -76,7 +76,7 @@ async def test_whatever_replaces_a_lost_shard_continues_above_its_ids(tmp_path, 
             await cluster.run("shard", "remove", "shard-1", "--force")
         else:
             cluster.make("shard-1", backup=backup if way == "restored" else None).start()
-            await cluster.insist("POST", "/v1/shards/shard-1/accept", {"force": True})
+            await cluster.until_ok("POST", "/v1/shards/shard-1/accept", {"force": True})
         await ids.publish()
 
 
@@ -89,7 +89,7 @@ async def test_whatever_replaces_shard_0_continues_above_its_ids(tmp_path, http,
         await ids.publish(40)
         cluster[FIRST].kill_all()
         cluster.make(FIRST, backup=backup if way == "restored" else None).start()
-        await cluster.insist("POST", "/v1/shards:adopt", {"force": True})
+        await cluster.until_ok("POST", "/v1/shards:adopt", {"force": True})
         await ids.publish()
 
 

@@ -131,7 +131,7 @@ async def test_a_move_that_can_not_succeed_is_refused_or_ends_with_its_reason(cl
     assert ((await client.home("many")).shard, await client.moves("shard-1")) == ("shard-0", [])
     metrics = await asyncio.to_thread(lambda: urlopen(cluster.node().url + "/metrics").read().decode())
     assert 'falconq_family_moves{shard="shard-0",state="failed"} 1' in metrics
-    events = (await cluster.insist("GET", "/v1/cluster/events")).body["events"]
+    events = (await cluster.until_ok("GET", "/v1/cluster/events")).body["events"]
     assert any("the move of many to shard-1 has failed" in each["text"] for each in events)
     await cluster.run("shard", "move", "many", "shard-1", "--abort")
     await wait_listed(cluster, "Move of", is_listed=False)
@@ -173,7 +173,7 @@ async def test_a_backup_during_a_move_has_the_family_and_deletes_nothing_unless_
     assert "families keep moving" in failed.stderr
     for name, file in files.items():
         await cluster.restore(name, file.replace("falconq-2", "falconq-1"))
-    await cluster.insist("POST", "/v1/shards:adopt", {})
+    await cluster.until_ok("POST", "/v1/shards:adopt", {})
     await cluster.run("shard", "accept", "shard-1", "shard-2")
     assert await messages(client, "shop") == list(range(20))
 
@@ -191,7 +191,7 @@ async def test_a_restore_names_a_family_that_moved_later_and_its_source_takes_it
         return "bills" not in [each.family for each in await client.families("shard-0")]
 
     await until("the source has deleted its copy", has_deleted_its_copy)
-    events = (await cluster.insist("GET", "/v1/cluster/events")).body["events"]
+    events = (await cluster.until_ok("GET", "/v1/cluster/events")).body["events"]
     assert not [each for each in events if "bills was deleted" in each["text"]]
     await cluster.restore("shard-1", files["shard-1"])
     await cluster.wait_pending("shard-1")
@@ -201,7 +201,7 @@ async def test_a_restore_names_a_family_that_moved_later_and_its_source_takes_it
     assert await messages(client, "bills") == []
 
     await cluster.restore("shard-0", files["shard-0"])
-    await cluster.insist("POST", "/v1/shards:adopt", {})
+    await cluster.until_ok("POST", "/v1/shards:adopt", {})
     assert (await client.home("bills")).shard == "shard-0"
     assert await messages(client, "bills") == list(range(20))
     assert (await client.schedule("nightly", "digest")).cron == "0 3 1 1 *"

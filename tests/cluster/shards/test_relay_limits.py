@@ -46,7 +46,7 @@ async def waiting_count(shards, polls):
 async def create_topics(shards):
     await shards.place(far=HOME, near=FIRST)
     for path in ("far", "near", "far/consumers/c"):
-        await shards.insist("PUT", f"/v1/topics/{path}", {})
+        await shards.until_ok("PUT", f"/v1/topics/{path}", {})
 
 
 async def test_relayed_polls_leave_room_for_the_publish_that_ends_them(tmp_path, http):

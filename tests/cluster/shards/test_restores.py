@@ -46,7 +46,7 @@ async def test_only_one_shard_0_serves_whatever_its_backup_and_its_address(tmp_p
         for shard in cluster:
             shard.kill_all()
         cluster.make(FIRST, backup=unsharded).start()
-        await cluster.insist("POST", "/v1/topics/billing/messages", {"message": "stray"})
+        await cluster.until_ok("POST", "/v1/topics/billing/messages", {"message": "stray"})
         cluster["shard-1"].start()
         await cluster["shard-1"].wait_ready()
         await wait_refusal(cluster, cluster.node(), "falconq shard adopt")
@@ -69,7 +69,7 @@ async def test_only_one_shard_0_serves_whatever_its_backup_and_its_address(tmp_p
         real.kill_all()
         await cluster.run("shard", "adopt")
         assert await stored(cluster, "mail", through="shard-1") == [1]
-        await cluster.insist("PUT", "/v1/families/later", {"shard": "shard-1"}, shard="shard-1")
+        await cluster.until_ok("PUT", "/v1/families/later", {"shard": "shard-1"}, shard="shard-1")
 
         # The replaced one can't reach the other shard's topics, and stops for good.
         real.start()
@@ -133,7 +133,7 @@ async def test_a_shard_that_has_lost_its_data_is_named_and_can_be_replaced_or_re
         await publish(cluster, "f1", 1)
 
         # One new member must not replace three replicas without consent.
-        await cluster.insist("POST", "/v1/shards/shard-2/split", {"from": "shard-1", "families": ["f1"]})
+        await cluster.until_ok("POST", "/v1/shards/shard-2/split", {"from": "shard-1", "families": ["f1"]})
         cluster.make("shard-2", backup=await cluster.backup("shard-1")).start()
         await cluster["shard-2"].leader()
         await cluster.wait_pending("shard-2")

@@ -19,23 +19,23 @@ async def test_a_split_moves_families_with_their_leases_and_keys_and_can_be_abor
         first = await publish(shards, "shop.orders", 1, key="once")
         await publish(shards, "other", "stays")
         pulled = await shards.call(node, "POST", "/v1/topics/shop.orders/consumers/c/pull", {"leaseMs": 600_000})
-        await shards.insist("PUT", "/v1/topics/linked", {"deadLetterTopic": "shop.failed"})
+        await shards.until_ok("PUT", "/v1/topics/linked", {"deadLetterTopic": "shop.failed"})
         assert "'linked'" in (await shards.call(node, "POST", "/v1/shards/shard-1/split", split)).body["detail"]
         assert (await shards.call(node, "GET", "/v1/shards")).body["position"] == 0
-        await shards.insist("DELETE", "/v1/topics/linked")
+        await shards.until_ok("DELETE", "/v1/topics/linked")
 
-        begun = await shards.insist("POST", "/v1/shards/shard-1/split", split)
+        begun = await shards.until_ok("POST", "/v1/shards/shard-1/split", split)
         assert (begun.status, begun.body["split"]) == (201, split | {"fenced": True})
-        assert (await shards.insist("POST", "/v1/shards/shard-1/split", split)).status == 200
+        assert (await shards.until_ok("POST", "/v1/shards/shard-1/split", split)).status == 200
         assert (await publish(shards, "shop.orders", "refused")).body["code"] == "family_moving"
         outdated = await shards.backup(FIRST)
         (file := tmp_path / "split.backup").write_bytes(outdated)
         assert "It holds shard-0. It can also start the split into shard-1." in await check_backup(file)
-        await shards.insist("DELETE", "/v1/shards/shard-1")
+        await shards.until_ok("DELETE", "/v1/shards/shard-1")
         assert (await publish(shards, "shop.orders", 2)).status == 201
 
         # The backup of the aborted split lacks the second message.
-        await shards.insist("POST", "/v1/shards/shard-1/split", split)
+        await shards.until_ok("POST", "/v1/shards/shard-1/split", split)
         shards.make("shard-1", backup=outdated).start()
         assert (await shards["shard-1"].readiness(shards.node("shard-1"))).status == 503
         assert (await publish(shards, "other", "refused", through="shard-1")).body["code"] == "shard_unavailable"
@@ -48,12 +48,12 @@ async def test_a_split_moves_families_with_their_leases_and_keys_and_can_be_abor
         shards["shard-1"].close()
 
         await shards.split("shard-1", FIRST, "shop")
-        assert (await shards.insist("POST", "/v1/shards/shard-1/accept")).body["state"] == "active"
+        assert (await shards.until_ok("POST", "/v1/shards/shard-1/accept")).body["state"] == "active"
         assert (await shards.call(node, "DELETE", "/v1/shards/shard-1")).status == 412
         again = await publish(shards, "shop.orders", 1, key="once")
         assert (again.body["id"], again.headers["FalconQ-Shard"]) == (first.body["id"], "shard-1")
         ack = {"ack": [pulled.body["deliveries"][0]["lease"]["id"]]}
-        assert (await shards.insist("POST", "/v1/topics/shop.orders/consumers/c/ack", ack)).body["failed"] == []
+        assert (await shards.until_ok("POST", "/v1/topics/shop.orders/consumers/c/ack", ack)).body["failed"] == []
         assert (await publish(shards, "shop.orders", 3)).status == 201
         assert await stored(shards, "shop.orders") == [1, 2, 3]
         assert await stored(shards, "other", through="shard-1") == ["stays"]
@@ -62,36 +62,36 @@ async def test_a_split_moves_families_with_their_leases_and_keys_and_can_be_abor
 
 async def test_added_shards_change_nothing_until_they_are_opened(tmp_path: Path, http: Http) -> None:
     async with running_shards(tmp_path, http, 1, 1, is_open=False) as shards:
-        assert (await shards.insist("POST", "/v1/shards", {"name": "shard-1"})).status == 200
-        position = (await shards.insist("GET", "/v1/shards")).body["position"]
+        assert (await shards.until_ok("POST", "/v1/shards", {"name": "shard-1"})).status == 200
+        position = (await shards.until_ok("GET", "/v1/shards")).body["position"]
         for topic in ("a", "b", "c"):
             assert (await publish(shards, topic, 1, through="shard-1")).headers["FalconQ-Shard"] == FIRST
-        assert (await shards.insist("GET", "/v1/shards")).body["position"] == position
+        assert (await shards.until_ok("GET", "/v1/shards")).body["position"] == position
         # A dead-letter topic that is deleted and created again must stay beside its topic.
-        await shards.insist("PUT", "/v1/topics/a", {"deadLetterTopic": "failed"})
-        await shards.insist("DELETE", "/v1/topics/failed")
+        await shards.until_ok("PUT", "/v1/topics/a", {"deadLetterTopic": "failed"})
+        await shards.until_ok("DELETE", "/v1/topics/failed")
         assert (await shards.call(shards.node(), "PUT", "/v1/families/failed", {"shard": "shard-1"})).status == 409
-        await shards.insist("PATCH", "/v1/shards/shard-1", {"open": True})
+        await shards.until_ok("PATCH", "/v1/shards/shard-1", {"open": True})
         # The families from before the shard was opened count too.
         assert [(await publish(shards, topic, 1)).headers["FalconQ-Shard"] for topic in "xyz"] == ["shard-1"] * 3
-        assert (await shards.insist("PUT", "/v1/topics/failed", {})).headers["FalconQ-Shard"] == FIRST
-        await shards.insist("PATCH", "/v1/shards/shard-0", {"open": False})
-        await shards.insist("DELETE", "/v1/topics/b")
+        assert (await shards.until_ok("PUT", "/v1/topics/failed", {})).headers["FalconQ-Shard"] == FIRST
+        await shards.until_ok("PATCH", "/v1/shards/shard-0", {"open": False})
+        await shards.until_ok("DELETE", "/v1/topics/b")
         homes = [(await publish(shards, topic, 1)).headers["FalconQ-Shard"] for topic in ("a", "a.more", "b", "new")]
         assert homes == [FIRST, FIRST, FIRST, "shard-1"]
 
 
 async def test_restored_shards_serve_once_they_are_adopted_and_accepted(tmp_path: Path, http: Http) -> None:
     async with running_shards(tmp_path, http, 1, 1, is_open=False, admin_token=ADMIN) as shards:
-        token = (await shards.insist("POST", "/v1/tokens", {"name": "old", "roles": ["admin"]})).body["token"]
+        token = (await shards.until_ok("POST", "/v1/tokens", {"name": "old", "roles": ["admin"]})).body["token"]
         for topic in ("stays", "leaves"):
             await publish(shards, topic, 1)
-        await shards.insist("POST", "/v1/tokens", {"name": "other", "roles": ["admin"]})
+        await shards.until_ok("POST", "/v1/tokens", {"name": "other", "roles": ["admin"]})
         early = await shards.backup(FIRST)
         await shards.place(later="shard-1")
         await shards.place(later="shard-1")
         await publish(shards, "later", 1)
-        await shards.insist("DELETE", "/v1/tokens/old")
+        await shards.until_ok("DELETE", "/v1/tokens/old")
         await shards.split("shard-2", FIRST, "leaves")
         await publish(shards, "leaves", 2)
         of_one = await shards.backup("shard-1")
@@ -122,7 +122,7 @@ async def test_restored_shards_serve_once_they_are_adopted_and_accepted(tmp_path
         assert (await publish(shards, "later", "refused")).status == 503
 
         shards.make("shard-1", backup=of_one).start()
-        await shards.insist("POST", "/v1/shards/shard-1/accept")
+        await shards.until_ok("POST", "/v1/shards/shard-1/accept")
         assert await stored(shards, "later", through="shard-2") == [1]
         await wait_topics(shards, shard0=1, shard1=1, shard2=1)
 

@@ -101,7 +101,7 @@ async def test_shards_of_0_3_0_upgrade_one_node_at_a_time_while_a_family_moves(t
             ).nodes.values():
                 node.start(**old.environment)
         for name in ("shard-1", "shard-2"):
-            await cluster.insist("POST", "/v1/shards", {"name": name})
+            await cluster.until_ok("POST", "/v1/shards", {"name": name})
         await cluster.wait_members()
 
         async def upgrade(shard, name="n1"):

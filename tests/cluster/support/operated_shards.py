@@ -42,7 +42,7 @@ class Sharded(Shards):
             self.make(f"shard-{number}", count=count).start()
         await self[FIRST].wait_ready()
         for name in list(self.clusters)[1:]:
-            await self.insist("POST", "/v1/shards", {"name": name})
+            await self.until_ok("POST", "/v1/shards", {"name": name})
             await self[name].wait_ready()
         if len(counts) > 1:
             await self.wait_members()

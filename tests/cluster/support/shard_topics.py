@@ -14,13 +14,15 @@ async def publish(shards: Shards, topic: str, message: object, *, through: str =
 
 
 async def stored(shards: Shards, topic: str, *, through: str = FIRST) -> list[object]:
-    page = await shards.insist("GET", f"/topic/{topic}/peek?offset=0&batch=100&consistency=linearizable", shard=through)
+    page = await shards.until_ok(
+        "GET", f"/topic/{topic}/peek?offset=0&batch=100&consistency=linearizable", shard=through
+    )
     return [each["message"] for each in page.body["messages"]]
 
 
 async def wait_topics(shards: Shards, **counts: int) -> None:
     async def probe() -> bool:
-        listed = (await shards.insist("GET", "/v1/shards")).body["shards"]
+        listed = (await shards.until_ok("GET", "/v1/shards")).body["shards"]
         return {each["name"].replace("-", ""): (each["status"] or {}).get("topics") for each in listed} == counts
 
     await until(f"the shards have {counts} topics", probe, timeout=30)

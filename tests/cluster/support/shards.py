@@ -85,7 +85,7 @@ class Shards:
 
     async def add(self, name: str, *, is_open: bool = True) -> None:
         """Adds a group that was started, and waits until the directory has all its members."""
-        await self.insist("POST", "/v1/shards", {"name": name, "open": is_open})
+        await self.until_ok("POST", "/v1/shards", {"name": name, "open": is_open})
         await self[name].wait_ready()
         await self.wait_members()
 
@@ -102,7 +102,7 @@ class Shards:
         arguments.setdefault("headers", self._headers())
         return await self._http.call(method, node.url + path, json=body, **arguments)
 
-    async def insist(self, method: str, path: str, body: object = None, *, shard: str = FIRST) -> Answer:
+    async def until_ok(self, method: str, path: str, body: object = None, *, shard: str = FIRST) -> Answer:
         """Retries a request while a shard is starting or electing, and returns its successful response."""
 
         async def probe() -> Answer | None:
@@ -121,7 +121,7 @@ class Shards:
     async def place(self, **homes: str) -> None:
         """Places each family in its shard."""
         for family, shard in homes.items():
-            await self.insist("PUT", f"/v1/families/{family}", {"shard": shard})
+            await self.until_ok("PUT", f"/v1/families/{family}", {"shard": shard})
 
     async def backup(self, shard: str, *, through: Node | None = None) -> bytes:
         url = f"{(through or self.node()).url}/v1/cluster/backup?shard={shard}&consistency=linearizable"
@@ -131,12 +131,12 @@ class Shards:
 
     async def split(self, name: str, source: str, *families: str, count: int = 1, file: Path | None = None) -> None:
         """Runs all steps of a split, and leaves its backup in `file`."""
-        await self.insist("POST", f"/v1/shards/{name}/split", {"from": source, "families": families})
+        await self.until_ok("POST", f"/v1/shards/{name}/split", {"from": source, "families": families})
         backup = await self.backup(source)
         if file is not None:
             await asyncio.to_thread(file.write_bytes, backup)
         self.make(name, count=count, backup=backup).start()
-        await self.insist("POST", f"/v1/shards/{name}/accept")
+        await self.until_ok("POST", f"/v1/shards/{name}/accept")
         await self[name].wait_ready()
 
     def _headers(self) -> dict[str, str]:

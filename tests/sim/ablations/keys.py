@@ -11,7 +11,7 @@ from falconq_cluster.machine.delivery.queue import Queue
 from falconq_cluster.machine.operations import edit
 from falconq_cluster.machine.operations.leases import pull_and_settle
 from falconq_cluster.machine.state.leases_in_flight import InFlight
-from falconq_cluster.machine.state.ordering_keys import OrderingKeys
+from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
 from tests.sim.ablations.patches import Patches
 
 

@@ -29,7 +29,7 @@ class _HeldLink:
         """A task takes its cancelled future as proof that the link is still its own."""
         link, seems_own = self._link, self._future is None or self._future.cancelled()
         if seems_own and self._is_call:
-            link.hurry()
+            link.cut_short()
         elif seems_own or link.is_streaming:
             self._pool._busy.pop(link, None)  # The callback and the deadline go with the link.
             self._pool._streams.discard(link)

@@ -33,13 +33,20 @@ from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Done
-from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerSettings, Ordering, Rate, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
 from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
 from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.stored_settings import BY_KEY, UNFAIR, Quotas, Retention, Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    BY_KEY,
+    RETENTION_DEFAULT_MS,
+    UNFAIR,
+    Quotas,
+    Retention,
+    Retry,
+    TopicSettings,
+)
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader, StoreClosedError
 from tests.sim.clients.publishers import Clients
@@ -205,11 +212,11 @@ class SharedTopics(Workload):
                 )
         return self._nodes[running]
 
-    def _insist(self, request: BrokerCall, then: Callable[[], None]) -> None:
+    def _until_ok(self, request: BrokerCall, then: Callable[[], None]) -> None:
         """Retries the request through any node until it succeeds."""
 
         def answered(result: object) -> None:
-            self._soon(partial(self._insist, request, then) if isinstance(result, FalconQError) else then, 20)
+            self._soon(partial(self._until_ok, request, then) if isinstance(result, FalconQError) else then, 20)
 
         self._request(self._any_host(), request, answered)
 
@@ -235,7 +242,7 @@ class SharedTopics(Workload):
         )
         names = [*random.sample(CONSUMERS, random.randint(2, 3)), READER]
         random.shuffle(names)
-        self._insist(_set_topic(topic, is_change=False, given=given), partial(self._create_consumers, topic, names))
+        self._until_ok(_set_topic(topic, is_change=False, given=given), partial(self._create_consumers, topic, names))
 
     def _create_consumers(self, topic: _Topic, names: list[str]) -> None:
         if not names:
@@ -252,7 +259,7 @@ class SharedTopics(Workload):
             topic.consumers.append(names[0])
             self._create_consumers(topic, names[1:])
 
-        self._insist(_set_consumer(topic, names[0], given), created)
+        self._until_ok(_set_consumer(topic, names[0], given), created)
 
     def _add_partition(self, host: Host, topic: _Topic) -> None:
         topic.partitions = min(topic.partitions + 1, PARTITIONS_MAX)

@@ -160,7 +160,7 @@ class EveryRequest:
         await groups.form(members, members)
         self.nodes = [groups.serving[group.leader().name] for group in groups.groups.values()]
         for family in ("orders", "orders_idle", "orders_large", "orders_jobs", "orders_dead", "invoices"):
-            await groups.insist("PUT", f"/v1/families/{family}", {"shard": HOME})
+            await groups.until_ok("PUT", f"/v1/families/{family}", {"shard": HOME})
         quotas = {"inFlight": 1000, "rememberedKeys": 1000}
         made = await self._must("POST", "/v1/tokens", {"name": "tester", "roles": ["admin"], "quotas": quotas})
         self._token, self._keys = (

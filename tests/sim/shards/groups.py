@@ -289,7 +289,7 @@ class Groups:
             raise Violation(f"{host.name} had an internal error in {method} {path}")
         return reply
 
-    async def insist(self, method: str, path: str, body: object = None, *, shard: str = FIRST_SHARD) -> Reply:
+    async def until_ok(self, method: str, path: str, body: object = None, *, shard: str = FIRST_SHARD) -> Reply:
         """Retries a request through the shard's members until it succeeds."""
         for attempt in range(60):
             hosts = list(self[shard].hosts.values())
@@ -305,7 +305,7 @@ class Groups:
             self.start(f"shard-{number}", size)
         await until(lambda: all(group.state().cluster.version >= SHARDS_VERSION for group in self.groups.values()))
         for name in list(self.groups)[1:]:
-            await self.insist("POST", "/v1/shards", {"name": name, "open": is_open})
+            await self.until_ok("POST", "/v1/shards", {"name": name, "open": is_open})
         await asyncio.sleep(1.5)  # Every member reports its address.
 
 

@@ -39,10 +39,12 @@ class Ledger:
 
     async def check(self) -> None:
         """Raises: Violation unless each message is stored as often as its reply allows."""
-        existing = (await self._groups.insist("GET", "/topics?consistency=linearizable")).body["topics"]
+        existing = (await self._groups.until_ok("GET", "/topics?consistency=linearizable")).body["topics"]
         stored: Counter[tuple[str, int]] = Counter()
         for topic in sorted({topic for topic, _ in self.replies} & set(existing)):
-            page = await self._groups.insist("GET", f"/topic/{topic}/peek?offset=0&batch=1000&consistency=linearizable")
+            page = await self._groups.until_ok(
+                "GET", f"/topic/{topic}/peek?offset=0&batch=1000&consistency=linearizable"
+            )
             stored.update((topic, each["message"]) for each in page.body["messages"])
         for key, reply in self.replies.items():
             if reply.is_done and not stored[key]:

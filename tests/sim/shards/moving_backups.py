@@ -71,9 +71,11 @@ class MovingBackups(Restores):
         return BackupSet(confirmed, files)
 
     async def check_found(self, confirmed: Messages, reported: set[str]) -> None:
-        existing = (await self.groups.insist("GET", "/topics?consistency=linearizable")).body["topics"]
+        existing = (await self.groups.until_ok("GET", "/topics?consistency=linearizable")).body["topics"]
         for family in sorted(set(existing)):
-            page = await self.groups.insist("GET", f"/topic/{family}/peek?offset=0&batch=1000&consistency=linearizable")
+            page = await self.groups.until_ok(
+                "GET", f"/topic/{family}/peek?offset=0&batch=1000&consistency=linearizable"
+            )
             confirmed = confirmed - {(family, each["message"]) for each in page.body["messages"]}
         if missing := sorted(each for each in confirmed if each[0] not in reported):
             raise Violation(f"the messages {missing} are missing without a report")

@@ -85,15 +85,15 @@ class Restores:
         self.held[groups[FIRST_SHARD]] = set()
         await self.work("early")
         self.start("shard-1")
-        await groups.insist("POST", "/v1/shards", {"name": "shard-1"})
-        await groups.insist("PUT", "/v1/families/placed", {"shard": "shard-1"})
+        await groups.until_ok("POST", "/v1/shards", {"name": "shard-1"})
+        await groups.until_ok("PUT", "/v1/families/placed", {"shard": "shard-1"})
         source = self.random.choice((FIRST_SHARD, "shard-1"))
-        await groups.insist("PUT", "/v1/families/split", {"shard": source})
+        await groups.until_ok("PUT", "/v1/families/split", {"shard": source})
         await self.work("early", "placed", "split")
-        await groups.insist("POST", "/v1/shards/shard-2/split", {"from": source, "families": ["split"]})
+        await groups.until_ok("POST", "/v1/shards/shard-2/split", {"from": source, "families": ["split"]})
         self.start("shard-2", self.back_up(groups[source]))
-        await groups.insist("POST", "/v1/shards/shard-2/accept")
-        await groups.insist("PUT", "/v1/families/late", {"shard": self.random.choice(("shard-1", "shard-2"))})
+        await groups.until_ok("POST", "/v1/shards/shard-2/accept")
+        await groups.until_ok("PUT", "/v1/families/late", {"shard": self.random.choice(("shard-1", "shard-2"))})
         await self.work(*FAMILIES)
         await self.work(*FAMILIES)
 
@@ -174,7 +174,7 @@ class Restores:
     async def take_next_step(self) -> bool:
         """Returns whether every running group serves, and every shard has one."""
         groups = self.groups
-        found = (await groups.insist("GET", "/v1/shards")).body
+        found = (await groups.until_ok("GET", "/v1/shards")).body
         if found["unavailable"]:
             reply = await self.command("POST", "/v1/shards:adopt", {})
             if silent := re.match(r"(.*) did not respond.*'without'", reply.body.get("detail", "")):
@@ -223,7 +223,9 @@ class Restores:
             for group in groups:
                 if not (reply := await self.publish(group, family)).is_done:
                     raise Violation(f"no command leads out: {group.name} refuses {family} with {reply}")
-            page = await self.groups.insist("GET", f"/topic/{family}/peek?offset=0&batch=1000&consistency=linearizable")
+            page = await self.groups.until_ok(
+                "GET", f"/topic/{family}/peek?offset=0&batch=1000&consistency=linearizable"
+            )
             stored = {(family, each["message"]) for each in page.body["messages"]}
             held = {each for group in groups for each in self.held[group] if each[0] == family}
             if held - stored and family not in self.consented:

@@ -54,7 +54,7 @@ async def a_write_races_the_fence_of_a_split(groups: Groups) -> None:
     await asyncio.sleep(0.02)
     first.rejoin(behind)
     await late
-    await groups.insist("POST", "/v1/shards/shard-1/accept", {"force": True})  # It has fewer members.
+    await groups.until_ok("POST", "/v1/shards/shard-1/accept", {"force": True})  # It has fewer members.
     await ledger.check()
 
 
@@ -65,9 +65,9 @@ async def a_split_is_offered_an_early_backup(groups: Groups) -> None:
     await ledger.publish(host, "shop")
     groups.start("shard-2", 1, backup_of=host)
     await ledger.publish(host, "shop")
-    await groups.insist("POST", "/v1/shards/shard-2/split", SPLIT)
+    await groups.until_ok("POST", "/v1/shards/shard-2/split", SPLIT)
     if not (await groups.request(host, "POST", "/v1/shards/shard-2/accept")).is_done:
-        await groups.insist("DELETE", "/v1/shards/shard-2")
+        await groups.until_ok("DELETE", "/v1/shards/shard-2")
     await ledger.check()
 
 
@@ -80,11 +80,11 @@ async def a_deposed_leader_has_an_old_copy(groups: Groups) -> None:
     other = groups["shard-1"]
     deposed = other.leader()
     other.isolate(deposed)
-    creating = begin(groups.insist("POST", "/v1/tokens", {"name": "brief", "roles": ["admin"]}))
+    creating = begin(groups.until_ok("POST", "/v1/tokens", {"name": "brief", "roles": ["admin"]}))
     await asyncio.sleep(0.1)
     other.pause(deposed, 2 * US_PER_S)
     await until(lambda: "brief" in other.state().tokens)
-    revoking = begin(groups.insist("DELETE", "/v1/tokens/brief"))
+    revoking = begin(groups.until_ok("DELETE", "/v1/tokens/brief"))
     await until(lambda: "brief" not in other.state().tokens)
     other.rejoin(deposed)
     await asyncio.gather(creating, revoking, asyncio.sleep(3))
@@ -96,7 +96,7 @@ async def a_deposed_leader_has_an_old_copy(groups: Groups) -> None:
 async def a_follower_of_shard_0_has_not_seen_a_placement(groups: Groups) -> None:
     ledger = Ledger(groups)
     await groups.form(3, 1, is_open=True)
-    await groups.insist("PATCH", "/v1/shards/shard-0", {"open": False})
+    await groups.until_ok("PATCH", "/v1/shards/shard-0", {"open": False})
     await asyncio.sleep(0.1)
     first = groups["shard-0"]
     leader, behind = first.leader(), first.follower()
@@ -129,7 +129,7 @@ async def the_hop_is_cut_anywhere(groups: Groups) -> None:
     """This covers the handshake, the request and the response, on new connections and on pooled ones."""
     ledger = Ledger(groups)
     await groups.form(1, 1)
-    await groups.insist("PUT", "/v1/families/shop", {"shard": "shard-1"})
+    await groups.until_ok("PUT", "/v1/families/shop", {"shard": "shard-1"})
     asked, home = groups["shard-0"].leader(), groups["shard-1"].leader()
     left: int | None = None
 
@@ -160,7 +160,7 @@ async def a_pull_takes_from_three_shards(groups: Groups, *, loses_response: bool
     await groups.form(1, 1, 1)
     asked = groups["shard-0"].leader()
     for topic, shard in (("a", "shard-1"), ("b", "shard-2"), ("c", "shard-0")):
-        await groups.insist("PUT", f"/v1/families/{topic}", {"shard": shard})
+        await groups.until_ok("PUT", f"/v1/families/{topic}", {"shard": shard})
         for _ in range(2):
             await ledger.publish(asked, topic)
     if loses_response:
@@ -181,7 +181,7 @@ async def a_pull_does_not_learn_what_a_topic_has_leased(groups: Groups, topics: 
     await groups.form(1, 1)
     asked = groups["shard-0"].leader()
     for family, shard in (("a", "shard-1"), ("b", "shard-0")):
-        await groups.insist("PUT", f"/v1/families/{family}", {"shard": shard})
+        await groups.until_ok("PUT", f"/v1/families/{family}", {"shard": shard})
     for topic in topics * 2:
         await ledger.publish(asked, topic)
     pulled = TopicsPull._pulled
@@ -201,7 +201,7 @@ async def a_shard_hangs_under_many_requests(groups: Groups) -> None:
     await groups.form(1, 1, 1)
     asked = groups["shard-0"].leader()
     for topic, shard in (("hung", "shard-1"), ("well", "shard-2")):
-        await groups.insist("PUT", f"/v1/families/{topic}", {"shard": shard})
+        await groups.until_ok("PUT", f"/v1/families/{topic}", {"shard": shard})
         await ledger.publish(asked, topic)
     groups["shard-1"].pause(groups["shard-1"].leader(), 20 * US_PER_S)
     flood = asyncio.gather(*(ledger.publish(asked, "hung") for _ in range(60)))
@@ -238,7 +238,7 @@ async def a_leader_dies_during_a_move(groups: Groups, step: str, victim: str) ->
         }[step]
         sent: list[asyncio.Task] = []
         publishing = begin(publish())
-        asking = begin(groups.insist("POST", f"/v1/shards/{target.name}/moves", {"families": ["shop"]}))
+        asking = begin(groups.until_ok("POST", f"/v1/shards/{target.name}/moves", {"families": ["shop"]}))
         await until(lambda target=target, reached=reached: reached(target.state()), step_s=0.0002)
         dying = source if victim == "source" else target
         dying.crash(dying.leader(), is_power_loss=True)
@@ -257,7 +257,7 @@ async def time_a_move(groups: Groups) -> tuple[float, float]:
     first = groups["shard-0"]
     await ledger.publish(first.leader(), "shop")
     began_s = loop.time()
-    asking = begin(groups.insist("POST", "/v1/shards/shard-1/moves", {"families": ["shop"]}))
+    asking = begin(groups.until_ok("POST", "/v1/shards/shard-1/moves", {"families": ["shop"]}))
     await until(lambda: first.state().directory.moving, step_s=0.0002)
     fenced_s = loop.time()
     await until(lambda: not first.state().directory.moving, step_s=0.0002)
@@ -273,15 +273,15 @@ async def pulls_name_a_shard_that_hangs(groups: Groups) -> None:
     ledger = Ledger(groups)
     await groups.form(1, 1)
     asked, loop = groups["shard-0"].leader(), asyncio.get_running_loop()
-    await groups.insist("PUT", "/v1/families/hung", {"shard": "shard-1"})
+    await groups.until_ok("PUT", "/v1/families/hung", {"shard": "shard-1"})
     for topic in ("hung", "well", "well", "well"):
         await ledger.publish(asked, topic)
     groups["shard-1"].pause(groups["shard-1"].leader(), 60 * US_PER_S)
-    await groups.insist("POST", "/v1/pull", {"topics": ["hung", "well"], "consumer": "w"})
+    await groups.until_ok("POST", "/v1/pull", {"topics": ["hung", "well"], "consumer": "w"})
     await asyncio.sleep(3)
     began = loop.time()
     for topics in (["hung", "well"], ["hung*", "well*"]):
-        await groups.insist("POST", "/v1/pull", {"topics": topics, "consumer": "w"})
+        await groups.until_ok("POST", "/v1/pull", {"topics": topics, "consumer": "w"})
     if loop.time() - began > 0.2:
         raise Violation("a hung shard delays the pulls of the others")
 
@@ -290,7 +290,7 @@ async def a_shard_restarts_while_shard_0_is_dead(groups: Groups) -> None:
     """Its steady traffic adds no entry to shard 0 either."""
     ledger = Ledger(groups)
     await groups.form(1, 1)
-    await groups.insist("PUT", "/v1/families/shop", {"shard": "shard-1"})
+    await groups.until_ok("PUT", "/v1/families/shop", {"shard": "shard-1"})
     first, host = groups["shard-0"].leader(), groups["shard-1"].leader()
     before = node_of(first).applied_index
     for number in range(50):  # The store is flushed meanwhile, so the restart replays no copy.
@@ -311,11 +311,11 @@ async def a_dead_target_returns_after_another_command(groups: Groups) -> None:
     await groups.form(1, 1, 1)
     first, dead = groups["shard-0"], groups["shard-1"]
     await ledger.publish(first.leader(), "shop")
-    asking = begin(groups.insist("POST", "/v1/shards/shard-1/moves", {"families": ["shop"]}))
+    asking = begin(groups.until_ok("POST", "/v1/shards/shard-1/moves", {"families": ["shop"]}))
     await until(lambda: dead.state().staged, step_s=0.0002)
     groups.halt(dead)
     await asking
-    await groups.insist("POST", "/v1/shards/shard-2/moves", {"families": ["shop"]})
+    await groups.until_ok("POST", "/v1/shards/shard-2/moves", {"families": ["shop"]})
     await until(lambda: "shop" not in first.state().topics)
     groups.revive(dead)
     await asyncio.sleep(10)
@@ -327,28 +327,28 @@ async def a_source_returns_after_its_target_was_restored(groups: Groups, *, is_w
     """The source went down before it had deleted its copy, which is now the last one."""
     ledger = Ledger(groups)
     await groups.form(1, 1, 1)
-    await groups.insist("PUT", "/v1/families/shop", {"shard": "shard-1"})
+    await groups.until_ok("PUT", "/v1/families/shop", {"shard": "shard-1"})
     first, source = groups["shard-0"], groups["shard-1"]
     await ledger.publish(first.leader(), "shop")
     (backup := Backups(groups["shard-2"])).take(groups["shard-2"].leader())
-    asking = begin(groups.insist("POST", "/v1/shards/shard-2/moves", {"families": ["shop"]}))
+    asking = begin(groups.until_ok("POST", "/v1/shards/shard-2/moves", {"families": ["shop"]}))
     await until(lambda: first.state().directory.homes["shop"].move_id, step_s=0.0002)
     groups.halt(source)
     await asking
     groups.start("shard-2", 1, backup=backup)
-    await groups.insist("POST", "/v1/shards/shard-2/accept", {"force": True})
+    await groups.until_ok("POST", "/v1/shards/shard-2/accept", {"force": True})
     if is_written:
-        await groups.insist("PUT", "/v1/topics/shop", {})
-        await groups.insist("PUT", "/v1/topics/shop/schedules/yearly", {"cron": "0 3 1 1 *", "message": 1})
+        await groups.until_ok("PUT", "/v1/topics/shop", {})
+        await groups.until_ok("PUT", "/v1/topics/shop/schedules/yearly", {"cron": "0 3 1 1 *", "message": 1})
     groups.revive(source)
     await asyncio.sleep(15)
     if is_written:
-        (move,) = (await groups.insist("GET", "/v1/shards/shard-2/moves")).body["failed"]
+        (move,) = (await groups.until_ok("GET", "/v1/shards/shard-2/moves")).body["failed"]
         assert "shard-1 keeps the earlier 1 message" in move["error"]
         abort = await groups.request(first.leader(), "POST", "/v1/shards/shard-2/moves:abort", {"families": ["shop"]})
         assert abort.body["details"]["losses"]
-        await groups.insist("GET", "/v1/topics/shop/schedules/yearly")
-        await groups.insist("DELETE", "/v1/topics/shop")
+        await groups.until_ok("GET", "/v1/topics/shop/schedules/yearly")
+        await groups.until_ok("DELETE", "/v1/topics/shop")
         await asyncio.sleep(10)
     await ledger.check()
     assert not first.state().directory.moves

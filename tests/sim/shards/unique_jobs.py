@@ -54,7 +54,7 @@ class UniqueJobs:
 
     async def play(self, is_over: Callable[[], bool]) -> None:
         """Works until the run is over, and then until all jobs have run. Raises: Violation."""
-        await self._insist("PUT", TOPIC, {"retry": {"minMs": 0, "maxMs": 0}, "maxDeliveries": 1000})
+        await self._until_ok("PUT", TOPIC, {"retry": {"minMs": 0, "maxMs": 0}, "maxDeliveries": 1000})
         await asyncio.gather(self._work(is_over), *(self._write(key, is_over) for key in OPTIONS))
         for _ in range(DRAIN_PULLS_MAX):
             if self._jobs.keys() <= self._runs.keys():
@@ -66,7 +66,7 @@ class UniqueJobs:
             if not runs or any(content != last for content in runs):
                 raise Violation(f"the unique job {job_id} has run with {runs}, but its last content is {last}")
 
-    async def _insist(self, method: str, path: str, body: object, lines: str = "") -> Reply:
+    async def _until_ok(self, method: str, path: str, body: object, lines: str = "") -> Reply:
         while not (reply := await self._groups.request(self._host(), method, path, body, lines)).is_done:  # noqa: ASYNC110
             await asyncio.sleep(RETRY_PAUSE_S)
         return reply
@@ -76,7 +76,7 @@ class UniqueJobs:
         while not is_over():
             content, began_us = [key, len(sent)], self._groups.world.now_us
             body = {"message": content, "uniqueKey": key, "delayMs": random.choice((0, 0, 1000)), **OPTIONS[key]}
-            send = partial(self._insist, "POST", f"{TOPIC}/messages", body, f"Idempotency-Key: {key}-{len(sent)}\r\n")
+            send = partial(self._until_ok, "POST", f"{TOPIC}/messages", body, f"Idempotency-Key: {key}-{len(sent)}\r\n")
             sent.append((send, told := _told(await send())))
             self._note(*told, _Job(content, began_us))
             self._check_replicas()

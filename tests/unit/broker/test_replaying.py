@@ -12,8 +12,8 @@ from falconq_cluster.broker.delivery.results import peeked, replayed
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, Retention, TopicConfig, TopicSettings
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import START_MS, Node, append
+from tests.unit.machine.scans import trim_now
 
 MIB = 1 << 20
 

@@ -37,9 +37,9 @@ from falconq_cluster.machine.stored_settings import (
     TopicSettings,
 )
 from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.edits import cancelling, changing, explain, locate
 from tests.unit.machine.helpers import Node, pull
+from tests.unit.machine.scans import is_due, trim_now
 
 LIMITS = MachineLimits(attempts_per_consumer_max=3, attempt_ms=1000, trim_keys_max=6, trim_batches_max=2)
 PARTITIONS, LEVELS = 2, 3

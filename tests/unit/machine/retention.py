@@ -8,8 +8,8 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.helpers import Node
+from tests.unit.machine.scans import is_due, trim_now
 
 
 def topic(

@@ -15,11 +15,11 @@ from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import LATEST, Retention
 from falconq_cluster.machine.versions import KEPT_CONSUMERS_VERSION, LATEST_VERSION
-from falconq_cluster.machine.views.retention_scan import remove_settled_now
 from tests.unit.machine.delays import expiring
 from tests.unit.machine.helpers import AT_ONCE, node_of_version
 from tests.unit.machine.keyed import Worker, lease, put, set_topic
 from tests.unit.machine.retention import kept, trim
+from tests.unit.machine.scans import remove_settled_now
 
 DAY_MS = 86_400_000
 

@@ -26,8 +26,8 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.cleanup import ATTEMPTS_LATE_MS, is_due
 from falconq_cluster.machine.stored_settings import Retention, TopicConfig
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import Node, append, node_at_once, pull
+from tests.unit.machine.scans import trim_now
 
 
 def filled(count: int, limits: MachineLimits | None = None) -> Node:

@@ -11,9 +11,9 @@ from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.dead_topics import LEVELS, dead_lettered, lease, node_with, put, settle, stored
 from tests.unit.machine.helpers import Node, append
+from tests.unit.machine.scans import trim_now
 
 TWO_WEEKS_MS = 1_209_600_000
 

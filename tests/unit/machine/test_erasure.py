@@ -11,8 +11,8 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.helpers import Node, node_of_version, problems_of
+from tests.unit.machine.scans import is_due, trim_now
 
 SEEKS_MAX = MachineLimits().trim_seeks_max
 RECORD = pack_record(b"0")

@@ -12,12 +12,12 @@ from falconq_cluster.machine.state import expiries
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention
 from falconq_cluster.machine.versions import EXPIRED_GAPS_VERSION
 from falconq_cluster.machine.views import settled_scan
-from falconq_cluster.machine.views.retention_scan import remove_settled_now
 from tests.unit.machine.delays import expiring
 from tests.unit.machine.edits import cancel
 from tests.unit.machine.helpers import node_of_version, problems_of
 from tests.unit.machine.keyed import Worker, catch_up, keyed_node, put, set_topic
 from tests.unit.machine.retention import kept, refused, trim
+from tests.unit.machine.scans import remove_settled_now
 
 NINE = [f"x{number}" for number in range(9)]
 

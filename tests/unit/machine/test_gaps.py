@@ -26,12 +26,12 @@ from falconq_cluster.machine.operations.cleanup import check_cost, is_due
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Retention, TopicSettings
 from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, OVERFLOW_VERSION, SETTLED_GAPS_VERSION
 from falconq_cluster.machine.views import reading
-from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.costs import bounded
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import append, node_of_version, problems_of, pull
 from tests.unit.machine.mixed.run import StragglerRun
+from tests.unit.machine.scans import remove_settled_now, trim_now
 
 NONCE = bytes(16)
 

@@ -24,7 +24,6 @@ from falconq_cluster.machine.format.rows import RUN
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations import append
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Retention, Scheduler
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import Node, problems_of, pull
 from tests.unit.machine.keyed import (
     LEASE_MS,
@@ -37,6 +36,7 @@ from tests.unit.machine.keyed import (
     set_consumer,
     set_topic,
 )
+from tests.unit.machine.scans import trim_now
 from tests.unsettled import all_unsettled
 
 TIGHT = MachineLimits(index_reads_max=20, index_rows_max=2, key_steps_max=3, retry_moves_max=2)

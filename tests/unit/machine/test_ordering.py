@@ -29,10 +29,10 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.state.ordering_keys import OrderingKeys
+from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Retention, Scheduler, TopicConfig, TopicSettings
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import AT_ONCE, Node
+from tests.unit.machine.scans import trim_now
 
 Position = tuple[int, int]
 NONCE = bytes(16)

@@ -41,11 +41,12 @@ from falconq_cluster.machine.format.rows import OutcomeTotals
 from falconq_cluster.machine.operations.forgetting import BEHIND_MS
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, Quotas, Retention, Retry, TopicConfig
 from falconq_cluster.machine.versions import JOB_FACTS_VERSION, LATEST_VERSION
-from falconq_cluster.machine.views.retention_scan import RetentionScanner, remove_settled_now, retention_command
+from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import node_of_version, problems_of
 from tests.unit.machine.leasing import lease_pull, places
+from tests.unit.machine.scans import remove_settled_now
 
 pytestmark = pytest.mark.rule("P25")
 HOUR_MS = 3_600_000

@@ -15,7 +15,6 @@ from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import TopicConfig
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.dead_topics import (
     LEVELS,
     NONCE,
@@ -30,6 +29,7 @@ from tests.unit.machine.dead_topics import (
 )
 from tests.unit.machine.edits import cancel
 from tests.unit.machine.helpers import append
+from tests.unit.machine.scans import is_due, trim_now
 
 
 def test_a_redrive_gives_all_back_with_level_key_and_headers_and_once() -> None:

@@ -34,9 +34,9 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
 from falconq_cluster.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.edits import cancelling, changing
 from tests.unit.machine.helpers import Node, append, pull
+from tests.unit.machine.scans import trim_now
 
 LIMITS = MachineLimits(release_keys_max=8, trim_keys_max=10, trim_batches_max=5, move_count_max=3)
 

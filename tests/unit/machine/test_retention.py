@@ -13,9 +13,9 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.helpers import Node, append
 from tests.unit.machine.retention import kept, lease, refused, stored, topic, trim
+from tests.unit.machine.scans import is_due, trim_now
 
 MIB = 1 << 20
 

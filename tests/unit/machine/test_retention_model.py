@@ -15,9 +15,9 @@ from falconq_cluster.machine.commands.topics import Purge, Purged, SetTopic
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, REJECT, Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.helpers import Node, append
 from tests.unit.machine.list_model import LEVELS, LIMITS, PARTITIONS, MachineAndModel, Message, Model
+from tests.unit.machine.scans import is_due, trim_now
 
 SMALL = MachineLimits(
     attempts_per_consumer_max=LIMITS.attempts_per_consumer_max,

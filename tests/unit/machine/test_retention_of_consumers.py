@@ -7,9 +7,9 @@ import pytest
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Seek, SetConsumer, Start, StartKind
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import START_MS, Node
 from tests.unit.machine.retention import kept, lease, stored, topic, trim
+from tests.unit.machine.scans import trim_now
 
 
 def trimmed_node() -> Node:

@@ -20,8 +20,9 @@ from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, SetTo
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.levels import Cursor
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import RetentionScanner, is_due, trim_now
+from falconq_cluster.machine.views.retention_scan import RetentionScanner
 from tests.unit.machine.helpers import Node, append, pull
+from tests.unit.machine.scans import is_due, trim_now
 
 PARTITIONS, LEVELS = 2, 2
 LIMITS = MachineLimits(attempt_ms=1_000, trim_keys_max=12, trim_batches_max=3)

@@ -1,4 +1,4 @@
-"""The order in memory decides nothing, and hashes that release 0.2.0 may have split come together again."""
+"""The hash does not depend on the order in memory. Hashes that diverged under 0.2.0 agree again after the upgrade."""
 
 from __future__ import annotations
 

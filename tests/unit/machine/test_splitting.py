@@ -6,9 +6,9 @@ from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetCons
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.state.levels import Cursor
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
-from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.edits import cancel
 from tests.unit.machine.helpers import Node
+from tests.unit.machine.scans import is_due, trim_now
 
 
 def cursor(node: Node) -> Cursor:

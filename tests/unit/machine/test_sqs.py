@@ -38,11 +38,11 @@ from falconq_cluster.machine.operations.leases import pull_and_settle as lease
 from falconq_cluster.machine.operations.sqs import receipts
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, TopicSettings
-from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.sim.clients.sqs import TARGETS, Workload
 from tests.sim.models.sqs import SqsModel
 from tests.sim.world.time import Violation
 from tests.unit.machine.helpers import Node, append, node_of_version, problems_of
+from tests.unit.machine.scans import trim_now
 
 KEYS_MAX = 1000
 

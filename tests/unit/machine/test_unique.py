@@ -11,8 +11,8 @@ from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.retention import SLACK_COUNT
 from falconq_cluster.machine.stored_settings import REJECT, Retention, TopicConfig
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from tests.unit.machine.helpers import node_of_version, problems_of
+from tests.unit.machine.scans import remove_settled_now, trim_now
 
 pytestmark = pytest.mark.rule("P28")
 

@@ -88,6 +88,10 @@ class Bench:
 
     # Life.
 
+    @property
+    def voted_for(self) -> str | None:
+        return self.library._SyncObj__votedForNodeId
+
     def form_store(self, store: MemoryStore) -> Machine:
         """Apply what forms the cluster."""
         machine = Machine.load(store)

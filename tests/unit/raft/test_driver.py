@@ -345,7 +345,7 @@ def test_a_single_node_whose_disk_stalled_leads_again_once_the_disk_is_fast(make
     bench.advance(2000)
     assert bench.node.raft.is_leader
     bench.restart(is_power_loss=True)
-    assert bench.library.voted_for == "n1"
+    assert bench.voted_for == "n1"
 
 
 def test_a_node_whose_disk_stalled_is_not_handed_leadership(bench: Bench):

@@ -91,7 +91,7 @@ def test_private_fields_begin_with_the_meaning_that_they_have(plain: SyncObj):
 def test_a_new_leader_sets_the_fields_that_the_shell_reads(bench: Bench):
     term = bench.become_leader()
     assert bench.library.no_op_index == bench.last_index
-    assert bench.library.voted_for == "n1"
+    assert bench.voted_for == "n1"
     assert (bench.library.next_index("n2"), bench.library.match_index("n2")) == (bench.last_index + 1, 0)
     assert bench.library.leader == "n1"
     assert bench.node.journal.getCurrentTerm() == term

@@ -246,6 +246,12 @@ async def test_sending_to_a_lost_peer_drops_and_a_frame_over_the_limit_is_a_defe
     await stopped(b)
 
 
+def bulk_pending(member, peer):
+    """Returns the bulk bytes that wait for the connection, or for the peer to read them."""
+    state = member.transport._peers[peer]
+    return state.waiting_bytes + (0 if state.bulk.current is None else state.bulk.current.pending_bytes)
+
+
 @on_both_loops
 async def test_bulk_frames_go_beside_the_main_connection_and_both_ways():
     a, b = Member("a", "b"), Member("b", "a")
@@ -254,14 +260,14 @@ async def test_bulk_frames_go_beside_the_main_connection_and_both_ways():
     big = Propose(bytes(20_000_000))
     a.transport.send_bulk("b", big)
     a.transport.send_bulk("b", make_frame(1))
-    assert a.transport.bulk_pending("b") >= 20_000_000
+    assert bulk_pending(a, "b") >= 20_000_000
     a.transport.send("b", make_frame(2))
     await until(lambda: len(b.events.frames) == 3)
     # The small frame did not wait behind the big one.
     assert b.events.numbers() == [2, 1]
     b.transport.send_bulk("a", make_frame(3))
     await until(lambda: a.events.numbers() == [3])
-    await until(lambda: a.transport.bulk_pending("b") == 0)
+    await until(lambda: bulk_pending(a, "b") == 0)
     assert a.events.of("b") == b.events.of("a")[:1] == ["up"]
     await stopped(a, b)
 

@@ -135,7 +135,7 @@ def test_a_vote_request_leaves_after_the_own_vote_is_on_disk(bench: Bench):
     bench.settle()
     assert len(bench.take(f.RequestVote)) == 2
     bench.restart(is_power_loss=True)
-    assert (bench.library.term, bench.library.voted_for) == (term, "n1")
+    assert (bench.library.term, bench.voted_for) == (term, "n1")
 
 
 def test_without_promises_a_vote_request_leaves_before_the_own_vote_is_on_disk(bench: Bench, monkeypatch: Reopen):

@@ -122,10 +122,10 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
     message: Annotated[msgspec.Raw, describe("The JSON as it was published, byte for byte.")]
     priority: Annotated[str, describe("Name of its priority level.")]
     level: Annotated[int, describe("Number of its priority level; 0 is the least urgent.")]
-    offset: Annotated[int | None, describe("Offset in its partition; null while the message is scheduled.")]
+    offset: Annotated[int | None, describe("Offset in its partition; null while the message is delayed.")]
     partition: Annotated[int, describe("Its partition.")] = msgspec.field(name="partitionID")
     timestamp: Annotated[
-        str | None, describe("When it entered its level; null while the message is scheduled.", format="date-time")
+        str | None, describe("When it entered its level; null while the message is delayed.", format="date-time")
     ]
     published_at: Annotated[str | None, describe("When it was published, if that is known.", format="date-time")]
     forwarded_by: Annotated[JobAddressAnswer | None, describe("The job of which this kept one is a step.")]

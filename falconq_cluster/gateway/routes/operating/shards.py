@@ -366,7 +366,7 @@ class ShardRoutes(Routes):
 
     async def accept(self, request: Request) -> Response:
         name, body = _shard_in_path(request), await self._read(request, AcceptBody)
-        await self._shards.accepting.accept(name, force=body.force)
+        await self._shards.acceptor.accept(name, force=body.force)
         return await self._shown(request, name)
 
     async def adopt(self, request: Request) -> Response:

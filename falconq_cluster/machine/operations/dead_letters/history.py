@@ -30,7 +30,7 @@ from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, End, End
 from falconq_cluster.machine.format.keys import Kept, KeptKind
 from falconq_cluster.machine.format.records import JOB_ID, iter_records, read_headers, record_keys
 from falconq_cluster.machine.format.rows import InFlightRow, decode_row, encode_row
-from falconq_cluster.machine.operations.delayed.waiting import find_waiting
+from falconq_cluster.machine.operations.delayed.waiting import LastKey, find_waiting
 from falconq_cluster.machine.operations.splitting import find_placed
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -151,11 +151,15 @@ def letter_topic_of(state: State, dead: DeadRow) -> TopicState | None:
 
 
 def _is_needed(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow) -> bool:
-    if _may_be_there(tx, topic, dead.message) if tx.keeps_facts else not _is_trimmed(topic, dead.message):
+    if tx.keeps_facts:
+        may_be_there, has_message = _may_be_there, _may_be_there(tx, topic, dead.message)
+    else:
+        may_be_there, has_message = _may_be_there_before_v11, not _is_trimmed(topic, dead.message)
+    if has_message:
         return True
     if (copy := dead.copy) is None:
-        return _may_be_there(tx, letter_topic_of(tx.state, dead), dead.letter)
-    if _may_be_there(tx, topic, copy) or _read(tx, topic, copy.log_index, copy.number, consumer) is not None:
+        return may_be_there(tx, letter_topic_of(tx.state, dead), dead.letter)
+    if may_be_there(tx, topic, copy) or _read(tx, topic, copy.log_index, copy.number, consumer) is not None:
         return True
     page = keys.job_key(keys.JOBS, topic.number, copy.log_index, copy.number >> PAGE_BITS)
     return dead.keep_ms > 0 and bool(tx.job_pages.read(page, JobsRow).runs)
@@ -171,12 +175,17 @@ def _may_be_there(tx: Transaction, topic: TopicState | None, message: Stored) ->
     if topic is None:
         return False
     if not _is_trimmed(topic, message):
-        if not tx.keeps_facts:
-            return True
         batch = topic.partitions[message.partition].levels[message.level].batch_holding(tx.reader, message.offset)
         if batch is not None and not batch.is_cancelled:
             return True
-    last_key = tx.last_key_of_ids if tx.keeps_facts else tx.last_stored_key
+    return _was_moved(tx.last_key_of_ids, topic, message)
+
+
+def _may_be_there_before_v11(tx: Transaction, topic: TopicState | None, message: Stored) -> bool:
+    return topic is not None and (not _is_trimmed(topic, message) or _was_moved(tx.last_stored_key, topic, message))
+
+
+def _was_moved(last_key: LastKey, topic: TopicState, message: Stored) -> bool:
     ids = message.log_index, message.number
     return find_waiting(last_key, topic, *ids) is not None or find_placed(last_key, topic.number, *ids) is not None
 

@@ -45,7 +45,7 @@ from falconq_cluster.machine.format.rows import (
     decode_row,
 )
 from falconq_cluster.machine.operations.clock import SHIFTING, adopt_jumps, note_future_stamp
-from falconq_cluster.machine.operations.delayed.purge_repair import has_foreign_mark, repair_delayed
+from falconq_cluster.machine.operations.delayed.purges_before_v10 import has_foreign_mark, repair_delayed
 from falconq_cluster.machine.operations.homes import topics_of
 from falconq_cluster.machine.operations.imports.pauses import follow_fence, pause
 from falconq_cluster.machine.operations.imports.translation import translated_pair, translated_topic

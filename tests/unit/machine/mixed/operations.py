@@ -50,9 +50,9 @@ from falconq_cluster.machine.stored_settings import (
     dead_letter_topic,
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.mixed.workload import TOPICS
+from tests.unit.machine.scans import trim_now
 
 NODES = "n3", "n1", "n4", "n2"
 SCHEDULES = "nightly", "hourly"

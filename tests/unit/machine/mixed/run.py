@@ -81,14 +81,14 @@ from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION, MOVED_IDS_VERSION
-from falconq_cluster.machine.views.retention_scan import is_due as is_trimmable
-from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import problems_of, stray_gaps
 from tests.unit.machine.mixed.operations import GENERATORS, NODES, settle_item, write_directory
 from tests.unit.machine.mixed.replicas import Replicas
 from tests.unit.machine.mixed.workload import Workload
+from tests.unit.machine.scans import is_due as is_trimmable
+from tests.unit.machine.scans import trim_now
 
 OPERATIONS = get_args(AnyOperation)
 ENTRY_COUNT = 80

@@ -15,7 +15,7 @@ from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.format.records import pack_record, write_headers
 from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC
 from falconq_cluster.machine.stored_settings import TopicConfig
-from falconq_cluster.machine.views.retention_scan import remove_settled_now
+from tests.unit.machine.scans import remove_settled_now
 
 TOPICS = "orders", "mail", "jobs.fifo", "events.fifo", "billing"
 CONSUMERS = "workers", "audit", "mirror", "index"

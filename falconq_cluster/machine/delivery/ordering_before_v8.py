@@ -78,7 +78,9 @@ class OrderingGate:
 
     def lets(self, order_key: bytes, priority: int, position: tuple[int, int]) -> bool:
         """Whether the message may be delivered now."""
-        return order_key == NO_ORDER_KEY or self._consumer.in_flight.order_keys.is_free(order_key, priority, position)
+        return order_key == NO_ORDER_KEY or self._consumer.in_flight.order_keys_before_v8.is_free(
+            order_key, priority, position
+        )
 
     def claim(self, order_key: bytes, position: tuple[int, int]) -> None:
         """Make the message the owner of its ordering key, since it is being delivered."""
