@@ -25,7 +25,7 @@ endef
 .PHONY: help run test test-all quick prove prove-fixed fuzz chaos partitions power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: tutorial first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
-.PHONY: typescript-types django-tasks
+.PHONY: reference typescript-types django-tasks
 .PHONY: deploy kube-chaos kube-test
 
 $(BIN)/python:
@@ -87,6 +87,9 @@ lint: $(VENV)/.installed ## Style and types
 format: $(VENV)/.installed ## Lay out the code
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+
+reference: $(VENV)/.installed ## The manual's generated parts: settings, errors, metrics, routes, alerts and the Python API
+	$(BIN)/python -m tools.site.generate
 
 site: $(VENV)/.installed ## docs/ as a site in build/site, which needs no server: open index.html
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet

@@ -1,4 +1,4 @@
-"""Writes the rules where others read them: in one resource for the overlays and the chart, and in the guide."""
+"""Writes the rules where others read them: in one resource for the overlays and the chart, and as Markdown."""
 
 import re
 from pathlib import Path
@@ -9,8 +9,6 @@ import yaml
 ROOT = Path(__file__).parents[2]
 RULES = [ROOT / "deploy/prometheus/alerts.yaml", ROOT / "deploy/prometheus/slo.yaml"]
 RULE = ROOT / "k8s/chart/files/alerts/prometheusrule.yaml"
-GUIDE = ROOT / "docs/operate/alerts.md"
-BEGIN, END = "<!-- alerts: from deploy/prometheus -->\n", "<!-- end of alerts -->\n"
 VARIABLE = re.compile(r"\{\{ \$(?:labels\.(\w+)|value).*?\}\}")
 RULE_HEAD = """\
 # Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: kustomize can't embed a file.
@@ -44,24 +42,18 @@ def text_of(rule: dict[str, Any]) -> str:
 
 
 def section_of(rule: dict[str, Any]) -> str:
-    """An alert's section in the guide: its summary, its meaning, what to do, and the condition with its thresholds."""
+    """An alert's section in the guide: its summary, its meaning, and what to do."""
     notes, waits = rule["annotations"], rule.get("for")
     summary = VARIABLE.sub(lambda found: f"*{found[1] or 'N'}*", notes["summary"])
-    return (
-        f"## {rule['alert']}\n\n**{rule['labels']['severity'].capitalize()}.** {summary} {notes['description']}\n\n"
-        f"{notes['runbook']}\n\nIt fires {f'after {waits} of' if waits else 'as soon as this holds'}:\n\n"
-        f"```promql\n{rule['expr'].strip()}\n```\n\n"
-    )
+    severity = rule["labels"]["severity"].capitalize() + (f" after {waits}" if waits else "")
+    return f"## {rule['alert']}\n\n**{severity}.** {summary} {notes['description']}\n\n{notes['runbook']}\n"
 
 
-def guide(text: str, rules: str) -> str:
-    """The guide with these alerts in the place of those it had."""
-    found = [rule for group in yaml.safe_load(rules)["groups"] for rule in group["rules"] if "alert" in rule]
-    before, _, rest = text.partition(BEGIN)
-    sections = "".join(map(section_of, found))
-    return f"{before}{BEGIN}\n{sections}{END}{rest.partition(END)[2]}"
+def sections() -> str:
+    """The sections of all alerts, which `make reference` writes to the guide."""
+    rules = [rule for group in yaml.safe_load(source())["groups"] for rule in group["rules"]]
+    return "\n".join(section_of(rule) for rule in rules if "alert" in rule)
 
 
 if __name__ == "__main__":
     RULE.write_text(prometheus_rule(source()))
-    GUIDE.write_text(guide(GUIDE.read_text(), source()))

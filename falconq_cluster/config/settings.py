@@ -1,7 +1,7 @@
 """Declares the settings of a node, with their defaults and validation.
 
-Every setting has a default that is safe on a laptop, and a row in docs/reference/configuration.md. An invalid value is
-refused at startup with a message that names the setting, the value and what to do.
+Every setting has a default that is safe on a laptop. An invalid value is refused at startup with a message that names
+the setting, the value and what to do. `make reference` writes each group to a table of docs/reference/configuration.md.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Settings(FromAllSources):
     jwt_issuer: str = Field(
         "", description="Issuer (iss) whose JSON web tokens are accepted in addition to the cluster's own."
     )
-    jwt_audience: str = Field("falconq", description="Audience (aud) that these tokens must name.")
+    jwt_audience: str = Field("falconq", description="Audience (aud) that JSON web tokens must name.")
     jwt_keys: str = Field("", description="Public keys of the issuer (JWKS): a file, or an https URL.")
     jwt_keys_ca_file: Path | None = Field(
         None, description="CA certificates for the jwt_keys URL. Defaults to the system's."
@@ -428,7 +428,7 @@ class Settings(FromAllSources):
     traces_ratio: float = Field(
         0.01, ge=0, le=1, description="Share of requests without a trace context that are traced."
     )
-    traces_per_second_max: int = Field(2, ge=1, description="Most such traces that a node starts per second.")
+    traces_per_second_max: int = Field(2, ge=1, description="Most traces that a node itself starts per second.")
 
     @model_validator(mode="after")
     def _check_together(self) -> Self:

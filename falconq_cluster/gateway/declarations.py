@@ -176,6 +176,8 @@ class HttpOperation:
     limited_role: Role | None = None
     """A token with this role is admitted too, and the handler limits what it may do."""
     text: str = ""
+    on_retry: str = ""
+    """What a retry after a lost response gets, as the end of a sentence. It is empty if that is the same response."""
     parameters: tuple[Parameter, ...] = ()
     """Query parameters; path variables are in `VARIABLES`."""
     headers: tuple[Parameter, ...] = ()
@@ -226,6 +228,11 @@ class HttpOperation:
         if self.scope in (Scope.SHARD, Scope.ALL) and SHARD not in self.parameters:
             object.__setattr__(self, "parameters", (*self.parameters, SHARD))
         object.__setattr__(self, "changes", "unknown_outcome" in self.problems)
+
+    @property
+    def retry_text(self) -> str:
+        """`on_retry` as a sentence, or nothing."""
+        return f"A repeat gets {self.on_retry}." if self.on_retry else ""
 
     @property
     def is_for_operators(self) -> bool:

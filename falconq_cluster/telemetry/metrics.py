@@ -1,8 +1,8 @@
 """The metrics of a node.
 
 Rules:
-- A metric is `falconq_<noun>_<unit>[_total]`, with labels of few values and a row in docs/reference/metrics.md. Metrics
-  of consensus and storage have the label `shard`.
+- A metric is `falconq_<noun>_<unit>[_total]`, with labels of few values. Metrics of consensus and storage have the
+  label `shard`. `make reference` writes the help texts to docs/reference/metrics.md.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Metrics:
         ).labels()
         self.gc_pauses = self._histograms(
             "falconq_gc_pause_seconds",
-            "Collections of Python's garbage, during which the node stands still.",
+            "Pauses of the node for Python's garbage collection.",
             "generation",
         )
 
@@ -101,7 +101,9 @@ class Metrics:
             bounds_s=LATENCY_BUCKETS,
         )
         self.publish_stages = self._histograms(
-            "falconq_publish_stage_seconds", "Where the time of publishes went, of at most 10 a second.", "stage"
+            "falconq_publish_stage_seconds",
+            "Time that publishes spend in each stage; 10 a second are sampled.",
+            "stage",
         )
         self.quota_refusals = self._by("quota", "falconq_quota_refusals_total", "Requests refused for a quota.")
         self.http_inflight = Gauge("falconq_http_inflight_requests", "Requests in progress.", registry=registry)
@@ -142,7 +144,7 @@ class Metrics:
             "falconq_delayed_messages", "Messages that wait for the time when they are due; equal on all nodes."
         )
         self.trimmed = self._counter("falconq_trimmed_messages_total", "On the leader: messages removed by retention.")
-        self.trimmed_bytes = self._counter("falconq_trimmed_bytes_total", "On the leader: their bytes.")
+        self.trimmed_bytes = self._counter("falconq_trimmed_bytes_total", "On the leader: bytes removed by retention.")
         self.lost = self._counter(
             "falconq_lost_messages_total",
             "Messages removed before a consumer had settled them, as far as this node knows; about equal on all nodes.",
@@ -172,7 +174,8 @@ class Metrics:
             "falconq_broker_commands_total", "Commands that this node created for its clients."
         )
         self.operations = self._counter(
-            "falconq_broker_operations_total", "Operations in those commands; messages that arrive together share one."
+            "falconq_broker_operations_total",
+            "Operations in this node's commands; messages that arrive together share one.",
         )
         self.rewinds = self._counter("falconq_broker_rewinds_total", "Times that commands were resent.")
         self.repeats = self._counter(
@@ -365,7 +368,7 @@ class Metrics:
             "falconq_store_repaired_timestamp_seconds", "End of the last repair of the store; 0 if none."
         )
         self.disk_free = self._gauge("falconq_disk_free_bytes", "Free space in the file system of the data directory.")
-        self.disk_size = self._gauge("falconq_disk_size_bytes", "Size of that file system.")
+        self.disk_size = self._gauge("falconq_disk_size_bytes", "Size of the data directory's file system.")
 
     def _shards(self) -> None:
         self.directory_shards = self._gauge("falconq_directory_shards", "Shards that the directory names, at least 1.")

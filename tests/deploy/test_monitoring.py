@@ -80,8 +80,6 @@ def test_the_copies_of_the_rules_are_as_the_rules_are() -> None:
     source = copy_alerts.source()
     how = "run: python deploy/prometheus/copy_alerts.py"
     assert copy_alerts.RULE.read_text() == copy_alerts.prometheus_rule(source), how
-    text = copy_alerts.GUIDE.read_text()
-    assert text == copy_alerts.guide(text, source), how
     assert yaml.safe_load(copy_alerts.RULE.read_text())["spec"] == yaml.safe_load(source)
 
 

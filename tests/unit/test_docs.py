@@ -11,7 +11,6 @@ import aiohttp
 import msgspec
 import pytest
 from annotated_types import Le
-from prometheus_client import CollectorRegistry
 
 from falconq_cluster.broker.api.topics import TopicInfo
 from falconq_cluster.client import Client
@@ -25,11 +24,10 @@ from falconq_cluster.machine.commands.capacity import CEILINGS
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import TopicSettings
-from falconq_cluster.telemetry import Metrics
 from tests.unit.doc_tables import DOCS, ROOT, rows_of
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.machine.helpers import Node
-from tools.site import client_reference
+from tools.site import generate, tables
 
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *DOCS.rglob("*.md")]
 HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
@@ -41,20 +39,15 @@ OF_THE_CODE = ("CONTRIBUTING.md", "architecture.md")
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 
 
-def shown_default(value: object) -> str:
-    if value is None or str(value) in ("", "{}", "()"):
-        return "(unset)"
-    return f"`{str(value).lower() if isinstance(value, bool) else value}`"
+def test_the_generated_parts_of_the_manual_are_up_to_date() -> None:
+    assert not [path.name for path, text in generate.pages().items() if path.read_text() != text], "run: make reference"
 
 
-def test_every_setting_is_documented_with_its_default_and_its_meaning() -> None:
-    rows = rows_of("reference/configuration.md")
-    assert list(rows) == list(Settings.model_fields)
-    for name, field in Settings.model_fields.items():
-        default = field.get_default(call_default_factory=True, validated_data={})
-        if name == "cluster_secret":
-            default = default.get_secret_value()
-        assert rows[name] == [shown_default(default), field.description]
+def test_every_setting_is_documented_with_a_default_that_a_node_reads_as_its_own() -> None:
+    shown = {name: cells[0] for name, cells in rows_of("reference/configuration.md").items()}
+    assert Settings.model_fields.keys() <= shown.keys()
+    written = {name: shown[name].strip("`") for name in Settings.model_fields if shown[name] != "(unset)"}
+    assert Settings(**written) == Settings()
 
 
 def test_the_checklist_for_production_names_the_defaults_as_they_are() -> None:
@@ -66,30 +59,18 @@ def test_the_checklist_for_production_names_the_defaults_as_they_are() -> None:
     )
     for name, (default, _) in rows.items():
         if name in Settings.model_fields:
-            assert default == shown_default(Settings.model_fields[name].get_default())
+            assert default == tables.shown_value(name, Settings.model_fields[name].get_default())
         else:
             assert json.loads(default.strip("`")) == topic[name]
     assert {"retention_default_ms", "auto_create", "retention", "maxDeliveries", "autoCreateConsumers"} <= rows.keys()
 
 
-def test_every_fixed_limit_is_documented_with_its_value_and_every_other_is_a_setting_with_the_same_default() -> None:
+def test_every_limit_of_capacity_is_a_setting_with_the_same_default() -> None:
     limits = asdict(MachineLimits())
     for name, ceiling in msgspec.structs.asdict(CEILINGS).items():
         field = Settings.model_fields[name]
         (most,) = [bound.le for bound in field.metadata if isinstance(bound, Le)]
         assert (field.default, most) == (limits.pop(name), ceiling)
-    text = (DOCS / "reference/configuration.md").read_text()
-    assert dict(re.findall(r"^- `(\w+)` = (\d+): ", text, re.MULTILINE)) == {k: str(v) for k, v in limits.items()}
-
-
-def test_every_metric_is_documented_with_its_type_and_meaning() -> None:
-    registry = CollectorRegistry()
-    Metrics(registry)
-    wanted = {
-        metric.name + ("_total" if metric.type == "counter" else ""): [metric.type, metric.documentation]
-        for metric in registry.collect()
-    }
-    assert rows_of("reference/metrics.md") == wanted
 
 
 def test_every_event_of_the_log_is_documented_and_no_other() -> None:
@@ -101,11 +82,10 @@ def test_every_event_of_the_log_is_documented_and_no_other() -> None:
     assert not [event for event in documented if f'"{event}"' not in sources]
 
 
-def test_every_error_code_is_documented_with_its_status() -> None:
-    rows = rows_of("reference/errors.md")
-    assert rows.keys() == ERROR_CODES.keys()
+def test_every_error_has_a_remedy_and_is_retryable_by_its_status_as_the_page_says() -> None:
     for code in ERROR_CODES.values():
-        assert rows[code.code][:2] == [str(code.status), "yes" if code.is_retryable else "no"], code.code
+        assert code.remedy, code.code
+        assert code.is_retryable == (code.status in (408, 429, 503)), code.code
 
 
 async def test_the_example_of_an_error_is_what_a_node_answers() -> None:
@@ -116,13 +96,6 @@ async def test_the_example_of_an_error_is_what_a_node_answers() -> None:
         async with session.post(f"{rig.url}/v1/topics/t/messages", json=body) as response:
             answer = await response.json(content_type=None)
     assert answer == example | {"message": example["detail"]}
-
-
-async def test_every_route_is_documented_with_its_methods() -> None:
-    async with running_gateway() as rig:
-        wanted = {route.pattern: ", ".join(route.methods) for route in rig.gateway.router.routes}
-    rows = rows_of("reference/http.md")
-    assert {name: cells[0] for name, cells in rows.items() if name.startswith("/")} == wanted
 
 
 async def test_every_field_parameter_and_header_is_documented() -> None:
@@ -173,13 +146,8 @@ async def test_every_field_of_every_body_is_named_in_a_guide() -> None:
             assert f"`{name}`" in text or f'"{name}"' in text, f"{body.__name__}.{name}"
 
 
-def test_the_clients_reference_is_up_to_date() -> None:
-    is_current = client_reference.PAGE.read_text() == client_reference.page()
-    assert is_current, "run: python -m tools.site.client_reference"
-
-
 def test_the_clients_reference_explains_every_field() -> None:
-    assert re.findall(r"^\| `(\w+)` \|.*\| +\|$", client_reference.page(), re.MULTILINE) == []
+    assert re.findall(r"^\| `(\w+)` \|.*\| +\|$", (DOCS / "reference/python-client.md").read_text(), re.MULTILINE) == []
 
 
 def test_the_tutorial_shows_the_files_of_its_application() -> None:

@@ -90,7 +90,7 @@ PEEK = HttpOperation(
 TOPICS = HttpOperation(
     id="listTopicNames",
     scope=Scope.ALL,
-    summary="Names of all topics",
+    summary="List the names of all topics",
     tag="Topics",
     role=Role.ANY,
     has_large_responses=True,
@@ -101,7 +101,7 @@ TOPICS = HttpOperation(
 )
 PARTITIONS = HttpOperation(
     id="listPartitions",
-    summary="A topic's partitions with their offsets and depths",
+    summary="List a topic's partitions with their offsets and depths",
     tag="Topics",
     role=Role.ANY,
     has_large_responses=True,

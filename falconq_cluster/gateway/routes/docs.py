@@ -62,7 +62,7 @@ POLICY = {
 
 START = HttpOperation(
     id="getStart",
-    summary="List the entry points",
+    summary="List the entry points, or redirect a browser to the dashboard",
     tag="Operations",
     role=Role.EVERYBODY,
     is_page=True,
@@ -89,7 +89,7 @@ OPENAPI = HttpOperation(
 )
 DOCS = HttpOperation(
     id="getDocs",
-    summary="Open this API reference",
+    summary="Open the API reference",
     tag="Operations",
     role=Role.EVERYBODY,
     is_page=True,

@@ -135,7 +135,7 @@ def _operation(route: Route, method: str, operation: HttpOperation) -> dict[str,
     described: dict[str, object] = needed | {
         "operationId": operation.id if is_first else f"{operation.id}By{method.capitalize()}",
         "summary": operation.summary,
-        "description": operation.text or f"{operation.summary}.",
+        "description": f"{operation.text or operation.summary + '.'} {operation.retry_text}".strip(),
         "tags": [operation.tag],
         "parameters": parameters,
         "responses": _responses(operation),

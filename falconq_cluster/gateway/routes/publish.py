@@ -97,6 +97,7 @@ PROBLEMS_OF_PUBLISHES = (
 BASIC_PUBLISH = HttpOperation(
     id="publish",
     summary="Publish one message",
+    on_retry="the first result, with an `Idempotency-Key`",
     tag="Messages",
     role=Role.PUBLISH,
     publishes=True,
@@ -115,6 +116,7 @@ BASIC_PUBLISH = HttpOperation(
 PUBLISH = HttpOperation(
     id="createMessage",
     summary="Publish one message, as JSON or as a raw body",
+    on_retry="the first result, with an `Idempotency-Key`",
     tag="Messages",
     role=Role.PUBLISH,
     publishes=True,
@@ -167,6 +169,7 @@ SINK = dataclasses.replace(
     PUBLISH,
     id="sinkMessage",
     summary="Publish one message, and respond without a body",
+    on_retry="204, with an `Idempotency-Key` or an event",
     text="This works like a publish to `/v1/topics/{topic}/messages`, for senders that take the body of a response "
     "for a reply. Knative counts any body that is no CloudEvent as a failed delivery.",
     replies=(

@@ -116,6 +116,7 @@ BATCH = HttpOperation(
     id="createMessages",
     is_hot=True,
     summary="Publish up to 10,000 messages, with one result each",
+    on_retry="the first result, with an `Idempotency-Key`",
     tag="Messages",
     role=Role.PUBLISH,
     publishes=True,

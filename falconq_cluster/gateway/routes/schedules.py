@@ -213,6 +213,7 @@ SCHEDULE = {
     "DELETE": _change(
         id="deleteSchedule",
         summary="Delete a schedule",
+        on_retry="`schedule_not_found`",
         text="The messages that it has published stay.",
         replies=(HttpReply(text="The schedule is deleted.", body=ScheduleDeletedAnswer),),
     ),
@@ -226,6 +227,7 @@ RESUME = _change(
 RUN = _change(
     id="runSchedule",
     summary="Publish a schedule's message now",
+    on_retry="the same, with an `Idempotency-Key`",
     text="It needs the role `publish` too. The next run stays as it is, and `lastRun` has the id of the message.",
     headers=(IDEMPOTENCY_KEY, IF_MATCH, MIN_INDEX),
     problems=("request_timeout", "precondition_failed", "schedule_not_found", *PROBLEMS_OF_PUBLISHES),

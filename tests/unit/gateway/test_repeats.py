@@ -1,4 +1,4 @@
-"""A request that writes changes nothing when it is repeated, and is answered as docs/reference/http.md says."""
+"""A request that writes changes nothing when it is repeated, and is answered as its `on_retry` says."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ import pytest
 
 from falconq_cluster.times import rfc3339
 from tests.unit.broker.manual_clock import START_MS
-from tests.unit.doc_tables import rows_of
 from tests.unit.gateway.real_broker import PULL, Http, Sent
 
 TOPIC = "/v1/topics/t"
 SAME = "the same"
-"""In the table: the repeat is answered as the first one was."""
+"""The repeat is answered as the first one was."""
 
 READING = ("GET", "HEAD", "OPTIONS")
 
@@ -140,7 +139,9 @@ async def test_a_repeat_through_another_node_changes_nothing_and_is_answered_as_
         assert (answer["count"], again["count"], again["failed"][0]["code"]) == (1, 0, "precondition_failed")
     else:
         assert again == (answer if repeated == SAME else repeated)
-    assert repeated in rows_of("reference/http.md")[http.pattern(request)][-1]
+    [route] = [route for route in http.routes() if route.pattern == http.pattern(request)]
+    is_conditional = any(name.startswith("If-") for name in request.headers)
+    assert is_conditional or repeated in (route.operation(request.method).on_retry or SAME)
 
 
 async def test_every_route_that_writes_is_repeated_by_a_test() -> None:
@@ -148,5 +149,5 @@ async def test_every_route_that_writes_is_repeated_by_a_test() -> None:
     repeated = {(sent.method, http.pattern(sent)) for sent, _ in REPEATS} | {("POST", path) for path in KEYED}
     writing = {(method, route.pattern) for route in http.routes() for method in route.methods if method not in READING}
     assert {each for each in writing if not each[1].startswith(OF_SHARDS)} == repeated | OTHER_EACH_TIME
-    rows = rows_of("reference/http.md")
-    assert not [path for path, key in KEYED.items() if f"`{key}`" not in rows[path][-1]]
+    posts = {route.pattern: route.operation("POST") for route in http.routes() if route.pattern in KEYED}
+    assert not [path for path, key in KEYED.items() if f"`{key}`" not in posts[path].on_retry]

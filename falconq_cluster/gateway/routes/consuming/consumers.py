@@ -202,6 +202,7 @@ CONSUMER: dict[str, HttpOperation] = {
     "DELETE": HttpOperation(
         id="deleteConsumer",
         summary="Delete a consumer with its position and leases",
+        on_retry="`consumer_not_found`",
         tag="Consumers",
         role=Role.MANAGE,
         headers=(MIN_INDEX,),

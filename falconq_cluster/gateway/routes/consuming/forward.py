@@ -54,7 +54,8 @@ _HINT = '{"ack": [id], "topic": "invoices", "messages": [{"message": …}]}'
 
 FORWARD = HttpOperation(
     id="forward",
-    summary="Acknowledge messages and publish their results, as one",
+    summary="Acknowledge messages and publish their results atomically",
+    on_retry="the first results, which it finds by `ack`",
     tag="Queues",
     role=Role.CONSUME,
     text="One log entry settles all leases and appends all messages, or changes nothing. So each message has its "

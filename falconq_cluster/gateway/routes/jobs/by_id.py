@@ -274,6 +274,7 @@ MESSAGE: dict[str, HttpOperation] = {
     "DELETE": HttpOperation(
         id="deleteMessage",
         summary="Cancel a message that was never delivered",
+        on_retry="`message_not_found`",
         tag="Messages",
         role=Role.PUBLISH,
         text="The id is followed through redrives. The message is never delivered afterwards. "
@@ -296,6 +297,7 @@ UNIQUE: dict[str, HttpOperation] = {
         MESSAGE["DELETE"],
         id="deleteUniqueJob",
         summary="Cancel the latest job of a unique key, if it was never delivered",
+        on_retry="`message_not_found`, unless another job was published since",
         text="A retry may cancel a job that was published in between.",
         parameters=(KEY,),
         problems=(*MESSAGE["DELETE"].problems, "index_not_reached"),

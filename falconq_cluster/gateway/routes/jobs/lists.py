@@ -179,6 +179,7 @@ LIST = _read(
 RETRY = _action(
     id="retryJobs",
     summary="Retry jobs now",
+    on_retry="the same or the ids in `failed`, and retries a job that has failed again",
     text="A retrying job becomes due. So does a delayed message, for all consumers. A dead job is redriven to this "
     "consumer only. Each id succeeds or fails alone.",
     body=Body(content={JSON: RetryJobsBody}, examples={JSON: {"ids": ["9.0"]}}),
@@ -186,13 +187,15 @@ RETRY = _action(
 GIVE_UP = _action(
     id="giveUpJobs",
     summary="Give up jobs",
+    on_retry="the ids in `failed`",
     text="A retrying or running job becomes a dead letter, and its worker loses the lease. Each id succeeds or fails "
     "alone.",
     body=Body(content={JSON: GiveUpJobsBody}, examples={JSON: {"ids": ["9.0"], "reason": "the account is closed"}}),
 )
 CANCEL = _action(
     id="cancelJobs",
-    summary="Cancel jobs",
+    summary="Cancel jobs, also running ones",
+    on_retry="the same, or the ids in `failed` once the jobs have ended",
     text="A job ends as `cancelled` for this consumer, without a retry or a dead letter. A running job keeps its "
     "lease: its worker is told with its next extension or progress, and can still acknowledge it. A delayed message is "
     "cancelled for all consumers. Each id succeeds or fails alone.",

@@ -51,6 +51,7 @@ MEMBER = HttpOperation(
     id="removeMember",
     scope=Scope.SHARD,
     summary="Remove a member",
+    on_retry="the same, or `member_not_found`",
     tag="Operations",
     role=Role.ADMIN,
     text=(

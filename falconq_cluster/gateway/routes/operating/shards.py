@@ -205,11 +205,13 @@ def _change(
     scope: Scope = Scope.DIRECTORY,
     parameters: tuple[Choice, ...] = (),
     more_problems: tuple[str, ...] = (),
+    on_retry: str = "",
 ) -> HttpOperation:
     problems = ("shard_not_found", "already_exists", "precondition_failed", "request_timeout", "body_too_large")
     return HttpOperation(
         id=name,
         summary=summary,
+        on_retry=on_retry,
         tag="Shards",
         role=Role.ADMIN,
         text=text,
@@ -264,6 +266,7 @@ SHARD = {
         None,
         HttpReply(text="The shard is removed.", body=ShardRemovedAnswer),
         parameters=(FORCE,),
+        on_retry="`shard_not_found`",
     ),
 }
 SPLIT = _change(

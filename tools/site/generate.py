@@ -1,0 +1,42 @@
+"""Writes the parts of the manual that come from the source. Run it with `make reference`.
+
+A page marks each such part with a comment that names it, and ends it with another. The text around them is written by
+hand. The Python reference is generated as a whole.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from deploy.prometheus import copy_alerts
+from tools.site import client_reference, tables
+
+DOCS = Path(__file__).parents[2] / "docs"
+PART = re.compile(r"^<!-- generated: ([^\n]+) -->\n.*?^<!-- end -->\n", re.MULTILINE | re.DOTALL)
+
+
+def pages() -> dict[Path, str]:
+    """Returns the text that each page with generated parts should have."""
+    parts = {
+        "reference/configuration.md": tables.settings() | {"limits": tables.fixed_limits(of_requests=True)},
+        "reference/errors.md": {"errors": tables.errors()},
+        "reference/metrics.md": {"metrics": tables.metrics()},
+        "reference/http.md": {"routes": tables.routes(), "original routes": tables.original_routes()},
+        "internals/protocol.md": {"budgets": tables.fixed_limits(of_requests=False)},
+        "operate/alerts.md": {"alerts": copy_alerts.sections()},
+    }
+    filled = {DOCS / name: with_parts((DOCS / name).read_text(), texts) for name, texts in parts.items()}
+    return filled | {DOCS / "reference/python-client.md": client_reference.page()}
+
+
+def with_parts(page: str, parts: dict[str, str]) -> str:
+    """Returns the page with these parts. Raises: ValueError unless it marks a place for each, and no other."""
+    if unmatched := set(PART.findall(page)) ^ parts.keys():
+        raise ValueError(f"{page.splitlines()[0]}: only the page or only the source has the parts {sorted(unmatched)}.")
+    return PART.sub(lambda found: f"<!-- generated: {found[1]} -->\n\n{parts[found[1]]}\n<!-- end -->\n", page)
+
+
+if __name__ == "__main__":
+    for path, text in pages().items():
+        path.write_text(text)
