@@ -34,6 +34,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
+from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.versions import require_version
@@ -153,6 +154,10 @@ class BrokerEngine:
         if (state := self._state()) != self._viewed:  # An installed snapshot replaces both parts.
             self._viewed, self._views = state, Views(*state)
         return self._views
+
+    def topic_row(self, name: str) -> TopicRow | None:
+        """The topic's stored fields; None when it does not exist here."""
+        return self._state()[0].state.topics.get(name)
 
     def topic_config(self, name: str) -> TopicConfig | None:
         """The topic's settings; None when it does not exist here."""

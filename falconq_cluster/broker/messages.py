@@ -72,7 +72,7 @@ class Messages:
 
     async def _change(self, request: ChangeRequest) -> JobLookup:
         def operation(current: MessageId, position: MessagePosition) -> ChangeMessage:
-            levels = known_topic(self._engine.views(), request.topic).config.levels
+            topic = known_topic(self._engine.views(), request.topic)
             return ChangeMessage(
                 not_after_ms=NO_DEADLINE,
                 topic=request.topic,
@@ -80,7 +80,9 @@ class Messages:
                 number=current.number,
                 partition=position.partition,
                 offset=position.offset,
-                level=-1 if request.priority is None else level_of(request.priority, levels),
+                level=-1
+                if request.priority is None
+                else level_of(request.priority, topic.config.levels, topic.default_priority),
                 due_ms=-1 if request.due_ms is None else request.due_ms,
                 delay_ms=-1 if request.delay_ms is None else request.delay_ms,
             )

@@ -36,11 +36,11 @@ from falconq_cluster.tasks.queues import (
     PRIORITIES,
     QUEUE_MAY_BE_GONE,
     QUEUE_SETTINGS,
+    Levels,
     count_unfinished,
     ensure_queue,
     keep_consumer,
     key_of,
-    level_name,
     purge_queue,
 )
 
@@ -184,7 +184,7 @@ class TopicChannel(virtual.Channel):
         """Looks up the levels of a queue's own topic, which is created if it is missing."""
         if topic not in self.session.levels:
             found = ensure_queue(self.session.client, Source(topic, CONSUMER), settings)
-            self.session.levels[topic] = found.settings["levels"]
+            self.session.levels[topic] = Levels.of(found)
 
     def _exchange_topic(self, exchange: str) -> str:
         """Returns the topic of an exchange, which is created if it is missing. A queue of that name has another one."""
@@ -196,7 +196,7 @@ class TopicChannel(virtual.Channel):
                 found = session.client.topic(topic)
             except TopicNotFound:
                 found = session.client.put_topic(topic, session.names.settings_for(name, EXCHANGE_SETTINGS))
-            session.levels[topic] = found.settings["levels"]
+            session.levels[topic] = Levels.of(found)
         return topic
 
     def source_of(self, queue: str) -> Source:
@@ -315,12 +315,12 @@ class TopicChannel(virtual.Channel):
         else:
             self._exchange_topic(exchange)
 
-    def _level(self, topic: str, priority: int) -> str | int:
-        """Spreads Celery's ten priorities over the levels of the topic."""
+    def _level(self, topic: str, priority: int) -> str | int | None:
+        """Spreads Celery's ten priorities over the levels of the topic. kombu turns no priority into 0."""
         if priority:
             self._ensure_queue(topic)
-        levels = self.session.levels.get(topic, ())
-        return level_name(levels, priority * len(levels) // PRIORITIES)
+        levels = self.session.levels.get(topic) or Levels()
+        return levels.name(priority * len(levels.names) // PRIORITIES if priority else None)
 
     def _targets(self, exchange: str, routing_key: str, *, is_task: bool) -> list[str]:
         """Returns the topics of the durable queues whose bindings match, or else the topic of the exchange."""

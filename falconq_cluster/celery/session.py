@@ -13,6 +13,7 @@ from falconq_cluster.client import Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.tasks.leases import LeaseKeeper
+from falconq_cluster.tasks.queues import Levels
 
 T = TypeVar("T")
 
@@ -57,7 +58,7 @@ class Session:
     """Consumers that this connection has made permanent."""
     subscriptions: dict[str, Source] = field(default_factory=dict)
     """For each queue without a topic of its own, its consumer of an exchange's topic."""
-    levels: dict[str, list[str]] = field(default_factory=dict)
+    levels: dict[str, Levels] = field(default_factory=dict)
     """The priority levels of each topic that was looked up."""
     exchanges: dict[str, str] = field(default_factory=dict)
     """For each topic that stands for an exchange, the name of that exchange."""

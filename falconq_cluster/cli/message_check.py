@@ -100,7 +100,7 @@ def _refusal_by_settings(
         text = f"field 'partitionID' is {partition}, but the topic has partitions 0 to {settings['partitions'] - 1}"
         return bad_field("partitionID", text, code="unknown_partition")
     try:
-        level_of(priority, settings["levels"])
+        level_of(priority, settings["levels"], settings.get("defaultPriority", ""))
     except FalconQError as error:
         return bad_field("priority", error.message, code=error.code.code)
     return None

@@ -330,7 +330,7 @@ class Schedule(Answer, frozen=True, dict=True):
     message: Any
     """The JSON value that each run publishes."""
     priority: str | int | None
-    """The priority of its messages, or None for the least urgent."""
+    """The priority of its messages, or None for the topic's default."""
     partition_key: str | None
     """The partition key of its messages, or None."""
     partition: int | None = msgspec.field(name="partitionID")

@@ -140,6 +140,8 @@ UNIQUE_JOBS_VERSION = 11
 """A publish with a unique key keeps or replaces the job of that key which still waits."""
 READ_LETTERS_VERSION = 11
 """A dead letter can be redriven or deleted although a consumer of its topic has received it."""
+DEFAULT_PRIORITY_VERSION = 11
+"""A topic can name the level of messages without a priority."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

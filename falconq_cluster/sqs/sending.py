@@ -14,6 +14,7 @@ from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.broker.api.publish import Options, PublishBatch, Published
 from falconq_cluster.broker.api.response import PublishedBatch
 from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.publish.partitioner import NORMAL
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.gateway.parsing.publish import read_traceparent, read_tracestate
@@ -181,9 +182,9 @@ class _Draft:
         self.batch.add(_encode(text), level, entry.message_group_id, _encode(headers) if headers else None, options)
         return result
 
-    def _level(self, own: attributes.Attributes) -> int | None:
+    def _level(self, own: attributes.Attributes) -> int | str | None:
         if PRIORITY not in own:
-            return None
+            return 0 if self.queue.is_fifo else None  # A change of the default priority would break the order.
         if self.queue.is_fifo:
             raise invalid(f"a FIFO queue does not take {PRIORITY}, because priorities would break its order")
         value, levels = own[PRIORITY][1], self.queue.levels
@@ -191,6 +192,8 @@ class _Draft:
             return levels.index(value)
         if isinstance(value, str) and _POSITION.fullmatch(value) and int(value) < len(levels):
             return int(value)
+        if value == NORMAL:
+            return NORMAL
         raise invalid(f"{PRIORITY} must name one of the queue's levels: {', '.join(levels)}")
 
     def _standard_options(self, entry: SendMessage) -> Options | None:

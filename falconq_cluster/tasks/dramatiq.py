@@ -30,11 +30,11 @@ from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
     QUEUE_MAY_BE_GONE,
+    Levels,
     count_unfinished,
     ensure_queue,
     keep_consumer,
     key_of,
-    level_name,
     message_of,
     purge_queue,
     task_of,
@@ -62,7 +62,7 @@ class DramatiqBroker(dramatiq.Broker):
         super().__init__(middleware)
         self._client = Client(urls, token=token, ca_file=ca_file)
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
-        self._levels: dict[str, list[str]] = {}
+        self._levels: dict[str, Levels] = {}
         """The levels of each queue's topic, as of the last time that it was looked up."""
 
     def declare_queue(self, queue_name: str) -> None:
@@ -147,16 +147,16 @@ class DramatiqBroker(dramatiq.Broker):
         self._leases.close()
         self._client.close()
 
-    def _ensure(self, queue_name: str) -> list[str]:
+    def _ensure(self, queue_name: str) -> Levels:
         """Creates the queue's topic if it is missing, and returns its levels."""
-        self._levels[queue_name] = ensure_queue(self._client, Source(queue_name, CONSUMER)).settings["levels"]
+        self._levels[queue_name] = Levels.of(ensure_queue(self._client, Source(queue_name, CONSUMER)))
         return self._levels[queue_name]
 
-    def _publish(self, message: dramatiq.Message[Any], delay: int | None, levels: list[str]) -> None:
+    def _publish(self, message: dramatiq.Message[Any], delay: int | None, levels: Levels) -> None:
         self._client.publish(
             message.queue_name,
             message_of(message.encode()),
-            priority=level_name(levels, message.options.get("broker_priority")),
+            priority=levels.name(message.options.get("broker_priority")),
             partition_key=key_of(message.options),
             delay_ms=max(int(delay or 0), 0) or None,
         )

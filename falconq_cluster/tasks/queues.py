@@ -7,7 +7,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from falconq_cluster.client import Client, ProblemError, Topic
 from falconq_cluster.client.errors import (
@@ -42,14 +42,26 @@ def ensure_queue(client: Client, source: Source, settings: Mapping[str, Any] = Q
         return topic
 
 
-def level_name(levels: Sequence[str], priority: str | int | None) -> str | int:
-    """Returns the name of a priority, or the priority itself if these levels don't have it.
+class Levels(NamedTuple):
+    """The priority levels of a topic. Both fields are empty while it has not been looked up."""
 
-    A publish to a deleted topic would create it with the default settings. One that names a level such as "0" is
-    refused instead, so a broker learns of the deletion without asking before each task.
-    """
-    priority = priority or 0
-    return levels[priority] if isinstance(priority, int) and 0 <= priority < len(levels) else priority
+    names: Sequence[str] = ()
+    default: str = ""
+
+    @classmethod
+    def of(cls, topic: Topic) -> Levels:
+        names = topic.settings["levels"]
+        return cls(names, topic.settings.get("defaultPriority") or names[0])
+
+    def name(self, priority: str | int | None) -> str | int | None:
+        """Returns the name of a priority, or the priority itself if these levels don't have it. None is the default.
+
+        A publish to a deleted topic would create it with the default settings. One that names a level such as "0" is
+        refused instead, so a broker learns of the deletion without asking before each task.
+        """
+        if priority is None or priority == "":
+            return self.default or None
+        return self.names[priority] if isinstance(priority, int) and 0 <= priority < len(self.names) else priority
 
 
 def keep_consumer(client: Client, source: Source) -> None:

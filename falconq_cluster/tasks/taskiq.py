@@ -26,10 +26,10 @@ from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
     QUEUE_MAY_BE_GONE,
+    Levels,
     ensure_queue,
     keep_consumer,
     key_of,
-    level_name,
     message_of,
     task_of,
 )
@@ -64,7 +64,7 @@ class TaskiqBroker(AsyncBroker):
         # Threads pull tasks and extend their leases, so a task that blocks the event loop loses no lease.
         self._blocking_client = Client(urls, token=token, ca_file=ca_file)
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
-        self._levels: list[str] = []
+        self._levels = Levels()
         """The levels of the topic, as of the last time that it was looked up."""
 
     async def startup(self) -> None:
@@ -82,7 +82,7 @@ class TaskiqBroker(AsyncBroker):
     async def kick(self, message: BrokerMessage) -> None:
         """Returns once a majority of nodes has the task on disk. Raises `ProblemError` otherwise."""
         try:
-            if not self._levels:
+            if not self._levels.names:
                 await asyncio.to_thread(self._ensure_topic)
             try:
                 await self._publish(message)
@@ -121,13 +121,13 @@ class TaskiqBroker(AsyncBroker):
                     yield delivered
 
     def _ensure_topic(self) -> None:
-        self._levels = ensure_queue(self._blocking_client, self._source).settings["levels"]
+        self._levels = Levels.of(ensure_queue(self._blocking_client, self._source))
 
     async def _publish(self, message: BrokerMessage) -> None:
         await self._client.publish(
             self._source.topic,
             message_of(message.message),
-            priority=level_name(self._levels, int(message.labels.get("priority", 0))),
+            priority=self._levels.name(int(message.labels["priority"]) if "priority" in message.labels else None),
             partition_key=key_of(message.labels),
             delay_ms=max(int(float(message.labels.get("delay", 0)) * 1000), 0) or None,
         )

@@ -136,6 +136,7 @@ from falconq_cluster.machine.commands.topics import (
     SetFairTopic,
     SetLimitedTopic,
     SetTopic,
+    SetTopicWithDefault,
 )
 from falconq_cluster.machine.format.keys import TABLES
 from falconq_cluster.machine.format.records import pack_record
@@ -414,6 +415,7 @@ def _job_facts(machine: Machine) -> Iterator[AnyOperation]:
         head = 0, "facts", [part], False, (), DedupeId(f"unique-{part.delay_ms}", 0, bytes(16))
         yield AppendUnique(*head, keeps_ms=[part.delay_ms], unique_key="u", replaces=True, replace_within_ms=1000)
     yield DeleteOutcomes(0, "facts")
+    yield SetTopicWithDefault(0, "facts", 0, True, TopicSettings(), default_priority="high")
     yield SetKeptSchedule(0, "facts", "nightly", *NIGHTLY, None, 5, keep_ms=60_000)
 
 

@@ -721,7 +721,7 @@ export interface components {
         PublishBody: {
             /** @description Message body: any JSON, kept byte for byte. */
             message: unknown;
-            /** @description Priority level, by name or number; higher numbers are more urgent; default: the least urgent. */
+            /** @description Priority level, by name or number; higher numbers are more urgent; default: the topic's `defaultPriority`. */
             priority?: string | number | null;
             /** @description Messages with the same key go to the same partition; default: partitions take turns. */
             partitionKey?: string | null;
@@ -875,7 +875,7 @@ export interface components {
             skipIfUnsettled: boolean;
             /** @description Message body. Without the role `consume`, it is null, like the key and the headers. */
             message: unknown;
-            /** @description Priority level as it was given; null for the least urgent. */
+            /** @description Priority level as it was given; null for the topic's default. */
             priority: string | number | null;
             /** @description Key of the messages. */
             partitionKey: string | null;
@@ -936,7 +936,7 @@ export interface components {
             missed?: "once" | "skip";
             /** @description Whether a run is skipped while a consumer has not settled the previous message. Default: `false`. */
             skipIfUnsettled?: boolean;
-            /** @description Priority level, by name or number; the default is the least urgent. */
+            /** @description Priority level, by name or number; the default is the topic's `defaultPriority`. */
             priority?: string | number | null;
             /** @description Key of the messages. */
             partitionKey?: string | null;

@@ -22,6 +22,7 @@ from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckRanges, LeaseRange, LeaseSettled, Range, SettleItem, SettleKind
+from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, JOB_FACTS_VERSION, LATEST_VERSION
@@ -99,7 +100,7 @@ class Settlement:
     """Translates a client's request into the items of a `Settle` operation, and its result back."""
 
     def __init__(
-        self, request: SettleRequest, levels: Sequence[str], version: int = LATEST_VERSION, progress_bytes_max: int = 0
+        self, request: SettleRequest, topic: TopicRow, version: int = LATEST_VERSION, progress_bytes_max: int = 0
     ) -> None:
         """`version` is the cluster's. Raises: bad_request, if the request names too many leases."""
         self._request = request
@@ -111,7 +112,11 @@ class Settlement:
         named_count = 0
         for position, action in enumerate(request.actions):
             try:
-                priority = -1 if action.priority is None else level_of(action.priority, levels)
+                priority = (
+                    -1
+                    if action.priority is None
+                    else level_of(action.priority, topic.config.levels, topic.default_priority)
+                )
                 partition, first, count, nonce = astuple(_read_range(action.lease_id))
                 if count > 1 and (action.result or action.result_error):
                     raise FalconQError("bad_request", "a result belongs to one message; send it with its lease.id")

@@ -15,11 +15,10 @@ import structlog
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.token_quota import TokenQuota
-from falconq_cluster.broker.delivery.results import config_with_partition, consumed, known_config, leased
+from falconq_cluster.broker.delivery.results import config_with_partition, consumed, leased, least_level
 from falconq_cluster.broker.delivery.retried_pulls import nonce_of
 from falconq_cluster.broker.engine import SHARED_DEADLINE_MS, BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Pending
-from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import CorruptionError, FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
@@ -261,7 +260,7 @@ class LeasePoll(Poll):
         return self._stream is StreamKind.NONE
 
     def validate(self, views: Views) -> None:
-        self.level_min = level_of(self.request.level_min, known_config(views, self.request.topic).levels)
+        self.level_min = least_level(views, self.request.topic, self.request.level_min)
         if self._stream is StreamKind.ALONE and views.consumers.stream_of(*self.consumer) != self.nonce:
             raise self._replaced()
 

@@ -16,11 +16,13 @@ from falconq_cluster.broker.api.reading import ORDER_DELIVERY, PeekRequest, Repl
 from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.api.topics import PartitionInfo, TopicInfo
 from falconq_cluster.broker.delivery.lease_ids import joint_lease_ids
+from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.deliver import Leased, LeasedRange, Pulled
 from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import skip_records
+from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.reading import Order
 from falconq_cluster.machine.views.topics import TopicView, Views
@@ -265,6 +267,20 @@ def known_config(views: Views, name: str) -> TopicConfig:
     if config is None:
         raise _no_topic(name)
     return config
+
+
+def known_row(views: Views, name: str) -> TopicRow:
+    """Returns the topic's stored fields, which costs less than its view. Raises: topic_not_found."""
+    topic = views.state.topics.get(name)
+    if topic is None:
+        raise _no_topic(name)
+    return topic
+
+
+def least_level(views: Views, name: str, priority: str | int | None) -> int:
+    """Returns the least urgent level that a pull takes from. Raises: topic_not_found, unknown_priority."""
+    topic = known_row(views, name)
+    return 0 if priority is None else level_of(priority, topic.config.levels, topic.default_priority)
 
 
 def known_topic(views: Views, name: str) -> TopicView:

@@ -14,13 +14,14 @@ from typing import Any
 from falconq_cluster.broker.api.settlements import Settled, SettleRequest
 from falconq_cluster.broker.delivery.details import details_of
 from falconq_cluster.broker.delivery.lease_ids import COUNT_MAX, Settlement, as_ranges
-from falconq_cluster.broker.delivery.results import known_config
+from falconq_cluster.broker.delivery.results import known_row
 from falconq_cluster.broker.engine import SHARED_DEADLINE_MS, BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle, SettleJobs, SettleWithDetails
 from falconq_cluster.machine.commands.sqs import DELETE, Receipt, SettleReceipts
+from falconq_cluster.machine.format.rows import TopicRow
 
 Done = Callable[[Settled | FalconQError], None]
 DETAILED_COUNT_MAX = COUNT_MAX // 2
@@ -54,7 +55,7 @@ class Settler:
         """Settles each lease independently. `done` is called once, perhaps within this call."""
         engine, views = self._engine, self._engine.views()
         try:
-            levels = known_config(views, request.topic).levels
+            topic = known_row(views, request.topic)
         except FalconQError as error:
             if is_fresh:
                 done(detached(error))
@@ -63,13 +64,13 @@ class Settler:
             return
         try:
             version = views.version
-            has_kept = version >= SettleJobs.since and views.state.topics[request.topic].outcomes.message_count > 0
+            has_kept = version >= SettleJobs.since and topic.outcomes.message_count > 0
             ranges = as_ranges(request) if version >= AckRanges.since else None
             # Only a `SettleJobs` names the worker, which a kept outcome needs.
             if ranges is not None and not (has_kept and views.keeps_any(request.topic, ranges.ranges)):
-                acknowledged = partial(self._acknowledged, request, levels, done)
+                acknowledged = partial(self._acknowledged, request, topic, done)
                 self._share(ranges, ranges.ranges, ranges.count, request.deadline_ms, acknowledged)
-            elif (settlement := Settlement(request, levels, version, engine.limits.progress_bytes_max)).items:
+            elif (settlement := Settlement(request, topic, version, engine.limits.progress_bytes_max)).items:
                 operation = self._operation(request, settlement, version, has_kept=has_kept)
                 settled = partial(_settled, settlement, done)
                 self._share(operation, operation.items, len(operation.items), request.deadline_ms, settled)
@@ -165,15 +166,13 @@ class Settler:
             timeouts = [each.visibility_ms for index, each in enumerate(shared.items) if index not in failed]
             metrics.count_acked(operation.topic, timeouts.count(DELETE))
 
-    def _acknowledged(
-        self, request: SettleRequest, levels: tuple[str, ...], done: Done, outcome: ProposalResult
-    ) -> None:
+    def _acknowledged(self, request: SettleRequest, topic: TopicRow, done: Done, outcome: ProposalResult) -> None:
         """Reports acknowledgements that travelled as ranges. Their leases are listed only if some have failed."""
         result = outcome.result
         if isinstance(result, LeaseSettled) and not result.failed:
             done(Settled(ok_count=result.ok_count, failed=[], index=outcome.index))
         else:
-            _settled(Settlement(request, levels), done, outcome)
+            _settled(Settlement(request, topic), done, outcome)
 
 
 def _settled(settlement: Settlement, done: Done, outcome: ProposalResult) -> None:

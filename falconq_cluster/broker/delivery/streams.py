@@ -21,10 +21,9 @@ from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.pulls import PullRequest, StreamTag
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.delivery.results import least_level
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
-from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.deliver import (
@@ -159,7 +158,7 @@ class Stream:
         request, views = self._request, self._engine.views()
         was_full, self._is_full = self._is_full, False
         try:
-            level_min = level_of(request.level_min, known_topic(views, request.topic).config.levels)
+            level_min = least_level(views, request.topic, request.level_min)
         except FalconQError:
             return None  # The next pull reports the error.
         found = views.full_by(request.topic, request.consumer, level_min)

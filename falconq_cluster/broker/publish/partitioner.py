@@ -23,15 +23,17 @@ _DEFAULTS = TopicConfig()
 _LCG = 2862933555777941757
 _MASK = (1 << 64) - 1
 _TURNS_MAX = 10_000
+NORMAL = "normal"
 
 
-def level_of(priority: str | int | None, levels: Sequence[str]) -> int:
-    """Returns the position of a level, given by name or position. None is the least urgent. Raises: unknown_priority.
+def level_of(priority: str | int | None, levels: Sequence[str], default: str) -> int:
+    """Returns the position of a level, given by name or position. Raises: unknown_priority.
 
+    `default` is the topic's default priority. None stands for it, and so does `normal` unless a level has that name.
     A name may differ in case, unless that makes it ambiguous.
     """
     if priority is None:
-        return 0
+        return levels.index(default) if default else 0
     if isinstance(priority, int):
         if 0 <= priority < len(levels):
             return priority
@@ -39,6 +41,8 @@ def level_of(priority: str | int | None, levels: Sequence[str]) -> int:
         return levels.index(priority)
     elif len(alike := [number for number, name in enumerate(levels) if name.lower() == priority.lower()]) == 1:
         return alike[0]
+    elif not alike and priority.lower() == NORMAL:
+        return level_of(None, levels, default)
     known = ", ".join(repr(level) for level in levels)
     message = f"priority {priority!r} is not a level of the topic: use {known}, or 0 to {len(levels) - 1}"
     raise FalconQError("unknown_priority", message)

@@ -36,6 +36,7 @@ from falconq_cluster.machine.commands.append import (
     Part,
 )
 from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.stored_settings import TopicConfig
@@ -47,7 +48,7 @@ Planned = tuple[Append | AppendMany, Sequence[int]]
 """An operation and the indexes of its messages in the batch."""
 
 _UNTIMED: Timing = (0, 0, 0, 0)
-_DEFAULTS = TopicConfig()
+_NEW_TOPIC = TopicRow(0, 0, TopicConfig())
 _ANY_CONTENT = digest_of()
 _PARTS_MAX = MachineLimits().append_parts_max
 
@@ -85,7 +86,18 @@ class Planner:
 class Plan:
     """The operations that append some messages of a batch, and the errors of those that do not fit the topic."""
 
-    __slots__ = ("_batch", "_may_create", "_planner", "_records", "_runs", "_shapes", "_turn", "config", "errors")
+    __slots__ = (
+        "_batch",
+        "_may_create",
+        "_planner",
+        "_records",
+        "_runs",
+        "_shapes",
+        "_turn",
+        "config",
+        "errors",
+        "topic",
+    )
 
     def __init__(
         self,
@@ -93,15 +105,16 @@ class Plan:
         batch: PublishBatch,
         records: list[bytes],
         indexes: Sequence[int],
-        config: TopicConfig | None,
+        topic: TopicRow | None,
     ) -> None:
-        """`records` are those of the batch as they are stored. `config` is None if the topic does not exist."""
+        """`records` are those of the batch as they are stored. `topic` is None if it does not exist."""
         self._planner = planner
         self._batch = batch
         self._records = records
         self._runs: list[_Run] = []
         self._shapes: dict[object, _Shape] = {}
-        self.config = config or _DEFAULTS
+        self.topic = topic or _NEW_TOPIC
+        self.config = self.topic.config
         self.errors: dict[int, FalconQError] = {}
         self._turn: int | None = None
         """The batch's own round-robin position, or None if it takes the node's turns."""
@@ -109,7 +122,7 @@ class Plan:
             # A retry gets the first positions part by part, so it must group its messages as the first try did.
             self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
         self._may_create = batch.may_create and planner.limits.auto_create
-        if config is None and not self._may_create:
+        if topic is None and not self._may_create:
             text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"
             self.errors = dict.fromkeys(indexes, FalconQError("topic_not_found", text))
             return
@@ -155,7 +168,9 @@ class Plan:
         if has_one_partition and not all_options and priorities.count(priorities[0]) == len(indexes) == len(priorities):
             # Fast path: most batches are one run.
             try:
-                return [_Run(0, level_of(priorities[0], config.levels), usual, list(indexes))]
+                priority, default = priorities[0], self.topic.default_priority
+                first = 0 if priority is None and not default else level_of(priority, config.levels, default)
+                return [_Run(0, first, usual, list(indexes))]
             except FalconQError as error:
                 self.errors = dict.fromkeys(indexes, detached(error))
                 return []
@@ -170,7 +185,7 @@ class Plan:
                 partition = 0 if is_first else self._partition(index, options)
                 level = levels.get(priority)
                 if level is None:
-                    level = levels[priority] = level_of(priority, config.levels)
+                    level = levels[priority] = level_of(priority, config.levels, self.topic.default_priority)
                 shape = usual if options is None else self._shape(options)
             except FalconQError as error:
                 self.errors[index] = detached(error)

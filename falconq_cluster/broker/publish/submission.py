@@ -13,6 +13,7 @@ from functools import partial
 from falconq_cluster.broker.api.publish import PublishBatch, Published, PublishedRange, PublishResult
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, error_of
+from falconq_cluster.broker.publish.partitioner import NORMAL
 from falconq_cluster.broker.publish.planner import Plan, Planned, Planner
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError, detached
@@ -97,14 +98,14 @@ class Submission:
         if self._done is None:
             return
         engine, batch = self._engine, self._batch
-        config = engine.topic_config(batch.topic)
-        plan = Plan(self._planner, batch, self._records, indexes, config)
-        if config is None and plan.errors and is_fresh is None:
+        topic = engine.topic_row(batch.topic)
+        plan = Plan(self._planner, batch, self._records, indexes, topic)
+        if topic is None and is_fresh is None and (plan.errors or NORMAL in batch.priorities):
             # The topic may have been created through another node a moment ago.
             engine.freshness.when_fresh(partial(self._start, indexes))
             return
         try:
-            if config is None and plan.errors and not is_fresh:
+            if topic is None and plan.errors and not is_fresh:
                 raise unconfirmed(next(iter(plan.errors.values())))
             if batch.has_binary:
                 require_version(BINARY_VERSION, engine.views().version, engine.raft.awaited_upgrades)

@@ -47,7 +47,8 @@ def part_of(topic: TopicState, name: str, message: MessageTemplate, at_ms: int) 
         raise FalconQError("unknown_partition", text)
     headers = msgspec.json.encode({**dict(message.headers), SCHEDULED_AT: rfc3339(at_ms)})
     record = pack_record(message.message, message.partition_key, headers)
-    part = Part(partition, level_of(message.priority, topic.config.levels), 1, record, 0, message.ttl_ms)
+    level = level_of(message.priority, topic.config.levels, topic.default_priority)
+    part = Part(partition, level, 1, record, 0, message.ttl_ms)
     return part, count if message.partition is None else 0
 
 

@@ -197,7 +197,7 @@ def publish(
         bool, typer.Option("--batch", help='Read the entries of an HTTP batch: {"message": …, "priority": …}.')
     ] = False,
     priority: Annotated[
-        str | None, typer.Option(metavar="LEVEL", help="Name or number of the priority level. Defaults to the lowest.")
+        str | None, typer.Option(metavar="LEVEL", help="Name or number of the priority level. Defaults to the topic's.")
     ] = None,
     key: Annotated[
         str | None, typer.Option(help="Partition key. Messages with the same key go to the same partition.")

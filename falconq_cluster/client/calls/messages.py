@@ -49,7 +49,7 @@ class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
     message: Any
     """A JSON value, a dataclass, a Pydantic model, bytes, or a `msgspec.Raw` whose JSON text is stored unchanged."""
     priority: str | int | None = None
-    """The name or number of a level. None is the least urgent level."""
+    """The name or number of a level. None is the topic's `defaultPriority`."""
     partition_key: Key | None = None
     """Whose message this is, such as a customer's id. Partitions, order, fair turns and rates go by it."""
     headers: dict[str, str] | None = None

@@ -67,7 +67,9 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
     message: Annotated[msgspec.Raw, describe("Message body: any JSON, kept byte for byte.")]
     priority: Annotated[
         str | Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)] | None,
-        describe("Priority level, by name or number; higher numbers are more urgent; default: the least urgent."),
+        describe(
+            "Priority level, by name or number; higher numbers are more urgent; default: the topic's `defaultPriority`."
+        ),
     ] = None
     partition_key: Annotated[
         Annotated[str, msgspec.Meta(min_length=1, max_length=PARTITION_KEY_CHARS_MAX)] | None,

@@ -45,7 +45,7 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
     ] = False
     priority: Annotated[
         Annotated[str, msgspec.Meta(max_length=200)] | Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)] | None,
-        describe("Priority level, by name or number; the default is the least urgent."),
+        describe("Priority level, by name or number; the default is the topic's `defaultPriority`."),
     ] = None
     partition_key: Annotated[
         Annotated[str, msgspec.Meta(min_length=1, max_length=PARTITION_KEY_CHARS_MAX)] | None,

@@ -197,6 +197,12 @@ _DECLARED = (
         attribute="levels",
     ),
     Setting(
+        "defaultPriority",
+        values.text({"anyOf": [NAME_SCHEMA, {"const": ""}]}, "the name of a level, or empty for the least urgent"),
+        "The level of messages that are published without a priority; empty for the least urgent.",
+        attribute="default_priority",
+    ),
+    Setting(
         "scheduler",
         _SCHEDULER,
         "How the level of the next delivery is chosen: by urgency, by weight, or by waiting time.",

@@ -103,7 +103,7 @@ class ScheduleAnswer(msgspec.Struct, frozen=True, rename="camel"):
     message: Annotated[
         msgspec.Raw, describe("Message body. Without the role `consume`, it is null, like the key and the headers.")
     ]
-    priority: Annotated[str | int | None, describe("Priority level as it was given; null for the least urgent.")]
+    priority: Annotated[str | int | None, describe("Priority level as it was given; null for the topic's default.")]
     partition_key: Annotated[str | None, describe("Key of the messages.")]
     partition: Annotated[int | None, describe("Partition number, if it was given.")] = msgspec.field(name="partitionID")
     headers: Annotated[dict[str, str] | None, describe("Message headers.")]

@@ -9,6 +9,7 @@ import msgspec
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import (
+    DEFAULT_PRIORITY_VERSION,
     ERASURE_GAPS_VERSION,
     KEY_QUEUES_VERSION,
     OUTCOME_ROOM_VERSION,
@@ -68,6 +69,16 @@ class SetFairTopic(SetTopic, frozen=True, kw_only=True, tag=14):
     in_flight_per_key_max: int | None = None
 
 
+class SetTopicWithDefault(SetFairTopic, frozen=True, kw_only=True, tag=188):
+    """The same, and the topic has this default priority from now on."""
+
+    since: ClassVar[int] = DEFAULT_PRIORITY_VERSION
+    default_priority: str
+
+    def size_bytes(self) -> int:
+        return super().size_bytes() + len(self.default_priority)
+
+
 class DeleteTopic(TopicRequest, frozen=True, tag=11):
     """Delete a topic; its messages are erased later (P12)."""
 
@@ -105,6 +116,7 @@ class TopicSet(msgspec.Struct, frozen=True, tag=True):
     quotas: Quotas = NO_QUOTAS
     delayed_count: int = 0
     fairness: Fairness = NO_FAIRNESS
+    default_priority: str = ""
 
 
 class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -241,7 +253,16 @@ class Purged(msgspec.Struct, frozen=True, tag=True):
     """Messages removed."""
 
 
-TopicOperation = SetTopic | SetLimitedTopic | SetFairTopic | DeleteTopic | Purge | PurgeWithDelayed | DeleteOutcomes
+TopicOperation = (
+    SetTopic
+    | SetLimitedTopic
+    | SetFairTopic
+    | SetTopicWithDefault
+    | DeleteTopic
+    | Purge
+    | PurgeWithDelayed
+    | DeleteOutcomes
+)
 TopicResult = TopicSet | Purged
 
 

@@ -341,6 +341,8 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     letters_gone: int = 0
     """This many dead letters had left its dead-letter topics when the last sweep began."""
     sweep: Sweep | None = None
+    default_priority: str = ""
+    """The level of messages without a priority, or empty for the least urgent. Their proposer looks it up."""
 
 
 class DeletionRow(Row, frozen=True):

@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.topics import (
     SetFairTopic,
     SetLimitedTopic,
     SetTopic,
+    SetTopicWithDefault,
     TopicSet,
 )
 from falconq_cluster.machine.events import TopicChanged, TopicDeleted
@@ -93,6 +94,10 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     mistakes = config_mistakes(config, partitions_max=partitions_max) + unknown_level_mistakes(config)
     fairness = _with_fairness(NO_FAIRNESS if topic is None else topic.fairness, operation)
     mistakes += fairness_mistakes(fairness)
+    priority = "" if topic is None else topic.default_priority
+    if isinstance(operation, SetTopicWithDefault):
+        priority = operation.default_priority
+        mistakes += default_priority_mistakes(priority, config.levels)
     if config.dead_letter_topic == operation.topic:
         mistakes.append(("deadLetterTopic", "'deadLetterTopic' is the topic itself; dead letters need another topic."))
     if not mistakes and topic is not None:
@@ -109,14 +114,20 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     if topic is None:
         is_dead_letters = _owner(tx, operation.topic) is not None
         topic = create_topic(
-            tx, operation.topic, config, is_dead_letters=is_dead_letters, quotas=quotas, fairness=fairness
+            tx,
+            operation.topic,
+            config,
+            is_dead_letters=is_dead_letters,
+            quotas=quotas,
+            fairness=fairness,
+            default_priority=priority,
         )
         return _answer(tx, topic, is_new=True)
-    if config != topic.config or quotas != topic.quotas or fairness != topic.fairness:
+    if (config, quotas, fairness, priority) != (topic.config, topic.quotas, topic.fairness, topic.default_priority):
         if config.partitions > topic.config.partitions:
             _note_addition(tx, topic)
         topic.configure(config, tx.next_number())
-        topic.quotas, topic.fairness = quotas, fairness
+        topic.quotas, topic.fairness, topic.default_priority = quotas, fairness, priority
         tx.state.watch(topic)
         tx.put(keys.topic_key(topic.name), topic.row())
         tx.events.append(TopicChanged(topic.name))
@@ -142,6 +153,14 @@ def fairness_mistakes(fairness: Fairness) -> list[Mistake]:
         text = f"'maxInFlightPerKey' is {limit}; it must be from 1 to {IN_FLIGHT_MAX}, or 0 for no limit."
         mistakes.append(("maxInFlightPerKey", text))
     return mistakes
+
+
+def default_priority_mistakes(priority: str, levels: Sequence[str]) -> list[Mistake]:
+    """One sentence if the default priority is none of the levels."""
+    if not priority or priority in levels:
+        return []
+    text = f"'defaultPriority' is {priority[:_SHOWN_CHARS_MAX]!r}; the topic's levels are {_listed(levels)}."
+    return [("defaultPriority", text)]
 
 
 def _default(tx: Transaction, name: str) -> TopicConfig:
@@ -236,10 +255,12 @@ def create_topic(
     is_dead_letters: bool = False,
     quotas: Quotas = NO_QUOTAS,
     fairness: Fairness = NO_FAIRNESS,
+    default_priority: str = "",
 ) -> TopicState:
     """Adds a topic with a new number. The caller has validated name, settings and room."""
     topic = new_topic(name, TopicRow(tx.next_number(), tx.log_time_ms, config), tx.state.held_count)
     topic.is_dead_letters, topic.quotas, topic.fairness = is_dead_letters, quotas, fairness
+    topic.default_priority = default_priority
     tx.state.topics[name] = topic
     tx.state.watch(topic)
     tx.put(keys.topic_key(name), topic.row())
@@ -404,6 +425,7 @@ def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:
         quotas=topic.quotas,
         delayed_count=topic.delayed_count,
         fairness=topic.fairness,
+        default_priority=topic.default_priority,
     )
 
 

@@ -55,6 +55,7 @@ class TopicView(msgspec.Struct, frozen=True, gc=False):
     delayed_count: int
     quotas: Quotas
     fairness: Fairness
+    default_priority: str
 
 
 class PartitionView(msgspec.Struct, frozen=True, gc=False):
@@ -296,6 +297,7 @@ class Views(StoredMessages):
             topic.delayed_count,
             topic.quotas,
             topic.fairness,
+            topic.default_priority,
         )
 
     def _topic(self, name: str) -> TopicState | None:

@@ -329,6 +329,16 @@ def test_a_shorter_delay_does_not_reorder_a_group(boto):
     assert queue.counts() == (0, 0, 2)
 
 
+def test_a_send_gets_the_default_priority_of_its_topic(boto, node):
+    queue = Queue(boto)
+    with Client(node.url) as native:
+        native.put_topic(queue.name, {"defaultPriority": "high"})
+        queue.send("later", MessageAttributes={"falconq.priority": text("low")})
+        queue.send("plain")
+        queue.send("named", MessageAttributes={"falconq.priority": text("normal")})
+        assert [each.priority for each in native.peek(queue.name, count=9).messages] == ["low", "high", "high"]
+
+
 def test_an_attribute_sets_the_priority_and_native_clients_share_the_queue(boto, node):
     queue = Queue(boto)
     queue.send("later", MessageAttributes={"colour": text("red")})

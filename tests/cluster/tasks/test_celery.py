@@ -213,6 +213,14 @@ def test_headers_keep_their_types_and_an_undeclared_queue_its_priorities(broker:
         assert (first.payload, first.headers) == (9, headers)
 
 
+def test_a_task_without_a_priority_gets_the_default_of_its_topic(broker: str, node: Node) -> None:
+    with Connection(broker) as connection, Client(node.url) as client:
+        client.put_topic("middling", {"levels": list("0123456789"), "defaultPriority": "5"})
+        put(connection, queue_of("middling"), "later", priority=1)
+        put(connection, queue_of("middling"), "ordinary")
+        assert bodies(connection, queue_of("middling")) == ["ordinary", "later"]
+
+
 def test_a_publisher_outlives_the_deletion_of_its_topic(broker: str, node: Node) -> None:
     with Connection(broker) as connection, Client(node.url) as client:
         put(connection, queue_of("deleted"), "gone")

@@ -22,7 +22,7 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetFairTopic, TopicSet
+from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetFairTopic, SetTopicWithDefault, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
@@ -123,6 +123,7 @@ class Tenants(Workload):
             change(TopicSettings(partitions=min(self._partitions + 1, PARTITIONS_MAX))),
             Seek(0, TENANTS, random.choice((TURNS, FIFO, MIXED)), Start(StartKind.OFFSET, random.randrange(40))),
             Purge(0, TENANTS),
+            SetTopicWithDefault(0, TENANTS, ANY_VERSION, True, TopicSettings(), default_priority="high"),
         ]
 
         def then(request: Request) -> None:
@@ -130,4 +131,4 @@ class Tenants(Workload):
                 self._partitions = request.result.config.partitions
             self._soon(self._operate, OPERATOR_MS)
 
-        self._submit(random.choices(operations, (3, 4, 3, 2, 1))[0], then)
+        self._submit(random.choices(operations, (3, 4, 3, 2, 1, 1))[0], then)

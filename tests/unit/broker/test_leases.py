@@ -10,9 +10,11 @@ from falconq_cluster.broker.delivery.lease_ids import Settlement, as_ranges, joi
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetLimitedTopic, SetTopic
-from falconq_cluster.machine.stored_settings import Quotas, Retry, TopicSettings
+from falconq_cluster.machine.format.rows import TopicRow
+from falconq_cluster.machine.stored_settings import Quotas, Retry, TopicConfig, TopicSettings
 from tests.unit.broker.lease_rig import Rig, Worker
 
+TOPIC_ROW = TopicRow(1, 0, TopicConfig())
 COMES_AGAIN_AT_ONCE = SetTopic(0, "t", 0, is_change=False, given=TopicSettings(retry=Retry(0, 0)))
 
 
@@ -173,7 +175,7 @@ def test_each_wish_is_judged_alone_and_fails_by_its_own_name():
         LeaseAction(kind=ActionKind.NACK, lease_id=other, ms=5, priority="urgent"),
         LeaseAction(kind=ActionKind.NACK, lease_id=other, ms=5, priority="high"),
     ]
-    settlement = Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low", "high"))
+    settlement = Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), TOPIC_ROW)
     assert settlement.items == [
         SettleItem(SettleKind.ACK, 0, 3, bytes(16)),
         SettleItem(SettleKind.NACK, 1, 0, b"n" * 16, 5, 1),
@@ -222,7 +224,7 @@ def test_all_but_some_are_settled_and_each_failure_has_the_id_of_its_message():
         LeaseAction(kind=ActionKind.ACK, lease_id=every),
         LeaseAction(kind=ActionKind.REJECT, lease_id=bad, reason="no such customer"),
     ]
-    settlement = Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low",))
+    settlement = Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), TOPIC_ROW)
     assert [(item.kind, item.offset) for item in settlement.items] == [
         *((SettleKind.ACK, offset) for offset in (0, 1, 3, 4)),
         (SettleKind.REJECT, 2),
@@ -235,7 +237,7 @@ def test_more_leases_than_one_entry_settles_are_refused_as_a_whole():
     names = joint_lease_ids([Range(0, 0, 0, 0, 400), Range(0, 0, 0, 400, 1)], NONCE)
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=name) for name in names]
     with pytest.raises(FalconQError, match="names 401 leases or more; at most 400"):
-        Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low",))
+        Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), TOPIC_ROW)
 
 
 @pytest.mark.parametrize(
@@ -255,7 +257,7 @@ def test_acknowledgements_travel_as_ranges_only_if_these_name_the_same_leases(na
     request = SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0)
     short = as_ranges(request)
     assert (0 if short is None else len(short.ranges)) == range_count
-    assert short is None or short.one_by_one().items == Settlement(request, ("low",)).items
+    assert short is None or short.one_by_one().items == Settlement(request, TOPIC_ROW).items
     actions.append(LeaseAction(kind=ActionKind.NACK, lease_id=lease_id(9, 0, NONCE)))
     assert as_ranges(request) is None
 
@@ -265,7 +267,7 @@ def test_ids_of_very_many_leases_are_refused_before_they_are_all_read(*, is_name
     names = 399 * [f"0.0-399.{NONCE.hex()}"] + is_named_alone * [lease_id(0, number, NONCE) for number in range(400)]
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=name) for name in names]
     with pytest.raises(FalconQError, match="names 800 leases or more"):
-        Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low",))
+        Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), TOPIC_ROW)
 
 
 def test_polls_that_wait_for_room_try_one_at_a_time_and_are_refused_when_their_wait_is_over():

@@ -28,6 +28,7 @@ SHOWN = {
     "dedupeWindowMs": 300_000,
     "autoCreateConsumers": True,
     "consumerStart": "earliest",
+    "defaultPriority": "",
     "fairness": "none",
     "maxInFlightPerKey": 0,
     "quotas": {},
@@ -165,7 +166,7 @@ async def test_every_unknown_setting_is_named(rig: Rig, method: str) -> None:
     assert [mistake["field"] for mistake in shown["details"]["mistakes"]] == list(FUTURE)
     for name in FUTURE:
         assert (
-            f"Setting '{name}' is not known; the settings are partitions, levels, scheduler, leaseMs, "
+            f"Setting '{name}' is not known; the settings are partitions, levels, defaultPriority, scheduler, "
             in shown["detail"]
         )
     assert rig.service.requests == []

@@ -64,6 +64,7 @@ from falconq_cluster.machine.commands.topics import (
     Purge,
     RetentionScan,
     SetTopic,
+    SetTopicWithDefault,
 )
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader, pack_batch, pack_record
@@ -265,6 +266,10 @@ JOB_OPERATIONS = [
         "9cccbbcd03e8a1749198010201c4010100000000c390c0009107a175c309",
     ),
     (DeleteOutcomes(1000, "t"), "93ccb9cd03e8a174"),
+    (
+        SetTopicWithDefault(1000, "t", 0, False, TopicSettings(), default_priority="high"),
+        "9accbccd03e8a17400c29dc0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0a468696768",
+    ),
 ]
 
 

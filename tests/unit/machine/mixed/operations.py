@@ -332,7 +332,7 @@ def acknowledge_and_publish_with_outcomes(w, kind):
 # Topics and consumers.
 
 
-@generates(topics.SetTopic, topics.SetLimitedTopic, topics.SetFairTopic, is_alone=True)
+@generates(topics.SetTopic, topics.SetLimitedTopic, topics.SetFairTopic, topics.SetTopicWithDefault, is_alone=True)
 def set_topic(w, kind):
     config = w.config
     scheduler = w.pick(Scheduler(), Scheduler(WEIGHTED, (("high", 2),)), Scheduler(AGED, (), (("low", 30),)))
@@ -354,6 +354,8 @@ def set_topic(w, kind):
     )
     fields = *w.head(), topics.ANY_VERSION, False, given
     quotas = Quotas(0, 0, 0, w.pick(0, 1500), w.pick(0, 20), w.pick(0, 8)) if w.seldom("quotas") else Quotas()
+    if kind is topics.SetTopicWithDefault:
+        return kind(*fields, quotas=quotas, default_priority=w.pick("", "high", "urgent"))
     if kind is topics.SetFairTopic:
         limit = w.pick(1, 3) if w.often("limits for keys") else 0
         return kind(
