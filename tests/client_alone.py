@@ -9,10 +9,11 @@ import sys
 
 import pytest
 
+from falconq_cluster.client import Client
 from falconq_cluster.testing.node import running_node
 from tests.cluster.support.pages import put_program
 from tests.cluster.support.waiting import DEADLINE_SECONDS
-from tests.deploy.tools import ROOT, run, tool
+from tests.deploy.tools import ROOT, run, running, tool
 from tests.tutorial import INSTALL_SECONDS, programs
 
 WITH_EXTRAS = """
@@ -110,8 +111,11 @@ def test_it_has_two_dependencies_and_runs_the_worker_of_the_readme(source, url, 
     [text] = [each for each in programs(ROOT / "README.md") if ".worker(" in each]
     for port in (8081, 8082, 8083):
         text = text.replace(f"http://localhost:{port}", url)
-    printed = subprocess.check_output([python, "-I", "-c", text], cwd=tmp_path, text=True, timeout=DEADLINE_SECONDS)
-    assert printed == "app-17.tar.gz\n"
+    (tmp_path / "builder.py").write_text(text)
+    command = ["env", f"--chdir={tmp_path}", str(python.with_name("falconq")), "worker", "builder:worker"]
+    with running(command), Client(url) as client:
+        published = client.publish("jobs", {"build": 17}, keep_outcome_ms=60_000)
+        assert client.wait("jobs", published.id, timeout_s=DEADLINE_SECONDS).result == "app-17.tar.gz"
 
 
 def test_its_extras_are_enough(url, tmp_path):

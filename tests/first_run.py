@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.guides.reader import STRICT_CURL, local_aws
+from tests.cluster.guides.reader import STRICT_CURL, with_local_aws
 from tests.cluster.support.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, STOP_SECONDS, curl, ports_in_a_row
 from tests.cluster.support.pages import FENCED
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -109,13 +109,15 @@ def make_run(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
 def follow_readme(home: Path, port: int) -> None:
     """Runs the README's commands word for word, but for the ports."""
     text = re.sub(r"localhost:808(\d)", lambda found: f"localhost:{port + int(found[1]) - 1}", README)
-    program, printed, of_curl, _, of_aws = (block for _, block in FENCED.findall(text))
-    [of_worker] = re.findall(r"^ {4}\. \.venv/bin/activate\n(?: {4}.*\n)+", text, re.MULTILINE)
-    (home / "worker.py").write_text(program)
-    assert output_of(home, "bash", "-ec", of_worker) == printed
+    program, of_curl, _, of_aws = (block for _, block in FENCED.findall(text))
+    work, publish = re.findall(r"^ {4}(\.venv/bin/falconq .*)", text, re.MULTILINE)
+    (home / "builder.py").write_text(program)
+    with until_ctrl_c(home, home / "worker.log", *work.split()):
+        result = output_of(home, "bash", "-ec", f"{publish} --url http://localhost:{port}")
+    assert f"prints the job's result, `{result.strip()}`" in text
     assert '"status":"message committed"' in output_of(home, "bash", "-ec", STRICT_CURL + of_curl)
-    aws = local_aws(f"http://127.0.0.1:{port + 2 * NODES}")
-    assert '"Body": "hello"' in output_of(home, "bash", "-ec", aws + of_aws)
+    aws = with_local_aws(of_aws, f"http://127.0.0.1:{port + 2 * NODES}")
+    assert '"Body": "hello"' in output_of(home, "bash", "-ec", aws)
 
 
 def check_help(home: Path) -> None:

@@ -105,7 +105,7 @@ async def test_the_commands_of_the_tutorial_print_what_it_says(tutorial, node, m
     [port] = free_ports(1)
     blocks = [block.replace(":8000", f":{port}") for block in programs_without_fence(TUTORIAL)]
     [commands] = [block for block in blocks if "curl" in block]
-    [redrive] = [block for block in blocks if "redrive" in block]
+    [retry] = [block for block in blocks if "job retry" in block]
     [shown] = re.findall(r"^```text\n(.*?)^```$", TUTORIAL, re.MULTILINE | re.DOTALL)
     monkeypatch.chdir(shop)
     variables = environment | {"FALCONQ_URL": node.url}
@@ -120,7 +120,9 @@ async def test_the_commands_of_the_tutorial_print_what_it_says(tutorial, node, m
     ):
         await until("the application listens", is_listening)
         assert shell(commands, shop, variables) == shown
-        shell(redrive, shop, variables)
+        shell("falconq pull shop-orders analytics | falconq ack shop-orders analytics --reject down", shop, variables)
+        shell(f"{retry.strip()} --yes", shop, variables)
+        assert "tea" in shell("falconq pull shop-orders analytics --wait 10s", shop, variables)
 
 
 DJANGO_TEST = """

@@ -61,7 +61,7 @@ def test_retrying_another_consumer_bills_nobody_twice(web: TestClient, falconq_c
     assert billing_worker(falconq_client).drain() == 1
     [order] = falconq_client.pull(ORDERS, "analytics")
     order.reject("the warehouse is down")
-    assert falconq_client.redrive(ORDERS, to="failed").count == 1
+    assert falconq_client.retry_jobs(ORDERS, "analytics", [order.id]).count == 1
     assert len(falconq_client.pull(ORDERS, "analytics", wait_ms=10_000)) == 1
     assert billing_worker(falconq_client).drain() == 0
     assert len(falconq_client.replay(INVOICES).messages) == 1

@@ -22,6 +22,12 @@ FIRST_PAGES = {
     "timeout": "guides/workers",
     "result": "guides/results",
     "cron": "guides/schedules",
+    "authentication": "operate/security",
+    "unique": "guides/unique-jobs",
+    "cancel": "guides/cancel",
+    "progress": "guides/cancel",
+    "django": "clients/django",
+    "sentry": "clients/middleware",
     "backup": "operate/backup",
 }
 """What a stranger searches for, and the page that must come first."""

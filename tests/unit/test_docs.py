@@ -155,9 +155,9 @@ def test_the_tutorial_shows_the_files_of_its_application() -> None:
     assert sorted(shown) == sorted(path.read_text() for path in (ROOT / "examples/shop").glob("*.py"))
 
 
-def test_all_methods_are_in_the_clients_guide() -> None:
-    text = (DOCS / "clients/python.md").read_text()
-    assert not [name for name in vars(Client) if name[0] != "_" and f"`{name}`" not in text]
+def test_all_methods_are_in_the_clients_reference() -> None:
+    text = (DOCS / "reference/python-client.md").read_text()
+    assert not [name for name in vars(Client) if name[0] != "_" and f"Client.{name}\n" not in text]
 
 
 def test_links_between_documents_lead_somewhere() -> None:

@@ -24,7 +24,6 @@ from tests.cluster.support.processes import node_environment
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
 ROOT = Path(__file__).parents[3]
-WORKER_LINES_MAX = 12
 
 
 def blocks(page: str, cluster: Cluster) -> list[str]:
@@ -37,16 +36,13 @@ def blocks(page: str, cluster: Cluster) -> list[str]:
 
 
 async def follow_client(cluster: Cluster, _: Path) -> None:
-    publish, work, typed, produce, follow, fail, pull = (
+    publish, typed, work, produce, fail = (
         text for _, text in fenced("clients/python.md", cluster) if "http://" in text
     )
-    assert len([line for line in work.splitlines() if line]) <= WORKER_LINES_MAX
     for program, printed in (
         (publish, "published "),
         (produce, "all are stored\n"),
-        (follow, "new job {'build': 17}\n"),
         (fail, "refused: priority 'no such level'"),
-        (pull, "sending {'build': 17}\n"),
     ):
         with redirect_stdout(io.StringIO()) as output:
             await asyncio.to_thread(exec, compile(program, "docs/clients/python.md", "exec"), {"__name__": "__main__"})

@@ -34,8 +34,11 @@ from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.deploy.tools import leave_out
 
 README = "../README.md"
-PAGES = [README, *re.findall(r"^- .*\]\((\w+/[\w-]+\.md)\)", (DOCS / "README.md").read_text(), re.MULTILINE)]
+INDEX = "README.md"
+PAGES = [README, INDEX, *re.findall(r"^- .*\]\((\w+/[\w-]+\.md)\)", (DOCS / INDEX).read_text(), re.MULTILINE)]
 """The pages in the order of the index."""
+SQS_URL = "http://127.0.0.1:9324"
+"""The SQS endpoint of `make run`, as the pages name it."""
 STRICT_CURL = 'curl() { command curl --fail-with-body "$@"; }\n'
 """A refused request fails the script."""
 VARYING = re.compile(r"id|leases|\w+At")
@@ -47,11 +50,12 @@ def need_aws():
         leave_out("the AWS CLI is not installed (Debian: awscli)")
 
 
-def local_aws(url):
-    """Defines `aws` with an explicit endpoint, because Debian's version ignores the variable that the pages set."""
+def with_local_aws(script, url):
+    """Points the script's `aws` commands at this endpoint. Each must name one, or a reader's would go to Amazon."""
     need_aws()
+    assert len(re.findall(r"\baws ", script)) == script.count(f"aws --endpoint-url {SQS_URL} "), script
     variables = shlex.join(f"{name}={value}" for name, value in ENVIRONMENT.items())
-    return f'aws() {{ env {variables} {DEBIAN_CLI} --endpoint-url {url} "$@"; }}\n'
+    return f'aws() {{ env {variables} {DEBIAN_CLI} "$@"; }}\n{script.replace(SQS_URL, url)}'
 
 
 def is_part_of(shown, actual):
@@ -76,7 +80,7 @@ class Reader:
         for language, text in fenced(page, self.cluster):
             if language == "ts":
                 need_tools()
-            elif language == "sh" and "aws sqs" in text:
+            elif language == "sh" and "aws " in text:
                 need_aws()
         with mock.patch.object(Client, "__init__", autospec=True, side_effect=Client.__init__) as clients:
             try:
@@ -105,8 +109,9 @@ class Reader:
                 await self.cluster.converge()  # A reader is slower than replication.
 
     async def _shell(self, script, *, is_strict):
-        aws = local_aws(sqs_url(self.cluster["n1"])) if "aws sqs" in script else ""
-        script = (STRICT_CURL if is_strict else "") + aws + script
+        if "aws " in script:
+            script = with_local_aws(script, sqs_url(self.cluster["n1"]))
+        script = (STRICT_CURL if is_strict else "") + script
         return await run("bash", "-ec", script, folder=self.folder, cluster=self.cluster)
 
     async def _python(self, text, module, shown):

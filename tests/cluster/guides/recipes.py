@@ -32,7 +32,7 @@ until curl -s "$NODE/v1/topics/videos/messages/$id" | grep '"leaseExpiresAt":"' 
 
 
 async def follow_recipes(cluster: Cluster, tmp_path: Path) -> None:
-    long_job, pipeline, large, tidy, once, monthly, backup = (text for _, text in fenced("guides/recipes.md", cluster))
+    long_job, pipeline, large, tidy, once, monthly = (text for _, text in fenced("guides/recipes.md", cluster))
     [trigger] = [text for language, text in fenced("reference/formats.md", cluster) if language == "yaml"]
     source = example("python/knative_source.py", cluster)
     (tmp_path / "nodes.py").write_text(example("python/nodes.py", cluster))
@@ -40,7 +40,6 @@ async def follow_recipes(cluster: Cluster, tmp_path: Path) -> None:
         await a_long_job_keeps_its_lease(long_job, client, cluster, tmp_path)
         await a_large_message_is_a_file(large, tidy, cluster, tmp_path)
         await a_monthly_job_bills_each_message_once(once, monthly, client, cluster, tmp_path)
-        await the_backup_of_a_night_is_whole(backup, cluster, tmp_path)
         await an_event_passes_through_a_topic_unchanged(trigger, source, client, tmp_path)
         await each_order_has_one_invoice(pipeline, client, cluster, tmp_path)
 
@@ -90,14 +89,6 @@ async def a_monthly_job_bills_each_message_once(
     await run("sh", "-c", monthly, folder=folder, cluster=cluster)
     assert [json.loads(line)["message"] for line in (folder / "billed").read_text().splitlines()] == [*range(401)]
     assert is_done(await client.consumer("usage", "billing"))
-
-
-async def the_backup_of_a_night_is_whole(crontab: str, cluster: Cluster, folder: Path) -> None:
-    (folder / "backups").mkdir()
-    command = crontab.split(maxsplit=5)[5].replace("/var/backups/falconq", "backups")
-    index = await cluster.converge()
-    written = await run("sh", "-ec", f"{command}falconq backup check --json backups/*", folder=folder, cluster=cluster)
-    assert json.loads(written.splitlines()[-1])["index"] >= index
 
 
 async def an_event_passes_through_a_topic_unchanged(
