@@ -145,7 +145,7 @@ class _State(Answer, frozen=True, dict=True, kw_only=True):
     """`delayed`, `waiting`, `running` or `retrying`; or, once it has ended, `acked`, `dead`, `expired`, `cancelled`,
     `purged`, `dropped`, `skipped` or `unknown`."""
     tries: int | None = None
-    """The number of its deliveries, without released and postponed ones, or None if that is not known."""
+    """Its deliveries since the publish or the last redrive, without released and postponed ones, or None if unknown."""
     error: str | None = None
     """The last error that a worker has reported. An acknowledgement clears it."""
     reason: str | None = None
@@ -270,7 +270,8 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     keep_outcome_ms: int | None = None
     """For how long its outcome is kept after its end, or None if it is not."""
     result_count: int | None = None
-    """The number of consumers that have a result. A result of None counts only if it is alone."""
+    """The number of consumers that have a result. If any result is stored, it includes those that have expired or were
+    too large. A result of None counts only if no consumer has another."""
     consumers: list[ConsumerJob] = msgspec.field(default_factory=list)
     """Its state for each consumer."""
 

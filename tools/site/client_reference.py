@@ -35,7 +35,22 @@ you await the ones that send requests. `AsyncWorker.stop` has no `wait`: await i
 | `Token` | a string, the `Path` of a file, or a plain function that returns a string |
 
 In results, a time such as `created_at` is an RFC 3339 string, and a name that ends with `_ms` counts milliseconds.
+
+The signatures leave out the types of these common arguments, which also take None if that is their default:
 """
+COMMON_ARGUMENTS = {
+    "str": "topic consumer name shard after job_id message_id member status error reason min_index",
+    "int": "count partition",
+    "bool": "fresh force dry_run atomic",
+    "Duration": "timeout_s wait_ms lease_ms delay_ms ttl_ms keep_outcome_ms",
+    "Moment": "due_at expires_at",
+    "Key": "key partition_key unique_key idempotency_key",
+    "str | int": "priority min_level",
+    "Iterable[str]": "ids",
+    "dict[str, str]": "headers",
+    "type[Result] | UnionType": "result_type",
+}
+"""The names of the arguments that many methods share, by their type. One that has another type is shown with that."""
 EXAMPLES = {
     "Worker": """```python
 from falconq_cluster.client import Client, Job
@@ -109,7 +124,8 @@ def page() -> str:
         each for each in (*exported, *results, DeadLetterPage) if each not in internal and each.__name__[0] != "_"
     }
     first = [client.Worker, client.Job, client.Message, client.Client]
-    parts = [HEAD]
+    common = (f"- `{kind}`: `{'`, `'.join(names.split())}`\n" for kind, names in COMMON_ARGUMENTS.items())
+    parts = [HEAD, "".join(common)]
     for each in first:
         parts += _class(each, classes)
     for (title, guide), names in SUBJECTS.items():
@@ -185,6 +201,13 @@ def _type(annotation: ast.expr) -> str:
     return f"`{ast.unparse(annotation).replace(' | ', ' or ')}`"
 
 
+def _parameter(parameter: inspect.Parameter) -> str:
+    kind = parameter.annotation.removesuffix(" | None") if parameter.default is None else parameter.annotation
+    is_common = parameter.name in COMMON_ARGUMENTS.get(kind, "").split()
+    text, equals = (parameter.name, "=") if is_common else (f"{parameter.name}: {parameter.annotation}", " = ")
+    return text if parameter.default is parameter.empty else f"{text}{equals}{parameter.default!r}"
+
+
 def _function(name: str, function: Any, *, has_heading: bool = True) -> Iterator[str]:
     signature = inspect.signature(function)
     parameters = []
@@ -194,8 +217,7 @@ def _function(name: str, function: Any, *, has_heading: bool = True) -> Iterator
         if each.kind is each.VAR_KEYWORD:
             parameters.append("**options")  # The docstring says whose options they are.
         elif each.name != "self":
-            default = "" if each.default is each.empty else f" = {each.default!r}"
-            parameters.append(f"{each.name}: {each.annotation}{default}")
+            parameters.append(_parameter(each))
     short = name.rpartition(".")[2]
     returns = " -> " + re.sub(r"\b(\w+\.)+", "", str(signature.return_annotation)) if has_heading else ""
     text = f"{short}({', '.join(parameters)}){returns}"

@@ -129,6 +129,7 @@ def metrics() -> str:
     rows = (
         (f"`{each.name}{'_total' if each.type == 'counter' else ''}`", each.type, each.documentation)
         for each in registry.collect()
+        if each.name.startswith("falconq_")
     )
     return table(("metric", "type", "meaning"), rows)
 
