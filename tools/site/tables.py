@@ -126,12 +126,12 @@ def errors() -> str:
 def metrics() -> str:
     registry = CollectorRegistry()
     Metrics(registry)
-    rows = (
-        (f"`{each.name}{'_total' if each.type == 'counter' else ''}`", each.type, each.documentation)
-        for each in registry.collect()
-        if each.name.startswith("falconq_")
-    )
-    return table(("metric", "type", "meaning"), rows)
+    rows = []
+    for each in registry.collect():
+        if each.name.startswith("falconq_"):
+            name = f"`{each.name}_total`" if each.type == "counter" else f"`{each.name}`"
+            rows.append((name if each.type in ("counter", "gauge") else f"{name} ({each.type})", each.documentation))
+    return table(("metric", "meaning"), rows)
 
 
 def routes() -> str:
