@@ -298,7 +298,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         "unsupported_transfer_coding",
         501,
         "The body has an unsupported transfer coding",
-        remedy="Send it without compression. Only `chunked` is supported.",
+        remedy="Send it without compression. `Transfer-Encoding` may only be `chunked`.",
     ),
     ErrorCode(
         "operation_unknown",
