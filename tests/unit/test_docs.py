@@ -152,7 +152,9 @@ def test_the_clients_reference_explains_every_field() -> None:
 
 def test_the_tutorial_shows_the_files_of_its_application() -> None:
     shown = re.findall(r"^```python\n(.*?)^```$", (DOCS / "start/tutorial.md").read_text(), re.MULTILINE | re.DOTALL)
-    assert sorted(shown) == sorted(path.read_text() for path in (ROOT / "examples/shop").glob("*.py"))
+    files = {path.name: path.read_text() for path in (ROOT / "examples/shop").glob("*.py")}
+    assert files.pop("test_shop.py").startswith(shown.pop())
+    assert sorted(shown) == sorted(files.values())
 
 
 def test_all_methods_are_in_the_clients_reference() -> None:
