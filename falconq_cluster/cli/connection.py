@@ -19,6 +19,7 @@ import typer
 
 from falconq_cluster import environment
 from falconq_cluster.cli import targets
+from falconq_cluster.cli.ignored_options import is_typed
 from falconq_cluster.cli.options import duration_option
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, stop, warn
 from falconq_cluster.cli.targets import Target
@@ -73,6 +74,14 @@ class Connection:
     timeout_s: float
     arguments: Mapping[str, Any]
     flags: frozenset[str]
+    typed: frozenset[str] = frozenset()
+    """The flags that the command line has."""
+
+    def warn_if_typed(self, *flags: str, because: str) -> None:
+        """Warns of those of the flags that the command line has, since they have no effect with its other words."""
+        for flag in flags:
+            if flag in self.typed:
+                warn(f"{flag} has no effect, because {because}")
 
     @functools.cached_property
     def located(self) -> Target:
@@ -174,7 +183,7 @@ def _target_of(ctx: typer.Context) -> Target:
 
     def given(name: str) -> str | None:
         for each in (ctx, ctx.find_root()):
-            if getattr(each.get_parameter_source(name), "name", None) == "COMMANDLINE":
+            if is_typed(each, name):
                 return str(each.params[name])
         return None
 
@@ -205,7 +214,14 @@ def with_connection(command: Callable[..., None]) -> Callable[..., None]:
         except ValueError as error:
             raise stop(str(error), EXIT_USAGE) from error
         flags = frozenset(flag for each in ctx.command.params for flag in each.opts)
-        command(connection=Connection(target, min(timeout, TIMEOUT_S_MAX), arguments, flags), **arguments)
+        typed = frozenset(
+            flag
+            for level in (ctx, ctx.find_root())
+            for each in level.command.params
+            if is_typed(level, str(each.name))
+            for flag in each.opts
+        )
+        command(connection=Connection(target, min(timeout, TIMEOUT_S_MAX), arguments, flags, typed), **arguments)
 
     keyword = inspect.Parameter.KEYWORD_ONLY
     parameters = [
@@ -243,7 +259,13 @@ def _consumers(ctx: typer.Context, incomplete: str) -> list[str]:
 
 
 Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="Name of the topic.", autocompletion=_topics)]
+OptionalTopic = Annotated[
+    str | None, typer.Argument(metavar="TOPIC", help="Name of the topic. Defaults to all.", autocompletion=_topics)
+]
 Consumer = Annotated[str, typer.Argument(metavar="CONSUMER", help="Name of the consumer.", autocompletion=_consumers)]
 OptionalConsumer = Annotated[
-    str | None, typer.Argument(metavar="CONSUMER", help="Name of the consumer.", autocompletion=_consumers)
+    str | None,
+    typer.Argument(
+        metavar="CONSUMER", help="Name of the consumer, if the topic has several.", autocompletion=_consumers
+    ),
 ]

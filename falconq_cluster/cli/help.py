@@ -17,6 +17,9 @@ from typing import Any, TypeVar, get_args
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from falconq_cluster.cli.ignored_options import overridden, unused_of_root
+from falconq_cluster.cli.output import warn
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 EXAMPLES = "Examples:"
@@ -24,6 +27,7 @@ ALIASES = {
     "ls": ("list",),
     "get": ("show",),
     "info": ("show", "status"),
+    "show": ("status",),
     "describe": ("show",),
     "create": ("set", "add"),
     "add": ("create", "set"),
@@ -34,6 +38,9 @@ ALIASES = {
     "pub": ("publish",),
     "topics": ("topic",),
     "consumers": ("consumer",),
+    "jobs": ("job",),
+    "schedules": ("schedule",),
+    "shards": ("shard",),
     "tokens": ("token",),
     "contexts": ("context",),
     "dead-letters": ("dlq",),
@@ -44,7 +51,17 @@ _COLUMN_MAX = 34
 
 
 class Command(TyperCommand):
-    """A command with plain help."""
+    """A command with plain help, which warns of options that have no effect."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        rest = super().parse_args(ctx, list(args))
+        if not ctx.resilient_parsing:  # A warning would garble the shell's completion.
+            for text in (*unused_of_root(ctx), *overridden(self, args)):
+                self.warn(ctx, text)
+        return rest
+
+    def warn(self, ctx: Any, text: str) -> None:  # noqa: ARG002 (`serve` needs it)
+        warn(text)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002 (it overrides a method)
         return [*(_usage(each) for each in self.params if each.param_type_name == "argument"), "[OPTIONS]"]
@@ -55,6 +72,13 @@ class Command(TyperCommand):
 
 class Group(TyperGroup):
     """A group of commands with plain help and aliases."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        rest = super().parse_args(ctx, list(args))
+        if not ctx.resilient_parsing:
+            for text in overridden(self, args):
+                warn(text)
+        return rest
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002 (it overrides a method)
         return self.commands.get(self.resolve(cmd_name))
@@ -84,7 +108,7 @@ class App(typer.Typer):
         )
 
     def command(self, name: str | None = None, **options: Any) -> Callable[[F], F]:
-        return super().command(name, cls=Command, **options)
+        return super().command(name, **{"cls": Command} | options)
 
 
 def _write_help(command: Any, ctx: Any, formatter: Any) -> None:
@@ -111,7 +135,8 @@ def _write_help(command: Any, ctx: Any, formatter: Any) -> None:
 def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
     sections: dict[str, list[tuple[str, str]]] = {}
     for name, each in getattr(command, "commands", {}).items():
-        sections.setdefault(_panel(each, "Commands"), []).append((name, each.help.partition("\n")[0]))
+        if not each.hidden:
+            sections.setdefault(_panel(each, "Commands"), []).append((name, each.help.partition("\n")[0]))
     # From Python 3.14 on, a wrapper does not get the annotations that were assigned to the wrapped function.
     parameters = inspect.signature(command.callback, eval_str=True).parameters.values() if command.callback else ()
     annotations = {each.name: each.annotation for each in parameters}

@@ -26,7 +26,7 @@ COMMANDS = {
         "worker": ("worker", "worker"),
         "peek": ("consume", "peek"),
         "replay": ("consume", "replay"),
-        "explain": ("explain", "explain"),
+        "explain": ("job_show", "show_job"),
     },
     "Topics and consumers": {
         "apply": ("apply", "apply"),
@@ -55,6 +55,8 @@ COMMANDS = {
     },
 }
 """Each heading of the help has its commands, each a function or an `App`, by its module in `commands` and its name."""
+OLDER_COMMANDS = frozenset({"explain"})
+"""These still work, but the help lists only the commands that have replaced them."""
 _HEADINGS = {name: heading for heading, commands in COMMANDS.items() for name in commands}
 
 
@@ -68,7 +70,7 @@ def _load(name: str) -> Any:
     if isinstance(command, App):
         parent.add_typer(command, name=name, rich_help_panel=heading)
     else:
-        parent.command(name, rich_help_panel=heading)(command)
+        parent.command(name, rich_help_panel=heading, hidden=name in OLDER_COMMANDS)(command)
     return cast(Group, typer.main.get_command(parent)).commands[name]
 
 

@@ -56,8 +56,9 @@ def steps_fields(found: JobSteps) -> dict[str, Any]:
     return {"status": found.status, "ended": found.ended, "truncated": found.truncated, "steps": steps}
 
 
-def with_stored_message(call: Call[Any]) -> Call[dict[str, Any]]:
+def stored_job(target: str) -> Call[dict[str, Any]]:
     """Returns every field of a lookup, with its message and results as in `as_stored`."""
+    from falconq_cluster.client.connections.exchange import Call
 
     def decoded(found: dict[str, msgspec.Raw]) -> dict[str, Any]:
         return {name: readers.get(name, msgspec.json.decode)(value) for name, value in found.items()}
@@ -72,7 +73,7 @@ def with_stored_message(call: Call[Any]) -> Call[dict[str, Any]]:
     def read(response: Any) -> dict[str, Any]:
         return decoded(msgspec.json.decode(response.body, type=dict[str, msgspec.Raw]))
 
-    return replace(call, read=read)
+    return Call("GET", target, read)
 
 
 def with_verb(call: Call[T]) -> Call[tuple[T, str]]:

@@ -248,9 +248,9 @@ class AsyncClient:
     async def apply(self, source: DeclarationSource, *, dry_run: bool = False) -> list[dict[str, Any]]:
         """Makes topics, consumers, schedules and SQS queues match a declaration, as `falconq apply` does.
 
-        `source` is the path of a YAML file, or a mapping of the same shape. Values may have units, such as `"2m"` or
-        `"5/s"`, or be a `timedelta`. It returns the changes as `falconq apply --json` prints them, and with `dry_run`
-        it makes none.
+        `source` is the path of a YAML file, a mapping of the same shape, or a list of those, which are applied as one.
+        Values may have units, such as `"2m"` or `"5/s"`, or be a `timedelta`. It returns the changes as
+        `falconq apply --json` prints them, and with `dry_run` it makes none.
 
         Raises: ValueError, before anything is changed, for a mistake or a change that the cluster would refuse.
         """

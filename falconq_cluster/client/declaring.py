@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from os import PathLike
 from typing import Any
 
 from falconq_cluster.client.calls.building import Ask
 
-DeclarationSource = str | PathLike[str] | Mapping[str, Any]
-"""The path of a YAML file, or a mapping of the same shape."""
+DeclarationSource = str | PathLike[str] | Mapping[str, Any] | Sequence[str | PathLike[str] | Mapping[str, Any]]
+"""The path of a YAML file, a mapping of the same shape, or a list of those."""
 
 
 def apply_declaration(ask: Ask, source: DeclarationSource, *, dry_run: bool) -> list[dict[str, Any]]:

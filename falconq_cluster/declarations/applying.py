@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -13,24 +13,29 @@ import msgspec
 from falconq_cluster.client.calls import consumers, schedules, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask
 from falconq_cluster.client.errors import Forbidden
-from falconq_cluster.declarations.changes import Change, Warn, changes_of, schedule_body
+from falconq_cluster.declarations.changes import Change, changes_of, schedule_body
 from falconq_cluster.declarations.permissions import denial
 from falconq_cluster.declarations.queue_declarations import TAGS, attributes_of
 from falconq_cluster.declarations.rehearsal import Rehearsal
-from falconq_cluster.declarations.topic_file import Declaration, Wanted, read_mapping, read_topic_file
+from falconq_cluster.declarations.topic_file import Declaration, Wanted, merged, read_mapping, read_topic_file
+from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.text import decode
+
+Source = str | PathLike[str] | Mapping[str, Any]
 
 log = logging.getLogger(__name__)
 
 
-def apply(ask: Ask, source: str | PathLike[str] | Mapping[str, Any], *, dry_run: bool) -> list[dict[str, Any]]:
+def apply(ask: Ask, source: Source | Sequence[Source], *, dry_run: bool) -> list[dict[str, Any]]:
     """Takes all steps without asking, as `Client.apply` describes it."""
-    if isinstance(source, Mapping):
-        declaration = read_mapping(source)
-    else:
-        declaration = read_topic_file(decode(Path(source).read_bytes(), str(source)), str(source))
-    changes = plan(ask, declaration, log.warning, dry_run=dry_run)
+    documents = []
+    for each in [source] if isinstance(source, str | PathLike | Mapping) else source:
+        if isinstance(each, Mapping):
+            documents.append(read_mapping(each, log.warning))
+        else:
+            documents += read_topic_file(decode(Path(each).read_bytes(), str(each)), str(each), log.warning)
+    changes = plan(ask, merged(documents, log.warning), log.warning, dry_run=dry_run)
     if not dry_run:
         make(ask, changes, log.warning)
     return [msgspec.json.decode(msgspec.json.encode(each.as_json())) for each in changes]

@@ -6,7 +6,7 @@ schedules that its set no longer has.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -16,15 +16,14 @@ import msgspec
 from falconq_cluster.client.calls import consumers, schedules, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask, as_dictionary
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, ScheduleNotFound, TopicNotFound
-from falconq_cluster.client.schedule_sets import all_schedules, dropped_from
+from falconq_cluster.client.schedule_sets import SET_HEADER, all_schedules, dropped_from
 from falconq_cluster.declarations.queue_declarations import TAGS, dead_letter_queue, differences, keeps_longer, shown
 from falconq_cluster.declarations.topic_file import Declaration, Wanted
+from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.gateway.parsing.schedule_settings import ScheduleBody
 from falconq_cluster.gateway.parsing.topic_settings import mean_the_same
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.state.sqs_queues import topic_of
-
-Warn = Callable[[str], object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,10 +87,21 @@ def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Chang
             other["expireAfterMs"] = 0  # The result must not depend on whether a worker's pull came first.
         if other:
             yield Change(each, before, other)
-    if declaration.schedule_set is not None:
-        declared = [(each.topic, each.schedule) for each in wanted if each.schedule is not None]
-        for dropped in dropped_from(declaration.schedule_set, declared, all_schedules(ask)):
-            yield Change(Wanted(dropped.topic, None, {}, schedule=dropped.schedule), {}, {}, is_deletion=True)
+    yield from _deletions(ask, declaration)
+
+
+def _deletions(ask: Ask, declaration: Declaration) -> Iterator[Change]:
+    """Yields the schedules that their sets have dropped. One that another document still declares is kept."""
+    existing = list(all_schedules(ask)) if declaration.schedule_sets else []
+    sets = {
+        (each.topic, each.schedule): (each.settings.get("headers") or {}).get(SET_HEADER)
+        for each in declaration.wanted
+        if each.schedule is not None
+    }
+    for name in declaration.schedule_sets:
+        for dropped in dropped_from(name, (pair for pair, owner in sets.items() if owner == name), existing):
+            if (dropped.topic, dropped.schedule) not in sets:
+                yield Change(Wanted(dropped.topic, None, {}, schedule=dropped.schedule), {}, {}, is_deletion=True)
 
 
 def schedule_body(ask: Ask, wanted: Wanted) -> bytes:

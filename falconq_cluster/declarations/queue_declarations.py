@@ -7,11 +7,13 @@ and a queue's name may stand for its ARN.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
 from falconq_cluster.config.units import SECOND_MS, parse_duration_ms, parse_size
+from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name
 from falconq_cluster.sqs import queue_settings as rules
@@ -22,13 +24,23 @@ _TARGET, _COUNT, _SOURCES = "deadLetterTargetArn", "maxReceiveCount", "sourceQue
 _FLAGS = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 
 
-def queue_settings(name: str, typed: Mapping[str, Any]) -> dict[str, Any]:
+def queue_settings(name: str, typed: Mapping[str, Any], warn: Warn) -> dict[str, Any]:
     """Returns the attributes as SQS takes them, and the tags under `TAGS`. Raises: ValueError, FalconQError."""
     check_queue_name(name)
     settings: dict[str, Any] = {}
+
+    def last_values(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        for field, count in Counter(field for field, _ in pairs).items():
+            if count > 1:
+                warn(f"queue {name}: a policy has {quoted(field)} {count} times, and only the last value is used")
+        return dict(pairs)
+
     for key, value in typed.items():
         try:
-            settings[key] = _tags(value) if key == TAGS else _attribute(key, value)
+            if key in rules.DOCUMENTS:
+                settings[key] = _document(key, value, last_values)
+            else:
+                settings[key] = _tags(value) if key == TAGS else _attribute(key, value)
         except ValueError as error:
             raise ValueError(f"{key}: {error}") from error
     if not is_fifo(name) and settings.get(rules.FIFO) == "false":
@@ -102,8 +114,6 @@ def _meaning(name: str, text: str) -> Any:
 
 
 def _attribute(name: str, value: Any) -> str:
-    if name in rules.DOCUMENTS:
-        return _document(name, value)
     if name not in rules.NAMES or (not value and name == rules.KMS_KEY):
         return ""  # The rules of SQS refuse an unknown name, and an empty value removes the key.
     if not value or not isinstance(value, str):
@@ -119,11 +129,11 @@ def _attribute(name: str, value: Any) -> str:
     return word if name != rules.KMS_KEY and word in ("true", "false") else value
 
 
-def _document(name: str, value: Any) -> str:
+def _document(name: str, value: Any, to_object: Callable[[list[tuple[str, Any]]], object]) -> str:
     """Returns a policy as JSON text. An empty one removes the policy."""
     if isinstance(value, str) and value:
         try:
-            value = json.loads(value)
+            value = json.loads(value, object_pairs_hook=to_object)
         except ValueError as error:
             raise ValueError(f"{quoted(value)} is neither a mapping nor JSON") from error
     if not value:

@@ -165,7 +165,7 @@ def test_apply_takes_units_anchors_and_times_in_any_zone(falconq, client):
         (b"topics: {valid: {consumers: {c: {leasMs: 1s}}}}", "did you mean leaseMs?"),
         (b"topics: {valid: {consumers: {c: {start: 2026-01-31 12:00:00}}}}", "with a time zone"),
         (b"topics: {valid: {}, a b: {}}", "'a b' is not a name"),
-        (b"topics: {valid: {}}\n---\ntopics: {}", "several YAML documents"),
+        (b"topics: {valid: {}}\n---\ntopic: {}", "(the document at line 3): 'topic' is not"),
         (b"topics: &a {valid: *a}", "contains itself"),
         (b"topics:\n\tvalid: {}", "not valid YAML: line 2"),
         (b"topics: {valid: {}} # Zo\xeb", "is not UTF-8"),
@@ -375,3 +375,71 @@ def test_a_shell_completes_topics_and_consumers(falconq, client):
         variables = {"COMP_WORDS": f"falconq {typed}", "COMP_CWORD": str(len(typed.split()))}
         assert falconq("", _FALCONQ_COMPLETE="complete_bash", **variables).stdout.split() == [offered]
     assert falconq("", _FALCONQ_COMPLETE="complete_bash", FALCONQ_TOKEN="wrong", **variables).output.split() == []
+
+
+def test_several_files_are_applied_as_one_and_share_a_schedule_set(falconq, client, tmp_path):
+    def file(name, schedule_set="scheduleSet: split"):
+        schedule = f"{name}: {{cron: '@yearly', message: {{delete: False, country: NO}}}}"
+        (tmp_path / name).write_text(f"{schedule_set}\ntopics: {{split: {{schedules: {{{schedule}}}}}}}")
+        return tmp_path / name
+
+    def names():
+        return [each.schedule for each in client.schedules("split", fresh=True)]
+
+    falconq(f"apply -f {file('a')} --yes")
+    assert "'NO' is sent as text" in falconq(f"apply -f {file('a')} -f {file('b')} --yes").stderr
+    assert names() == ["a", "b"]
+    assert client.schedule("split", "a").message == {"delete": False, "country": "NO"}
+    assert client.apply([file("a"), file("b")]) == []
+    falconq(f"apply -f {file('c')} -f {file('b', '')} --yes")
+    assert names() == ["b", "c"]
+    falconq(f"apply -f {file('c')} --yes")
+    assert names() == ["b", "c"]
+
+
+def test_a_publish_names_each_value_that_another_replaces(falconq):
+    assert "header 'a' is given again" in falconq("publish replaced 0 -H a=1 -H a=2").stderr
+    entries = '{"message": 1, "message": 2}\n[{"message": 3, "headers": {"b": "1", "b": "2"}}]\n'
+    warnings = falconq("publish replaced --batch -H a=1", stdin=entries).stderr.splitlines()
+    assert [each.split(",")[-2].removeprefix("falconq: ") for each in warnings] == [
+        " which replaces --header",
+        "stdin:1 has 'message' more than once",
+        " entry 1 has 'b' more than once",
+    ]
+    assert falconq("replay replaced").stdout.split() == ["0", "2", "3"]
+
+
+def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):
+    first, second = (client.publish("sole", number).id for number in (1, 2))
+    assert "topic sole has no consumer" in falconq("job list sole", code=65).stderr
+    falconq("ack sole --reject why", stdin=falconq("pull sole c").stdout)
+    assert first in falconq("job list sole --status dead").stdout
+    shown = falconq(f"job show sole {first}").stdout
+    assert shown == falconq(f"explain sole {first}").stdout
+    assert re.search(r"\nc +dead +1\b", falconq(f"job show sole c {first}").stdout)
+    falconq(f"ack sole {json.loads(falconq('pull sole c').stdout)['lease']['id']} --release")
+    assert falconq(f"job cancel sole {second}").stderr == "using consumer c, the only one of topic sole\n"
+    assert "Retry 1 dead job of consumer sole/c?" in falconq("job retry sole --status dead", stdin="y\n").stderr
+    assert (client.job("sole", first).status, client.job("sole", second).status) == ("waiting", "cancelled")
+    for verb in ("show", "keys", "workers", "pause", "resume"):
+        assert "using consumer c" in falconq(f"consumer {verb} sole").stderr
+    assert "moved consumer sole/c" in falconq("consumer seek sole latest").stdout
+    assert "Delete consumer sole/c and" in falconq("consumer delete sole", stdin="n\n", code=1).stderr
+    falconq("consumer set sole 1.0")
+    for line in ("consumer delete sole --yes", f"job cancel sole {first}", "consumer seek sole latest"):
+        assert "name one of 1.0, c" in falconq(line, code=2).stderr
+    assert falconq(f"job cancel sole 1.0 {first}").stdout.startswith("cancelled 1 job")
+
+
+def test_lists_without_a_topic_cover_the_cluster_and_an_only_schedule_needs_no_name(falconq):
+    for topic in ("listed-a", "listed-b"):
+        falconq(f"topic set {topic}")
+        falconq(f"consumer set {topic} c")
+        falconq(f"schedule set {topic} s hello --cron @yearly")
+    for kind, name in (("consumer", "c"), ("schedule", "s")):
+        assert re.search(rf"\nlisted-a +{name} .*\nlisted-b +{name} ", falconq(f"{kind} list").stdout)
+        assert {"listed-a", "listed-b"} <= {each["topic"] for each in json.loads(falconq(f"{kind} list --json").stdout)}
+    for verb in ("show", "run", "pause", "resume"):
+        assert "using schedule s" in falconq(f"schedule {verb} listed-a").stderr
+    assert falconq("schedule delete listed-a --yes").stdout == "deleted schedule listed-a/s\n"
+    assert "using shard shard-0" in falconq("shard families").stderr

@@ -619,7 +619,7 @@ def test_no_job_requests_more_cpu_time_than_the_limit_that_it_inherits(limit, re
 def test_a_set_of_schedules_is_declared_even_without_topics():
     files = only(template({"scheduleSet": "shop"}), "ConfigMap", "falconq-setup")["data"]
     assert json.loads(files["plan.json"])["hasTopics"]
-    assert read_topic_file(files["topics.json"], "values").schedule_set == "shop"
+    assert read_topic_file(files["topics.json"], "values", pytest.fail)[0].schedule_set == "shop"
 
 
 def test_everything_that_the_jobs_import_exists():

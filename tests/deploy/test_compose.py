@@ -68,8 +68,8 @@ def test_nodes_name_each_other_and_prometheus_scrapes_them_all() -> None:
 
 def test_the_default_file_is_valid_and_so_are_its_examples() -> None:
     text = (COMPOSE.parent / "topics.yaml").read_text()
-    assert read_topic_file(text, "topics.yaml").wanted == []
-    assert len(read_topic_file(text.replace("#  ", "  "), "topics.yaml").wanted) == 4
+    assert read_topic_file(text, "topics.yaml", pytest.fail)[0].wanted == []
+    assert len(read_topic_file(text.replace("#  ", "  "), "topics.yaml", pytest.fail)[0].wanted) == 4
 
 
 def test_what_is_mounted_is_there() -> None:

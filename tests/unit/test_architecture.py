@@ -85,7 +85,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pydantic": ("config", "cli/commands/serve", "client/typed/decoders"),
     "pydantic_settings": ("config",),
     "uvloop": ("app", "bench/load"),
-    "yaml": ("declarations/topic_file",),
+    "yaml": ("declarations/yaml_documents",),
     "watchfiles": ("supervisor/supervisor",),
     "cronsim": ("broker/schedules/cron",),
     "cryptography": ("cli/certificate_authority",),

@@ -26,7 +26,7 @@ PUBLIC_ATTRIBUTES = {
     *("callback", "default", "help", "hidden", "metavar", "name", "rich_help_panel"),
     # These belong to the interface of Click, which Typer's classes keep. `type` was one until Typer 0.28 removed it.
     *("commands", "format_usage", "get_command", "get_params", "is_flag", "nargs", "opts", "param_type_name"),
-    *("params", "required", "secondary_opts"),
+    *("multiple", "params", "required", "secondary_opts"),
 }
 
 
@@ -47,7 +47,7 @@ def test_help_has_plain_placeholders_and_examples_that_parse(name, command, tmp_
     assert all(each.help for each in command.params)
     assert examples
     monkeypatch.chdir(tmp_path)
-    for file in ("orders.jsonl", "topics.yaml", "cluster.backup", "billing-token"):
+    for file in ("orders.jsonl", "topics.yaml", "schedules.yaml", "cluster.backup", "billing-token"):
         (tmp_path / file).touch()
     for example in examples.strip().splitlines():
         words = shlex.split(re.split(r" [<>] ", example.rpartition("| ")[2])[0])
@@ -115,7 +115,7 @@ def test_help_reads_only_public_attributes_of_typers_objects(monkeypatch):
     for words in ("", "topic", "topic set", "publish", "dev up", "serve"):
         assert CliRunner().invoke(app, [*words.split(), "--help"]).exit_code == 0
     assert "metavar" in read
-    assert read - PUBLIC_ATTRIBUTES - {"__class__", "resolve"} == set()
+    assert read - PUBLIC_ATTRIBUTES - {"__class__", "resolve", "warn"} == set()
 
 
 def test_a_table_is_cut_only_to_fit_a_terminal_and_only_in_the_marked_columns():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,15 +21,15 @@ if TYPE_CHECKING:
 
 @with_connection
 def apply(
-    file: Annotated[
-        Path,
+    files: Annotated[
+        list[Path],
         typer.Option(
             "--file",
             "-f",
             callback=existing_or_stdin,
             dir_okay=False,
             allow_dash=True,
-            help="YAML file, or - for stdin.",
+            help="YAML file, or - for stdin. Repeat it to apply several files as one.",
         ),
     ],
     *,
@@ -48,22 +49,27 @@ def apply(
 
     Examples:
         falconq apply -f topics.yaml
+        falconq apply -f topics.yaml -f schedules.yaml --dry-run
         echo 'topics: {jobs: {retention: 7d, consumers: {builder: {leaseMs: 2m}}}}' | falconq apply -f - --yes
         echo 'queues: {uploads: {VisibilityTimeout: 2m}}' | falconq apply -f - --yes
     """
-    if file == STANDARD_STREAM and not (yes or dry_run):
+    if STANDARD_STREAM in files and not (yes or dry_run):
         raise stop("pass --yes or --dry-run with '-f -', because stdin can't also answer the question", EXIT_USAGE)
-    apply_wanted(connection, read_wanted(file), yes=yes, dry_run=dry_run, as_json=as_json)
+    apply_wanted(connection, read_wanted(files), yes=yes, dry_run=dry_run, as_json=as_json)
 
 
-def read_wanted(file: Path) -> Declaration:
-    """Reads and validates the file, or exits with an error."""
-    from falconq_cluster.declarations.topic_file import read_topic_file
+def read_wanted(files: Sequence[Path]) -> Declaration:
+    """Reads, validates and merges the files, or exits with an error."""
+    from falconq_cluster.declarations.topic_file import merged, read_topic_file
 
-    is_stdin = file == STANDARD_STREAM
-    source = "stdin" if is_stdin else str(file)
+    documents = []
     try:
-        return read_topic_file(decode(sys.stdin.buffer.read() if is_stdin else file.read_bytes(), source), source)
+        for file in dict.fromkeys(files):
+            is_stdin = file == STANDARD_STREAM
+            source = "stdin" if is_stdin else str(file)
+            text = decode(sys.stdin.buffer.read() if is_stdin else file.read_bytes(), source)
+            documents += read_topic_file(text, source, warn)
+        return merged(documents, warn)
     except (OSError, ValueError) as error:
         raise stop(str(error), EXIT_USAGE) from error
 

@@ -91,6 +91,10 @@ def bench(
     """
     if rate is not None and not math.isfinite(rate):
         raise stop("--rate must be a number; leave it out to send as many requests as possible", EXIT_USAGE)
+    if dev:
+        connection.warn_if_typed("--url", "--context", because="--dev measures temporary local nodes")
+    if workload in (Workload.PUBLISH, Workload.FAILOVER):
+        connection.warn_if_typed("--batch", because=f"each request of '{workload}' has one message")
     if not (dev or is_local(connection.located.url)):
         confirm(f"Put load on the cluster at {without_passwords(connection.located.url)}?", yes=yes)
     from falconq_cluster.bench.load import Load, run

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
+from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, Topic, with_connection
 from falconq_cluster.cli.message_input import NotJsonError, read_argument
+from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of
 from falconq_cluster.cli.options import AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_REFUSED, EXIT_USAGE, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
@@ -127,7 +128,7 @@ def _warn_if_missing(connection: Connection, client: Client, topic: str) -> None
 @with_connection
 def ack(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     leases: Annotated[
         list[str] | None,
         typer.Argument(metavar="LEASE", help="A lease id. With none or -, the output of 'pull' is read from stdin."),
@@ -159,7 +160,10 @@ def ack(
     nack = nack or delay_s is not None
     if nack + (reject is not None) + release + (extend_s is not None) + (result is not None) > 1:
         raise stop("pass only one of --nack, --reject, --release, --extend and --result", EXIT_USAGE)
-    with connection.explained():
+    if consumer == "-" and not leases:
+        consumer = None
+    with connection.client() as client:
+        consumer, leases = consumer_and_ids(client, topic, consumer, leases)
         ids = leases if leases and leases != ["-"] else list(_leases_of_stdin())
         value = None if result is None else _read_result(result)
     items: list[Any]
@@ -175,6 +179,7 @@ def ack(
         verb, group, items = ("released", "release", ids) if release else ("acknowledged", "ack", ids)
     ok, failed = 0, []
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)  # The pull that has written stdin may have created it.
         for start in range(0, len(items), LEASES_MAX):
             part: dict[str, Any] = {group: items[start : start + LEASES_MAX]}
             settled = client.settle(topic, consumer, **part)

@@ -2,59 +2,83 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from falconq_cluster.cli.commands.topics import PAGE, Settings
-from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
+from falconq_cluster.cli.commands.topics import PAGE, Settings, of_topics
+from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, OptionalTopic, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text
+from falconq_cluster.cli.only_names import consumer_of
 from falconq_cluster.cli.options import AsJson, Yes
-from falconq_cluster.cli.output import confirm, counted, echo, print_json, show, warn
+from falconq_cluster.cli.output import EXIT_USAGE, confirm, counted, echo, print_json, show, stop, warn
 from falconq_cluster.cli.responses import with_verb
 from falconq_cluster.cli.tables import fields, table
 from falconq_cluster.declarations.values import POSITIONS, parse_position, settings_of_arguments
+
+if TYPE_CHECKING:
+    from falconq_cluster.client import Client
+    from falconq_cluster.client.answers import Consumer as ConsumerAnswer
 
 app = App(help="List, create, move, pause and delete consumers.")
 
 
 @app.command("list")
 @with_connection
-def list_consumers(topic: Topic, *, as_json: AsJson = False, connection: Connection) -> None:
-    """List a topic's consumers with their lag and status.
+def list_consumers(topic: OptionalTopic = None, *, as_json: AsJson = False, connection: Connection) -> None:
+    """List the consumers of a topic, or of all topics, with their lag and status.
 
     Examples:
+        falconq consumer list
         falconq consumer list orders
     """
     from falconq_cluster.cli.activity import activity_of, rate_text
 
-    with connection.client() as client:
-        found = page = client.consumers(topic, count=PAGE, fresh=True)
-        while len(page) == PAGE:
-            page = client.consumers(topic, after=page[-1].consumer, count=PAGE, fresh=True)
-            found += page
+    with connection.client() as client, of_topics(connection, client, topic, _consumers_of) as found:
         if as_json:
             print_json(found)
             return
-        shown = {row.consumer: (row.status_text, rate_text(row.failure_rate)) for row in activity_of(client, topic)}
+        shown = {
+            (name, row.consumer): (row.status_text, rate_text(row.failure_rate))
+            for name in dict.fromkeys(each.topic for each in found)
+            for row in activity_of(client, name)
+        }
+        _show_consumers(found, shown, has_topics=topic is None)
+
+
+def _consumers_of(client: Client, topic: str) -> list[ConsumerAnswer]:
+    found = page = client.consumers(topic, count=PAGE, fresh=True)
+    while len(page) == PAGE:
+        page = client.consumers(topic, after=page[-1].consumer, count=PAGE, fresh=True)
+        found = found + page
+    return found
+
+
+def _show_consumers(
+    found: list[ConsumerAnswer], shown: dict[tuple[str, str], tuple[str, str]], *, has_topics: bool
+) -> None:
     rows = [
         (
+            *[each.topic] * has_topics,
             each.consumer,
             each.lag_count,
             each.in_flight,
             each.returned,
             "yes" if each.paused else None,
-            *shown.get(each.consumer, (None, None)),
+            *shown.get((each.topic, each.consumer), (None, None)),
         )
         for each in found
     ]
-    table(("consumer", "lag", "in flight", "to redeliver", "paused", "status", "failed/s"), rows, shorten=("consumer",))
+    columns = (*["topic"] * has_topics, "consumer", "lag", "in flight", "retrying", "paused", "status", "failed/s")
+    table(columns, rows, shorten=("topic", "consumer"))
 
 
 @app.command("show")
 @with_connection
-def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
+def show_consumer(
+    topic: Topic, consumer: OptionalConsumer = None, *, as_json: AsJson = False, connection: Connection
+) -> None:
     """Show a consumer's status, settings, lag and last errors.
 
     Examples:
@@ -65,6 +89,7 @@ def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, 
     from falconq_cluster.client.calls.building import as_dictionary
 
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)
         found = client.ask(as_dictionary(consumers.consumer(topic, consumer)))
         now = next(iter(activity_of(client, topic, consumer)), None)
     if as_json:
@@ -77,7 +102,7 @@ def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, 
     if "failed" in found:
         recent = f", {rate_text(now.failure_rate)}/s over the last 30 s" if now and now.failure_rate else ""
         first["failed"] = f"{found.pop('failed')} in all{recent}"
-    fields(first | found)
+    fields(first | {"retrying" if name == "returned" else name: value for name, value in found.items()})
     if errors:
         echo("")
         rows = [(each["at"], each["count"], each["error"], each.get("jobId")) for each in errors]
@@ -88,7 +113,7 @@ def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, 
 @with_connection
 def list_keys(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     *,
     count: Annotated[int, typer.Option("--max", min=1, max=50, help="The number of keys to list.")] = 20,
     as_json: AsJson = False,
@@ -100,6 +125,7 @@ def list_keys(
         falconq consumer keys orders billing
     """
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)
         found = client.keys(topic, consumer, count=count, fresh=True)
     if as_json or not found.by_key:
         text = f"consumer {topic}/{consumer} does not sort messages by key; set fairness=key on the topic"
@@ -114,14 +140,14 @@ def list_keys(
         warn(f"the list leaves out {counted(found.unsorted, 'message')} that the consumer has yet to sort by key")
 
 
-@app.command("create")
+@app.command("create", hidden=True)
 @with_connection
 def create_consumer(
     topic: Topic, consumer: Consumer, settings: Settings = None, *, as_json: AsJson = False, connection: Connection
 ) -> None:
     """Create a consumer that does not expire, or make an existing one permanent.
 
-    It takes the settings of 'falconq consumer set', of which expireAfterMs defaults to 0.
+    This is an older form of 'falconq consumer set' with expireAfterMs=0.
 
     Examples:
         falconq consumer create orders billing start=latest
@@ -137,7 +163,8 @@ def set_consumer(
 ) -> None:
     """Create a consumer, or change some of its settings.
 
-    'falconq consumer show' lists all settings. Durations take units, such as 30s or 7d.
+    'falconq consumer show' lists all settings. Durations take units, such as 30s or 7d. A consumer that it creates
+    never expires, and expireAfterMs=0 makes an existing one permanent.
 
     Examples:
         falconq consumer set orders billing leaseMs=2m ordering=key
@@ -160,7 +187,12 @@ def _put_consumer(
 @app.command("delete")
 @with_connection
 def delete_consumer(
-    topic: Topic, consumer: Consumer, *, yes: Yes = False, as_json: AsJson = False, connection: Connection
+    topic: Topic,
+    consumer: OptionalConsumer = None,
+    *,
+    yes: Yes = False,
+    as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
     """Delete a consumer and its position.
 
@@ -168,6 +200,7 @@ def delete_consumer(
         falconq consumer delete orders billing --yes
     """
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)
         confirm(f"Delete consumer {topic}/{consumer} and its position?", yes=yes)
         client.delete_consumer(topic, consumer)
     show({"deleted": consumer}, as_json=as_json, text=f"deleted consumer {topic}/{consumer}")
@@ -177,8 +210,8 @@ def delete_consumer(
 @with_connection
 def seek(
     topic: Topic,
-    consumer: Consumer,
-    to: Annotated[str, typer.Argument(metavar="POSITION", help=f"One of {POSITIONS}.")],
+    consumer: OptionalConsumer = None,
+    to: Annotated[str | None, typer.Argument(metavar="POSITION", help=f"One of {POSITIONS}. It is required.")] = None,
     *,
     as_json: AsJson = False,
     connection: Connection,
@@ -189,45 +222,56 @@ def seek(
         falconq consumer seek orders billing earliest
         falconq consumer seek orders billing 2026-01-31T12:00:00Z
     """
+    if to is None:
+        consumer, to = None, consumer
+    if to is None:
+        raise stop(f"pass the POSITION: {POSITIONS}", EXIT_USAGE)
     with connection.client() as client:
-        found = client.seek(topic, consumer, parse_position(to))
+        position = parse_position(to)
+        consumer = consumer_of(client, topic, consumer)
+        found = client.seek(topic, consumer, position)
     text = f"moved consumer {topic}/{consumer}; its lag is {counted(found.lag_count, 'message')}"
     show(found, as_json=as_json, text=text)
 
 
 @app.command()
 @with_connection
-def pause(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
+def pause(topic: Topic, consumer: OptionalConsumer = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """Stop delivering messages to a consumer.
 
     Examples:
         falconq consumer pause orders billing
     """
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)
         show(client.pause(topic, consumer), as_json=as_json, text=f"paused consumer {topic}/{consumer}")
 
 
 @app.command()
 @with_connection
-def resume(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
+def resume(topic: Topic, consumer: OptionalConsumer = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """Deliver messages to a paused consumer again.
 
     Examples:
         falconq consumer resume orders billing
     """
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)
         show(client.resume(topic, consumer), as_json=as_json, text=f"resumed consumer {topic}/{consumer}")
 
 
 @app.command()
 @with_connection
-def workers(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
+def workers(
+    topic: Topic, consumer: OptionalConsumer = None, *, as_json: AsJson = False, connection: Connection
+) -> None:
     """List a consumer's workers, each with its host, its process and its oldest job.
 
     Examples:
         falconq consumer workers orders billing
     """
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)
         found = client.workers(topic, consumer)
     if as_json:
         print_json(found)

@@ -15,13 +15,17 @@ import typer
 from falconq_cluster import environment
 from falconq_cluster.cli import targets
 from falconq_cluster.cli.help import App
+from falconq_cluster.cli.only_names import only
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_USAGE, print_json, show, stop, warn
 from falconq_cluster.cli.tables import table
 
 app = App(help="Save clusters under names, and switch between them.")
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the context.", autocompletion=targets.names)]
+Name = Annotated[
+    str | None,
+    typer.Argument(metavar="NAME", help="Name of the context, if there are several.", autocompletion=targets.names),
+]
 
 
 @app.command()
@@ -74,7 +78,7 @@ def add(
 
 
 @app.command()
-def use(name: Name, *, as_json: AsJson = False) -> None:
+def use(name: Name = None, *, as_json: AsJson = False) -> None:
     """Make a context the default for all commands.
 
     Examples:
@@ -82,6 +86,7 @@ def use(name: Name, *, as_json: AsJson = False) -> None:
     """
     with _explained():
         known = targets.read()
+        name = _named(known, name)
         url = known.get(name).url
         known.current = name
         targets.write(known)
@@ -126,7 +131,7 @@ def list_contexts(*, as_json: AsJson = False) -> None:
 
 
 @app.command()
-def remove(name: Name, *, as_json: AsJson = False) -> None:
+def remove(name: Name = None, *, as_json: AsJson = False) -> None:
     """Remove a context and its saved token.
 
     Examples:
@@ -134,6 +139,7 @@ def remove(name: Name, *, as_json: AsJson = False) -> None:
     """
     with _explained():
         known = targets.read()
+        name = _named(known, name)
         known.get(name)
         del known.contexts[name]
         known.current = None if known.current == name else known.current
@@ -147,6 +153,10 @@ def _explained() -> Iterator[None]:
         yield
     except ValueError as error:
         raise stop(str(error), EXIT_USAGE) from error
+
+
+def _named(known: targets.Contexts, typed: str | None) -> str:
+    return only(sorted(known.contexts), "context", "this user") if typed is None else typed
 
 
 def _text(path: Path | None) -> str | None:

@@ -99,7 +99,7 @@ def list_dead_letters(
         )
         for each in found
     ]
-    columns = ("id", "failed at", "consumer", "deliveries", "reason", "original id", "error", "message")
+    columns = ("id", "failed at", "consumer", "tries", "reason", "original id", "error", "message")
     table(columns, rows)
 
 
@@ -134,7 +134,8 @@ def show_dead_letter(
     if as_json:
         print_json(found)
     else:
-        fields(msgspec.json.decode(as_text(msgspec.structs.replace(found, message=None))) | {"message": found.message})
+        facts = msgspec.json.decode(as_text(msgspec.structs.replace(found, message=None))) | {"message": found.message}
+        fields({"tries" if name == "deliveryCount" else name: value for name, value in facts.items()})
 
 
 @app.command()
@@ -163,6 +164,7 @@ def redrive(
 ) -> None:
     """Move dead letters back to their topic, for all its consumers or for the one that failed.
 
+    'falconq job retry' is the usual way to return dead jobs; this also moves very many at a rate, and those of SQS.
     Without --to, it asks on a terminal before other consumers get them again.
     Each message of an SQS dead-letter queue returns to the queue that it came from.
 

@@ -1,4 +1,4 @@
-"""`falconq job` lists a consumer's jobs, and retries, gives up or cancels them."""
+"""`falconq job` shows and lists jobs, and retries, gives up or cancels them."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, Topic, with_connection
+from falconq_cluster.cli.commands.job_show import show_job
+from falconq_cluster.cli.connection import Connection, OptionalConsumer, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text, json_text, stop_if_failed, worker_text
+from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of
 from falconq_cluster.cli.options import AsJson, ErrorFilter, KeyFilter, Yes
 from falconq_cluster.cli.output import EXIT_USAGE, confirm, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import job_fields
@@ -19,7 +21,7 @@ from falconq_cluster.cli.tables import table
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, ListedJob
 
-app = App(help="List, retry, give up and cancel a consumer's jobs.")
+app = App(help="List, show, retry, give up and cancel jobs.")
 
 
 class Status(StrEnum):
@@ -49,7 +51,7 @@ Selection = Annotated[Status | None, typer.Option(help="Take all jobs with this 
 @with_connection
 def list_jobs(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     *,
     status: Annotated[Status, typer.Option(help="List the jobs with this status.")] = Status.RETRYING,
     key: KeyFilter = None,
@@ -63,10 +65,11 @@ def list_jobs(
     Only jobs whose outcome is kept are listed as acked.
 
     Examples:
-        falconq job list webhooks sender --key acme
+        falconq job list webhooks --key acme
         falconq job list webhooks sender --status running
     """
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer)
         found = list(islice(client.jobs(topic, consumer, status.value, key=key, error=error), count + 1))
     if as_json:
         for job in found[:count]:
@@ -101,11 +104,14 @@ def _cells(job: ListedJob) -> dict[str, object]:
     }
 
 
+app.command("show")(show_job)
+
+
 @app.command()
 @with_connection
 def retry(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     ids: Ids = None,
     *,
     status: Selection = None,
@@ -118,11 +124,13 @@ def retry(
     """Deliver retrying, delayed or dead jobs now. A dead job returns to this consumer alone.
 
     Examples:
-        falconq job retry webhooks sender 36.0
+        falconq job retry webhooks 36.0
         falconq job retry webhooks sender --status dead --key acme
     """
-    _check_selection(ids, status, key, error)
     with connection.client() as client:
+        consumer, ids = consumer_and_ids(client, topic, consumer, ids)
+        _check_selection(ids, status, key, error)
+        consumer = consumer_of(client, topic, consumer)
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Retry", yes=yes)
         changed = client.retry_jobs(topic, consumer, ids, status=status)
     show(changed, as_json=as_json, text=f"retried {counted(changed.count, 'job')}")
@@ -133,7 +141,7 @@ def retry(
 @with_connection
 def give_up(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     ids: Ids = None,
     *,
     status: Selection = None,
@@ -147,11 +155,13 @@ def give_up(
     """Make jobs dead letters now, instead of retrying them.
 
     Examples:
-        falconq job give-up webhooks sender 36.0
+        falconq job give-up webhooks 36.0
         falconq job give-up webhooks sender --status retrying --key acme --reason 'account closed'
     """
-    _check_selection(ids, status, key, error)
     with connection.client() as client:
+        consumer, ids = consumer_and_ids(client, topic, consumer, ids)
+        _check_selection(ids, status, key, error)
+        consumer = consumer_of(client, topic, consumer)
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Give up", yes=yes)
         changed = client.give_up_jobs(topic, consumer, ids, reason=reason, status=status)
     show(changed, as_json=as_json, text=f"gave up {counted(changed.count, 'job')}")
@@ -181,7 +191,7 @@ def cancel(
     published with a delay, and is not due yet, is cancelled for all consumers.
 
     Examples:
-        falconq job cancel exports exporter 36.0
+        falconq job cancel exports 36.0
         falconq job cancel exports exporter --status waiting --key acme
         falconq job cancel reindex --unique-key doc-7
     """
@@ -190,10 +200,10 @@ def cancel(
             raise stop("--unique-key cancels one job for all consumers, so pass only the topic with it", EXIT_USAGE)
         _cancel_unique(connection, topic, unique_key, as_json=as_json)
         return
-    if consumer is None:
-        raise stop("pass the CONSUMER whose jobs to cancel, or --unique-key", EXIT_USAGE)
-    _check_selection(ids, status, key, error)
     with connection.client() as client:
+        consumer, ids = consumer_and_ids(client, topic, consumer, ids)
+        _check_selection(ids, status, key, error)
+        consumer = consumer_of(client, topic, consumer)
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Cancel", yes=yes)
         changed = client.cancel_jobs(topic, consumer, ids, status=status)
     note = "; a running job ends when its worker stops" if changed.count and status in (None, Status.RUNNING) else ""
@@ -222,5 +232,5 @@ def _selected(
     """Lists all ids before any is changed, since a job that fails again would return to the list."""
     ids = [job.id for job in client.jobs(topic, consumer, status, key=key, error=error)]
     if ids:
-        confirm(f"{verb} {counted(len(ids), f'{status} job')} of consumer {consumer}?", yes=yes)
+        confirm(f"{verb} {counted(len(ids), f'{status} job')} of consumer {topic}/{consumer}?", yes=yes)
     return ids

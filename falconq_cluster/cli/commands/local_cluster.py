@@ -33,9 +33,11 @@ def up(
         typer.Option(min=1024, max=65000, help=f"SQS port of the first node; {SQS_PORT} with the default HTTP port."),
     ] = None,
     demo: Annotated[bool, typer.Option("--demo", help="Publish and consume a few messages first.")] = False,
-    file: Annotated[
-        Path | None,
-        typer.Option("--apply", exists=True, dir_okay=False, help="Apply this file of topics and queues at the start."),
+    files: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--apply", exists=True, dir_okay=False, help="Apply this file of topics at the start. Can be repeated."
+        ),
     ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart a node that was killed.")] = False,
 ) -> None:
@@ -50,7 +52,7 @@ def up(
 
     from falconq_cluster.dev import cluster, up
 
-    prepare = None if file is None else _applier(file, f"http://127.0.0.1:{http_port}")
+    prepare = _applier(files, f"http://127.0.0.1:{http_port}") if files else None
     local = cluster.LocalCluster(
         count=nodes, data_dir=data_dir, http_port=http_port, raft_port=raft_port, shard_count=shards
     )
@@ -64,16 +66,16 @@ def up(
         raise stop(f"--data-dir {data_dir} can't be used: {error.strerror}", EXIT_CONFIGURATION) from error
 
 
-def _applier(file: Path, url: str) -> Callable[[], None]:
-    """Validates the file before any node starts, and returns the function that applies it."""
+def _applier(files: list[Path], url: str) -> Callable[[], None]:
+    """Validates the files before any node starts, and returns the function that applies them."""
     from falconq_cluster.cli import targets
     from falconq_cluster.cli.commands.apply import apply_wanted, read_wanted
     from falconq_cluster.cli.connection import TIMEOUT_S, Connection
 
-    wanted = read_wanted(file)
+    wanted = read_wanted(files)
 
     def apply() -> None:
-        echo("", f"Applying {file}:")
+        echo("", f"Applying {', '.join(map(str, files))}:")
         apply_wanted(Connection(targets.choose(url=url, context=None), TIMEOUT_S, {}, frozenset()), wanted, yes=True)
 
     return apply

@@ -23,7 +23,7 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.commands.wait import print_result
-from falconq_cluster.cli.connection import Connection, Topic, with_connection
+from falconq_cluster.cli.connection import FLAGS, Connection, Topic, with_connection
 from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.message_input import Entry, NotJsonError, read_argument, read_entries
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, to_ms
@@ -59,6 +59,8 @@ class Draft:
     where: str
     fields: dict[str, Any]
     """The arguments of a `NewMessage`. They take precedence over the flags."""
+    repeated: str | None = None
+    """A name that the entry or its headers have more than once."""
 
 
 class Progress:
@@ -138,9 +140,14 @@ class Composer:
         self._connection, self._flags = connection, flags
         self._check = MessageCheck(client, topic)
         self._new_message = NewMessage
+        self._not_overridden = {name: value for name, value in flags.items() if value is not None}
         self._attributes = dict(zip(NewMessage.__struct_encode_fields__, NewMessage.__struct_fields__, strict=True))
 
     def message(self, draft: Draft) -> NewMessage:
+        for field, name in self._attributes.items() if self._not_overridden.keys() & draft.fields.keys() else ():
+            if name in self._not_overridden and draft.fields.get(name, self._flags[name]) != self._flags[name]:
+                del self._not_overridden[name]
+                warn(f"{draft.where} has its own {field}, which replaces {FLAGS[field]}, as in any later entry")
         return self._new_message(**{**self._flags, **draft.fields})
 
     def refusal(self, draft: Draft) -> tuple[FalconQError, str] | None:
@@ -165,6 +172,8 @@ class Composer:
         for path in paths:
             is_pipe = _is_pipe(path)
             for draft in reader.read(path):
+                if draft is not None and draft.repeated is not None:
+                    warn(f"{draft.where} has {quoted(draft.repeated)} more than once, and only the last value is used")
                 if draft is not None and is_pipe and (refusal := self.refusal(draft)):
                     progress.report(self.message(draft), *refusal)
                 else:
@@ -371,12 +380,11 @@ def _batch_entries(entry: Entry) -> Iterator[Draft]:
 
     attributes = dict(zip(NewMessage.__struct_encode_fields__, NewMessage.__struct_fields__, strict=True))
     expected = 'is not a batch entry such as {"message": 1, "priority": "high"}'
-    try:
-        found = msgspec.json.decode(entry.value, type=dict[str, msgspec.Raw] | list[dict[str, msgspec.Raw]])
-    except msgspec.ValidationError as error:
-        raise ValueError(f"{entry.where} {expected}") from error
-    for number, fields in enumerate(found if isinstance(found, list) else [found], 1):
-        where = f"{entry.where}, entry {number}" if isinstance(found, list) else entry.where
+    is_array = bytes(cast(msgspec.Raw, entry.value)).lstrip().startswith(b"[")
+    values = msgspec.json.decode(entry.value, type=list[msgspec.Raw]) if is_array else [cast(msgspec.Raw, entry.value)]
+    for number, raw in enumerate(values, 1):
+        where = f"{entry.where}, entry {number}" if is_array else entry.where
+        fields, repeated = _fields(raw)
         if "message" not in fields:
             raise ValueError(f"{where} {expected}")
         if "id" in fields and fields.keys() & _TIMES_OF_EXPORTS:
@@ -391,7 +399,20 @@ def _batch_entries(entry: Entry) -> Iterator[Draft]:
                 arguments[attributes[name]] = msgspec.json.decode(value)
             except msgspec.ValidationError as error:
                 raise ValueError(f"{where}: field '{name}' is invalid: {error}") from error
-        yield Draft(where, arguments)
+        if repeated is None and "headers" in fields:
+            repeated = _fields(fields["headers"])[1]
+        yield Draft(where, arguments, repeated)
+
+
+def _fields(raw: msgspec.Raw) -> tuple[dict[str, msgspec.Raw], str | None]:
+    """Returns the fields of a JSON object, or none for another value, and a name that it has more than once."""
+    from falconq_cluster.gateway.parsing.publish import repeated_name
+
+    try:
+        fields = msgspec.json.decode(raw, type=dict[str, msgspec.Raw])
+    except msgspec.ValidationError:
+        return {}, None
+    return fields, repeated_name(bytes(raw), {name: bytes(value) for name, value in fields.items()})
 
 
 def priority_of(client: Client, topic: str, typed: str | None) -> str | int | None:
@@ -406,7 +427,12 @@ def priority_of(client: Client, topic: str, typed: str | None) -> str | int | No
 
 
 def headers_of(words: list[str]) -> dict[str, str] | None:
+    headers: dict[str, str] = {}
     for word in words:
-        if "=" not in word:
+        name, equals, value = word.partition("=")
+        if not equals:
             raise stop(f"{quoted(word)} is not a header; write --header name=value", EXIT_USAGE)
-    return {name: value for name, _, value in (word.partition("=") for word in words)} or None
+        if headers.get(name, value) != value:
+            warn(f"the header {quoted(name)} is given again, and only the last value is used")
+        headers[name] = value
+    return headers or None

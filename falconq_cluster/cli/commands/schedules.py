@@ -9,39 +9,54 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.commands.publish import headers_of, priority_of
-from falconq_cluster.cli.connection import Connection, Topic, with_connection
+from falconq_cluster.cli.commands.topics import of_topics
+from falconq_cluster.cli.connection import Connection, OptionalTopic, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.message_input import read_argument
+from falconq_cluster.cli.only_names import schedule_of
 from falconq_cluster.cli.options import AsJson, Yes, duration_option, to_ms
 from falconq_cluster.cli.output import confirm, print_json, show
 from falconq_cluster.cli.responses import as_stored, with_verb
 from falconq_cluster.cli.tables import fields, table
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import Schedule
+    from falconq_cluster.client import Client, Schedule
 
 app = App(help="List, create, run, pause and delete schedules.")
 
 Name = Annotated[str, typer.Argument(metavar="SCHEDULE", help="Name of the schedule.")]
+OptionalName = Annotated[
+    str | None, typer.Argument(metavar="SCHEDULE", help="Name of the schedule, if the topic has several.")
+]
 
 
 @app.command("list")
 @with_connection
-def list_schedules(topic: Topic, *, as_json: AsJson = False, connection: Connection) -> None:
-    """List a topic's schedules with their last and next runs.
+def list_schedules(topic: OptionalTopic = None, *, as_json: AsJson = False, connection: Connection) -> None:
+    """List the schedules of a topic, or of all topics, with their last and next runs.
 
     Examples:
+        falconq schedule list
         falconq schedule list reports
     """
+    with connection.client() as client, of_topics(connection, client, topic, _schedules_of) as found:
+        if as_json:
+            print_json([as_stored(each) for each in found])
+            return
+        columns = ("topic", "schedule", "runs", "next run", "last run", "refused")
+        rows = [
+            (each.topic, each.schedule, _timing(each), _next_run(each), _last_run(each), each.runs["refused"])
+            for each in found
+        ]
+        first = 0 if topic is None else 1
+        table(columns[first:], [row[first:] for row in rows], shorten=("topic", "schedule", "runs"))
+
+
+def _schedules_of(client: Client, topic: str) -> list[Schedule]:
     found: list[Schedule] = []
-    with connection.client() as client:
-        while page := client.schedules(topic, after=found[-1].schedule if found else None, fresh=True):
-            found += page
-    if as_json:
-        print_json([as_stored(each) for each in found])
-        return
-    rows = [(each.schedule, _timing(each), _next_run(each), _last_run(each), each.runs["refused"]) for each in found]
-    table(("schedule", "runs", "next run", "last run", "refused"), rows, shorten=("schedule", "runs"))
+    while page := client.schedules(topic, after=found[-1].schedule if found else None, fresh=True):
+        found += page
+    return found
 
 
 def _timing(schedule: Schedule) -> str:
@@ -61,13 +76,14 @@ def _last_run(schedule: Schedule) -> str:
 
 @app.command("show")
 @with_connection
-def show_schedule(topic: Topic, name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+def show_schedule(topic: Topic, name: OptionalName = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """Show a schedule's settings, message and runs.
 
     Examples:
         falconq schedule show reports nightly
     """
     with connection.client() as client:
+        name = schedule_of(client, topic, name)
         found = as_stored(client.schedule(topic, name))
     if as_json:
         print_json(found)
@@ -131,38 +147,41 @@ def set_schedule(
 
 @app.command()
 @with_connection
-def run(topic: Topic, name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+def run(topic: Topic, name: OptionalName = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """Publish a schedule's message now. Its next run stays as it is.
 
     Examples:
         falconq schedule run reports nightly
     """
     with connection.client() as client:
+        name = schedule_of(client, topic, name)
         found = client.run_schedule(topic, name)
     show(as_stored(found), as_json=as_json, text=f"ran schedule {topic}/{name}: {_last_run(found)}")
 
 
 @app.command()
 @with_connection
-def pause(topic: Topic, name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+def pause(topic: Topic, name: OptionalName = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """Stop a schedule's runs.
 
     Examples:
         falconq schedule pause reports nightly
     """
     with connection.client() as client:
+        name = schedule_of(client, topic, name)
         show(as_stored(client.pause_schedule(topic, name)), as_json=as_json, text=f"paused schedule {topic}/{name}")
 
 
 @app.command()
 @with_connection
-def resume(topic: Topic, name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+def resume(topic: Topic, name: OptionalName = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """Let a paused schedule run again.
 
     Examples:
         falconq schedule resume reports nightly
     """
     with connection.client() as client:
+        name = schedule_of(client, topic, name)
         found = client.resume_schedule(topic, name)
     show(as_stored(found), as_json=as_json, text=f"resumed schedule {topic}/{name}; next run: {_next_run(found)}")
 
@@ -170,7 +189,7 @@ def resume(topic: Topic, name: Name, *, as_json: AsJson = False, connection: Con
 @app.command("delete")
 @with_connection
 def delete_schedule(
-    topic: Topic, name: Name, *, yes: Yes = False, as_json: AsJson = False, connection: Connection
+    topic: Topic, name: OptionalName = None, *, yes: Yes = False, as_json: AsJson = False, connection: Connection
 ) -> None:
     """Delete a schedule. The messages that it has published stay.
 
@@ -178,6 +197,7 @@ def delete_schedule(
         falconq schedule delete reports nightly --yes
     """
     with connection.client() as client:
+        name = schedule_of(client, topic, name)
         confirm(f"Delete schedule {topic}/{name}?", yes=yes)
         client.delete_schedule(topic, name)
     show({"deleted": name}, as_json=as_json, text=f"deleted schedule {topic}/{name}")

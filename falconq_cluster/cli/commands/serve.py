@@ -16,7 +16,7 @@ from typing import Annotated, Any, get_args
 import typer
 from pydantic.fields import FieldInfo
 
-from falconq_cluster.cli.help import App
+from falconq_cluster.cli.help import App, Command
 from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.output import EXIT_USAGE, stop
 from falconq_cluster.config.problems import SECRETS
@@ -47,10 +47,22 @@ def _is_read_by_programs(log_format: object = None) -> bool:
     return chosen == "json" or (chosen == "auto" and not sys.stderr.isatty())
 
 
+class _ServeCommand(Command):
+    def warn(self, ctx: Any, text: str) -> None:
+        """Keeps every line of a node's log JSON."""
+        if not _is_read_by_programs(ctx.params["log_format"]):
+            super().warn(ctx, text)
+            return
+        from falconq_cluster.telemetry import json_log
+
+        node = _raw_setting("node_id", ctx.params["node_id"]) or "n1"
+        json_log(sys.stderr).warning("option_ignored", reason=text, node=node)
+
+
 def application() -> App:
     """Returns a `falconq` command that has only `serve`."""
     app = App(name="falconq", callback=lambda: None, add_completion=False)
-    app.command()(serve)
+    app.command(cls=_ServeCommand)(serve)
     return app
 
 

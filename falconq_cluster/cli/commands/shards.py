@@ -12,6 +12,7 @@ import typer
 from falconq_cluster.cli.commands import shard_move, shard_split
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
+from falconq_cluster.cli.only_names import only
 from falconq_cluster.cli.options import AsJson, FamilyDots, Yes
 from falconq_cluster.cli.output import EXIT_UNKNOWN, confirm, echo, print_json, show, stop, warn
 from falconq_cluster.cli.shard_consent import Force, with_consent
@@ -105,7 +106,9 @@ def _row(shard: Shard) -> Sequence[object]:
 @app.command()
 @with_connection
 def families(
-    shard: Name,
+    shard: Annotated[
+        str | None, typer.Argument(metavar="SHARD", help="Name of the shard, if there are several.")
+    ] = None,
     *,
     count: Annotated[int, typer.Option("--max", min=1, help="Show at most this many.")] = 100,
     as_json: AsJson = False,
@@ -119,6 +122,8 @@ def families(
         falconq shard families shard-0 --max 10
     """
     with connection.client() as client:
+        if shard is None:
+            shard = only([each.name for each in client.shards().shards], "shard", "the cluster")
         found = client.families(shard, count=count)
     if as_json:
         print_json(found)

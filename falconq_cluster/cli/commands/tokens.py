@@ -12,6 +12,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.input_files import existing_or_stdin
+from falconq_cluster.cli.only_names import only
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, size_option, to_ms
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop, warn
 from falconq_cluster.cli.tables import table
@@ -33,6 +34,11 @@ _NOT_REMEMBERED = (
 )
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the token.")]
+OptionalName = Annotated[str | None, typer.Argument(metavar="NAME", help="Name of the token, if there are several.")]
+
+
+def _named(client: Client, typed: str | None) -> str:
+    return only([each.name for each in client.tokens()], "token", "the cluster") if typed is None else typed
 
 
 def _quota(text: str) -> Any:
@@ -127,14 +133,14 @@ def _read_secret(file: Path) -> str:
 
 @app.command()
 @with_connection
-def keys(name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+def keys(name: OptionalName = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """Print a token's key pair for SQS clients.
 
     Examples:
         falconq token keys billing
     """
     with connection.client() as client:
-        pair = client.token_keys(name)
+        pair = client.token_keys(_named(client, name))
     if as_json:
         print_json(pair)
     else:
@@ -198,14 +204,14 @@ def revoke(name: Name, *, as_json: AsJson = False, connection: Connection) -> No
 
 @app.command()
 @with_connection
-def schedules(name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+def schedules(name: OptionalName = None, *, as_json: AsJson = False, connection: Connection) -> None:
     """List the schedules that a token has set, also after it was revoked.
 
     Examples:
         falconq token schedules billing
     """
     with connection.client() as client:
-        found, unknown = _schedules_of(client, name)
+        found, unknown = _schedules_of(client, _named(client, name))
     if as_json:
         print_json(found)
     else:

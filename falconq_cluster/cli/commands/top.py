@@ -49,6 +49,8 @@ def top(
         falconq top
         falconq top --once
     """
+    if once:
+        connection.warn_if_typed("--every", because="--once prints a single frame")
     if not once and not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise stop("top needs a terminal; pass --once to print a single frame", EXIT_USAGE)
     with connection.explained():

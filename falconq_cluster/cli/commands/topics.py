@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 import typer
@@ -20,6 +21,8 @@ from falconq_cluster.declarations.values import settings_of_arguments
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
     from falconq_cluster.client.answers import Topic as TopicAnswer
+
+T = TypeVar("T")
 
 app = App(help="List, create, change and delete topics.")
 PAGE = 1_000
@@ -54,6 +57,34 @@ def list_topics(*, shard: ShardName = None, as_json: AsJson = False, connection:
         print_json(found)
     else:
         _show_topics(found)
+    _stop_if_missing(missing)
+
+
+@contextlib.contextmanager
+def of_topics(
+    connection: Connection, client: Client, topic: str | None, read: Callable[[Client, str], list[T]]
+) -> Iterator[list[T]]:
+    """Yields what `read` finds in one topic, or in all. After it is shown, this names what could not be read."""
+    from falconq_cluster.client.errors import Forbidden, TopicNotFound
+
+    if topic is not None:
+        yield read(client, topic)
+        return
+    topics, missing = _reachable_topics(client, connection.timeout_s)
+    found, forbidden_count = [], 0
+    for each in topics:
+        try:
+            with contextlib.suppress(TopicNotFound):  # It was deleted meanwhile.
+                found += read(client, each.name)
+        except Forbidden:
+            forbidden_count += 1
+    yield found
+    if forbidden_count:
+        warn(f"the list leaves out {counted(forbidden_count, 'topic')} for which the token lacks the role consume")
+    _stop_if_missing(missing)
+
+
+def _stop_if_missing(missing: list[str]) -> None:
     if missing:
         raise stop(f"the topics of {', '.join(missing)} are missing; 'falconq shard list' shows why", EXIT_UNAVAILABLE)
 
@@ -160,7 +191,7 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
     from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole.
 
     Examples:
-        falconq topic create orders partitions=4 levels=low,normal,high
+        falconq topic set orders partitions=4 levels=low,normal,high
         falconq topic set orders leaseMs=2m maxDeliveries=5 retention=7d,10GB
         falconq topic set orders retention=forever,acked
         falconq topic set orders 'retry={"minMs": "1s", "maxMs": "5m"}'

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from falconq_cluster import environment
+from falconq_cluster.cli.ignored_options import CLUSTER_OPTIONS, is_typed
 from falconq_cluster.cli.output import EXIT_USAGE, stop
 from falconq_cluster.supervisor.command import HELP, UsageError, run
 
@@ -34,8 +35,7 @@ def worker(
         falconq worker app:billing app:mail --reload
         falconq worker app:billing --processes 4 --health-address 0.0.0.0:8000
     """
-    sources = map(ctx.find_root().get_parameter_source, ("url", "context"))
-    if any(getattr(source, "name", None) == "COMMANDLINE" for source in sources):
+    if any(is_typed(ctx.find_root(), name) for name in CLUSTER_OPTIONS):
         advice = f"create it with Client.from_env(), and set {environment.URL}"
         raise stop(f"a worker uses the cluster of its own client, not --url or --context; {advice}", EXIT_USAGE)
     try:

@@ -96,6 +96,8 @@ def headers_of(called: Future[Mapping[str, str] | OSError]) -> Mapping[str, str]
 
 
 def _header(token: str) -> Mapping[str, str]:
-    if not token.isascii() or not token.isprintable() or " " in token or not token:
+    if not token:
+        raise ValueError("the token is empty; check where it comes from")
+    if not token.isascii() or not token.isprintable() or " " in token:
         raise ValueError("the token has characters that no token has; check where it comes from")
     return {"Authorization": f"Bearer {token}"}

@@ -108,8 +108,8 @@ def test_a_job_whose_second_step_is_dead_has_not_succeeded(client, topic, settin
         client.wait_for_steps(topic, job_id)
     with pytest.raises(NoResult, match="dead"):
         _ = failure.value.steps.results
-    assert json.loads(falconq("explain", topic, job_id, "--steps", "--json"))["status"] == "dead"
-    assert f"{later} {second.id} {job_id} dead 1 too dark" in falconq("explain", topic, job_id, "--steps")
+    assert json.loads(falconq("job", "show", topic, job_id, "--steps", "--json"))["status"] == "dead"
+    assert f"{later} {second.id} {job_id} dead 1 too dark" in falconq("job", "show", topic, job_id, "--steps")
     falconq("wait", topic, job_id, "--steps", code=3)
 
     falconq("job", "retry", later, "c", second.id)
@@ -130,7 +130,7 @@ def test_an_abandoned_job_is_no_success_and_an_audit_hides_no_result(client, top
     assert client.wait(topic, good).result == "file"
     with pytest.raises(JobFailed, match="abandoned by consumer exporter"):
         client.wait(topic, bad)
-    assert "exporter skipped (abandoned)" in falconq("explain", topic, bad)
+    assert "exporter skipped (abandoned)" in falconq("job", "show", topic, bad)
 
 
 def test_a_timeout_names_the_consumer_that_it_waited_for(client, topic, falconq):
@@ -152,10 +152,10 @@ def test_an_ended_job_has_its_key_and_shows_its_message_or_its_absence(client, t
 
     job = client.job(topic, dead)
     assert (job.has_message, job.message, job.partition_key, job.headers) == (True, {"account": 7}, "acme", {"a": "b"})
-    assert 'message {"account":7}' in falconq("explain", topic, dead)
+    assert 'message {"account":7}' in falconq("job", "show", topic, dead)
     job = client.wait(topic, done)
     assert (job.has_message, job.partition_key, job.tries, job.earlier_error) == (not is_gone, "acme", 2, "once")
-    assert ("message none is shown" if is_gone else "message null") in falconq("explain", topic, done)
+    assert ("message none is shown" if is_gone else "message null") in falconq("job", "show", topic, done)
     [listed] = client.jobs(topic, "c", "acked", key="acme")
     assert (listed.job_id, listed.duration_ms, listed.has_message) == (done, job.duration_ms, not is_gone)
     shown = falconq("job", "list", topic, "c", "--status", "acked")
@@ -351,7 +351,7 @@ def test_the_command_line_publishes_finds_and_cancels_unique_jobs(client, topic,
     falconq("publish", topic, "-f", str(lines), "--batch", "--if-waiting", "replace", "--replace-within", "1m")
     job = client.unique_job(topic, "k")
     assert f"kept the waiting job {job.id}" in falconq("publish", topic, "9", "--unique-key", "k")
-    assert json.loads(falconq("explain", topic, "--unique-key", "k", "--json"))["message"] == 2
+    assert json.loads(falconq("job", "show", topic, "--unique-key", "k", "--json"))["message"] == 2
     assert "--unique-key" in falconq("publish", topic, "9", "--if-waiting", "keep", code=65)
     falconq("job", "cancel", topic, "c", "--unique-key", "k", code=2)
     falconq("job", "cancel", topic, "--unique-key", "k")

@@ -20,7 +20,7 @@ const describe = (topic) => (letter) => ({
     ["Reason", userText(letter.reason ?? "It was published to the dead-letter topic.")],
     letter.error && ["Last error", userText(letter.error)],
     letter.consumer && ["Consumer", letter.consumer],
-    letter.deliveryCount && ["Deliveries", letter.deliveryCount],
+    letter.deliveryCount && ["Tries", letter.deliveryCount],
     letter.origin && ["Origin", letter.origin.id ? `${letter.origin.id} in ${letter.origin.topic}` : letter.origin.topic],
     ["Failed", time(letter.diedAt)],
   ],

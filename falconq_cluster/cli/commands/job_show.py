@@ -1,4 +1,4 @@
-"""`falconq explain` looks up one message by its id or its unique key."""
+"""`falconq job show` looks up one job by its id or its unique key."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.job_texts import age_text, json_text, print_traceback, status_text, worker_text
+from falconq_cluster.cli.only_names import consumer_and_ids
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_USAGE, counted, echo, print_json, stop, warn
-from falconq_cluster.cli.responses import steps_fields, with_stored_message
+from falconq_cluster.cli.responses import steps_fields, stored_job
 from falconq_cluster.cli.tables import fields, table
 
 if TYPE_CHECKING:
@@ -25,9 +26,10 @@ _TOLD_FOR_EACH_CONSUMER = frozenset(
 
 
 @with_connection
-def explain(
+def show_job(
     topic: Topic,
-    message_id: Annotated[str | None, typer.Argument(metavar="ID", help="Id of the message, such as 36.0.")] = None,
+    consumer: Annotated[str | None, typer.Argument(metavar="CONSUMER", help="Show the job only for this one.")] = None,
+    message_id: Annotated[str | None, typer.Argument(metavar="ID", help="Id of the job, such as 36.0.")] = None,
     *,
     unique_key: Annotated[str | None, typer.Option(help="Show the latest job of this key, instead of an id.")] = None,
     steps: Annotated[bool, typer.Option("--steps", help="Show the job with all steps that it has forwarded.")] = False,
@@ -37,21 +39,26 @@ def explain(
     """Show one job, and for each consumer its status, tries, last error, worker and result.
 
     Examples:
-        falconq explain orders 36.0
-        falconq explain uploads 36.0 --steps
-        falconq explain reindex --unique-key doc-7
+        falconq job show orders 36.0
+        falconq job show uploads 36.0 --steps
+        falconq job show reindex --unique-key doc-7
     """
-    from falconq_cluster.client.calls import messages
+    from falconq_cluster.client.calls.building import path
 
-    if (message_id is None) == (unique_key is None):
-        raise stop("pass either the ID of a message or --unique-key", EXIT_USAGE)
+    if message_id is None and unique_key is None:
+        consumer, message_id = None, consumer
     with connection.client() as client:
+        if message_id is None:
+            consumer, ids = consumer_and_ids(client, topic, consumer, None)
+            message_id = next(iter(ids), None)
+        if (message_id is None) == (unique_key is None):
+            raise stop("pass either the ID of a job or --unique-key", EXIT_USAGE)
         if message_id is None:
             message_id = client.unique_job(topic, str(unique_key)).id
         if steps:
-            _show_steps(client.steps(topic, message_id), as_json=as_json)
+            _show_steps(client.steps(topic, message_id, consumer=consumer), as_json=as_json)
             return
-        found = client.ask(with_stored_message(messages.message(topic, message_id)))
+        found = client.ask(stored_job(path("v1", "topics", topic, "messages", message_id, consumer=consumer)))
     if as_json:
         print_json(found)
         return
@@ -65,7 +72,7 @@ def explain(
         *(_TOLD_FOR_EACH_CONSUMER if consumers else ()),
     }
     if "status" in found:  # Nodes before 0.4.0 have only the state, which calls a retry delayed.
-        hidden.add("state")
+        hidden |= {"state", "deliveries"}
         found["status"] = _status(found)
     if found.get("jobId") == found["id"]:
         hidden.add("jobId")

@@ -1,0 +1,63 @@
+"""Finds a name that the command line has left out, because it is the only possible one.
+
+The command says on stderr which name it has found, so that nobody has to guess what it acts on.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, echo, stop
+
+if TYPE_CHECKING:
+    from falconq_cluster.client import Client
+
+SHOWN_NAMES_MAX = 10
+_LIKE_ID = re.compile(r"[0-9]+\.[0-9]+(\..+)?")
+"""The id of a job, or of a lease."""
+
+
+def only(names: Sequence[str], kind: str, owner: str) -> str:
+    """Returns the one name, or ends the command with the choices."""
+    if not names:
+        raise stop(f"{owner} has no {kind}", EXIT_REFUSED)
+    if len(names) > 1:
+        shown = ", ".join(names[:SHOWN_NAMES_MAX]) + (", …" if len(names) > SHOWN_NAMES_MAX else "")
+        raise stop(f"{owner} has several {kind}s; name one of {shown}", EXIT_USAGE)
+    echo(f"using {kind} {names[0]}, the only one of {owner}", err=True)
+    return names[0]
+
+
+def consumer_of(client: Client, topic: str, typed: str | None) -> str:
+    if typed is not None:
+        return typed
+    found = client.consumers(topic, count=SHOWN_NAMES_MAX + 1, fresh=True)
+    return only([each.consumer for each in found], "consumer", f"topic {topic}")
+
+
+def schedule_of(client: Client, topic: str, typed: str | None) -> str:
+    if typed is not None:
+        return typed
+    found = client.schedules(topic, count=SHOWN_NAMES_MAX + 1, fresh=True)
+    if len(found) == 1:  # A page of large messages may end early.
+        found += client.schedules(topic, after=found[0].schedule, count=SHOWN_NAMES_MAX, fresh=True)
+    return only([each.schedule for each in found], "schedule", f"topic {topic}")
+
+
+def consumer_and_ids(
+    client: Client, topic: str, first: str | None, rest: Sequence[str] | None
+) -> tuple[str | None, list[str]]:
+    """Tells the arguments `[CONSUMER] [ID...]` apart. A consumer's name may look like an id, and then it wins."""
+    from falconq_cluster.client.errors import ConsumerNotFound, Forbidden
+
+    if first is not None and _LIKE_ID.fullmatch(first):
+        try:
+            client.consumer(topic, first)
+        except ConsumerNotFound:
+            return None, [first, *(rest or ())]
+        except Forbidden as error:
+            if not rest:  # A token that can't read consumers may still act on one that it names, followed by ids.
+                raise stop(f"name the CONSUMER before the id, because {error.message}", EXIT_USAGE) from error
+    return first, list(rest or ())
