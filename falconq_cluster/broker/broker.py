@@ -54,7 +54,7 @@ from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.schedules.management import Schedules
-from falconq_cluster.errors import FalconQError, copied, detached
+from falconq_cluster.errors import FalconQError, bad_field, copied, detached
 from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.consumers import (
@@ -75,6 +75,7 @@ from falconq_cluster.machine.commands.topics import (
     TopicSet,
 )
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
+from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
 
@@ -103,7 +104,7 @@ class Broker:
         self._steps = StepLookups(engine, self._waits, self._lookups, self.confirm_read)
         self.jobs = JobLists(engine, self._waits)
         self.selections = Selections(engine, self._waits, self.confirm_read)
-        self.schedules = Schedules(engine, self._waits, self.confirm_read)
+        self.schedules = Schedules(engine, self._waits, self.confirm_read, self._create_topic)
         self._is_ending = False
 
     @property
@@ -314,6 +315,15 @@ class Broker:
         outcome = await self._waits.outcome(operation, request.deadline_ms)
         return self._described(topic_info(accepted(outcome, TopicSet), outcome.index))
 
+    def retention_of(self, topic: str) -> Retention:
+        """Returns the topic's retention on this node, or that of a new topic if it is missing."""
+        config = self._engine.topic_config(topic)
+        return Retention(ms=self._engine.limits.retention_default_ms) if config is None else config.retention
+
+    async def _create_topic(self, topic: str, deadline_ms: int) -> None:
+        """Creates the topic as a publish would. One that exists stays as it is."""
+        await self.set_topic(TopicRequest(topic=topic, is_change=False, given=TopicSettings(), deadline_ms=deadline_ms))
+
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""
         outcome = await self._waits.outcome(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
@@ -360,6 +370,13 @@ class Broker:
 
     async def set_consumer(self, request: ConsumerRequest) -> ConsumerInfo:
         """Creates the consumer or updates its settings."""
+        if not request.is_change and self._engine.would_create(request.topic):
+            # Only the machine checks this otherwise, and its refusal would leave the topic behind.
+            if (request.messages_per_key or 1) > 1 and not request.given.ordering:
+                raise bad_field(
+                    "messagesPerKey", "'messagesPerKey' needs an ordering; set 'ordering' to key or partition"
+                )
+            await self._create_topic(request.topic, request.deadline_ms)
         offsets = await offsets_at(self._engine.views, request.topic, request.given.start)
         return await self._consumer_set(
             set_operation(request, offsets, self._engine.views().version), request.deadline_ms

@@ -36,7 +36,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, TopicConfig
 from falconq_cluster.machine.versions import require_version
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.raft.frames import (
@@ -158,6 +158,10 @@ class BrokerEngine:
     def topic_row(self, name: str) -> TopicRow | None:
         """The topic's stored fields; None when it does not exist here."""
         return self._state()[0].state.topics.get(name)
+
+    def would_create(self, name: str) -> bool:
+        """Whether the topic is missing here, and `auto_create` covers its name."""
+        return self.limits.auto_create and not name.endswith(DEAD_SUFFIX) and self.topic_row(name) is None
 
     def topic_config(self, name: str) -> TopicConfig | None:
         """The topic's settings; None when it does not exist here."""

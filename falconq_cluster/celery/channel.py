@@ -171,6 +171,7 @@ class TopicChannel(virtual.Channel):
         source = Source(self._exchange_topic(exchange), name_of(queue))
         if self.session.subscriptions.get(queue) == source:
             return
+        self._look_up_again(source.topic)  # The consumer would create a deleted topic with the wrong settings.
         self.session.client.put_consumer(*source, SUBSCRIPTION)
         if queue in self.session.exclusive or exchange.endswith(MAILBOX):
             # A dead process may have left a queue of this name, with commands that are out of date.
@@ -295,7 +296,7 @@ class TopicChannel(virtual.Channel):
         send: Callable[..., object]
         if (collect := message["properties"].get(SCHEDULE_OPTION)) is not None:
             for topic in topics:
-                self._look_up_again(topic)  # A schedule does not create its topic.
+                self._look_up_again(topic)  # A schedule would create its topic with the wrong settings.
             send = partial(collect, message=encoded)
         else:
             send = partial(client.publish, message=encoded, delay_ms=delay_ms_of(headers), idempotency_key=key)

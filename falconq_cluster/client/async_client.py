@@ -46,7 +46,7 @@ from falconq_cluster.client.waiting import Connections, Waiting, WaitingForSteps
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
-from falconq_cluster.client.workers.options import CONCURRENCY, LEASE_MS, WAIT_MS, WARN_AFTER_S, WorkerOptions
+from falconq_cluster.client.workers.options import CONCURRENCY, WAIT_MS, WARN_AFTER_S, WorkerOptions
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -380,7 +380,7 @@ class AsyncClient:
         consumer: str,
         *,
         concurrency: int = CONCURRENCY,
-        lease_ms: Duration = LEASE_MS,
+        lease_ms: Duration | None = None,
         wait_ms: Duration = WAIT_MS,
         stop_s: Duration | None = None,
         pull_max: int = LEASES_MAX,
@@ -392,7 +392,8 @@ class AsyncClient:
     ) -> AsyncWorker[Body]:
         """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
 
-        If this process dies, other workers get its messages after `lease_ms`. A pull waits up to `wait_ms` for
+        If this process dies, other workers get its messages after `lease_ms`, which by default is that of the
+        consumer or its topic. A pull waits up to `wait_ms` for
         messages. One pull requests at most `pull_max` messages, so a higher `concurrency` uses several pulls at a time.
 
         After a stop, handlers may run for another `stop_s`. By default that is 25 seconds for `async` handlers and

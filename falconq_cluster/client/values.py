@@ -9,9 +9,10 @@ from typing import Any, overload
 from uuid import UUID
 
 from falconq_cluster.client.typed.encoding import checked
+from falconq_cluster.units import parse_duration_ms, parse_number
 
-Duration = int | float | timedelta
-"""A number in the unit that the argument's name ends with, or a `timedelta`."""
+Duration = int | float | timedelta | str
+"""A number in the unit that the argument's name ends with, a `timedelta`, or a text with a unit such as "2m"."""
 Moment = datetime | str
 """A `datetime` with a time zone, or an RFC 3339 string."""
 Key = str | int | UUID
@@ -28,6 +29,12 @@ def milliseconds(value: Duration) -> int: ...
 def milliseconds(value: None) -> None: ...
 def milliseconds(value: Duration | None) -> int | None:
     """Returns whole milliseconds, rounded up so that a short duration does not become none. Raises: ValueError."""
+    if value is None or type(value) is int:
+        return value
+    if isinstance(value, str):
+        if parse_number(value) is not None:
+            raise ValueError(f"the duration {value!r} needs a unit, such as 500ms, 30s or 2m")
+        return parse_duration_ms(value)
     if isinstance(value, timedelta):
         value = value / timedelta(milliseconds=1)
     if not isinstance(value, float):
@@ -38,6 +45,8 @@ def milliseconds(value: Duration | None) -> int | None:
 
 
 def seconds(value: Duration) -> float:
+    if isinstance(value, str):
+        return milliseconds(value) / 1000
     return value.total_seconds() if isinstance(value, timedelta) else value
 
 

@@ -21,9 +21,9 @@ from falconq_cluster.config.addresses import Address, check_name, parse_peers
 from falconq_cluster.config.hosts import read_hosts, read_origins
 from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.problems import describe_problems
-from falconq_cluster.config.units import parse_duration_ms, parse_size
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.text import EncodingError, read_text
+from falconq_cluster.units import parse_duration_ms, parse_size
 
 ENVIRONMENT_PREFIX = environment.PREFIX
 

@@ -21,9 +21,10 @@ from falconq_cluster.declarations.queue_declarations import TAGS, dead_letter_qu
 from falconq_cluster.declarations.topic_file import Declaration, Wanted
 from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.gateway.parsing.schedule_settings import ScheduleBody
-from falconq_cluster.gateway.parsing.topic_settings import mean_the_same
+from falconq_cluster.gateway.parsing.topic_settings import WORK_QUEUE, mean_the_same
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.state.sqs_queues import topic_of
+from falconq_cluster.machine.stored_settings import REJECT
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,8 @@ def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Chang
         with suppress(TopicNotFound, ConsumerNotFound):
             if each.consumer is None:
                 topic = ask(topics.topic(each.topic))
-                before = topic.settings
+                is_work_queue = topic.settings["retention"].get("acked") and topic.settings["overflow"] == REJECT
+                before = topic.settings | {WORK_QUEUE: bool(is_work_queue)}
                 queue_topics.update([each.topic] if topic.sqs_queue else [])
             elif each.topic not in new_topics:
                 before = ask(as_dictionary(consumers.consumer(each.topic, each.consumer)))

@@ -26,7 +26,7 @@ from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.consumer_settings import ORDERS, ConsumerBody, read_consumer_settings
 from falconq_cluster.gateway.parsing.schedule_settings import read_schedule
-from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
+from falconq_cluster.gateway.parsing.topic_settings import NAMES, WORK_QUEUE, read_settings
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.sqs.queue_settings import RETENTION
 
@@ -205,13 +205,15 @@ def _validated(typed: Wanted) -> Wanted:
         body = msgspec.json.encode(settings)
         if typed.consumer is None:
             read_settings(body, depth_max=DEPTH_MAX)
+            if WORK_QUEUE in settings and "retention" in settings:  # It may be sent without that word.
+                settings["retention"] = settings["retention"] | {"acked": True}
         else:
             read_consumer_settings(read_body(body, ConsumerBody, depth_max=DEPTH_MAX, example=_CONSUMER_EXAMPLE))
     except ValueError as error:
         raise ValueError(f"{typed.name}: {error}") from error
     except FalconQError as error:
         reason, name = error.message, str(error.details.get("field"))
-        known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*SETTINGS, "consumers", "schedules")
+        known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*NAMES, "consumers", "schedules")
         if name in typed.settings and name not in known and (hint := suggestion(name, known)):
             reason = f"{quoted(name)} is not a setting{hint}"
         elif typed.consumer and name == "ordering":

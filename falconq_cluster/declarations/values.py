@@ -12,12 +12,11 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from falconq_cluster.config.units import parse_duration_ms, parse_number, parse_size
 from falconq_cluster.errors import quoted
+from falconq_cluster.units import parse_duration_ms, parse_number, parse_rate, parse_retention, parse_size
 
 POSITIONS = "earliest, latest, offset:17, or a time such as 2026-01-31T12:00:00Z"
 _WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_RATE = re.compile(r"([0-9]{1,10}) */ *([0-9.]*) *([A-Za-z][A-Za-z0-9]*)(?: *, *burst=([0-9]{1,10}))?")
 _CHOICES = frozenset({"policy", "overflow", "ordering", "consumerStart", "fairness"})
 
 
@@ -68,9 +67,9 @@ def _convert(name: str, value: Any) -> Any:
     if name == "levels":
         return [level.strip() for level in value.split(",")]
     if name == "retention":
-        return _retention(value)
+        return parse_retention(value)
     if name in ("rate", "ratePerKey"):
-        return _rate(value)
+        return parse_rate(value)
     if name == "scheduler":
         return converted({"policy": value})
     if name == "start":
@@ -87,38 +86,6 @@ def _convert(name: str, value: Any) -> Any:
     if number is not None:
         return int(number) if number == int(number) else float(number)
     return _WORDS.get(value.lower(), value)
-
-
-def _rate(text: str) -> dict[str, int] | None:
-    """Reads `100/min`, `5/10s,burst=20` or `none`."""
-    if text.strip().lower() in ("none", "off"):
-        return None
-    found = _RATE.fullmatch(text.strip())
-    if found is None:
-        raise ValueError(f"{quoted(text)} is not a rate; write 100/min, 5/10s, 100/min,burst=20 or none")
-    rate = {"messages": int(found[1]), "perMs": parse_duration_ms((found[2] or "1") + found[3])}
-    return rate | {"burst": int(found[4])} if found[4] else rate
-
-
-def _retention(text: str) -> dict[str, int]:
-    """Reads a list such as `7d,10GB,acked`. A plain number is refused: it could be an age, a size or a count."""
-    return {
-        name: limit for name, limit in _without_repeats([*map(_limit, text.split(","))]).items() if limit is not None
-    }
-
-
-def _limit(text: str) -> tuple[str, int | None]:
-    word = text.strip().lower()
-    if word in ("forever", "acked"):
-        return ("ms", None) if word == "forever" else ("acked", True)
-    if parse_number(text) is not None:
-        raise ValueError(f"{quoted(text)} needs a unit, such as 7d or 10GB")
-    try:
-        return ("bytes", parse_size(text)) if word.endswith(("b", "i")) else ("ms", parse_duration_ms(text))
-    except ValueError as error:
-        raise ValueError(
-            f"{quoted(text)} is not a limit; write an age or size such as 7d or 10GB, forever, or acked"
-        ) from error
 
 
 def parse_position(text: str) -> str | dict[str, Any]:

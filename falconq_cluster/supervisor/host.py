@@ -58,7 +58,8 @@ class SupervisedHost(Host[Engine]):
         self._states, self._times = shared.states, shared.times
         self.jobs_left = self._jobs_max = program.jobs_max or sys.maxsize
         self._queues: dict[tuple[Engine, Source], int] = {}
-        self._tokens: dict[Engine, str | None] = {}
+        self._reported: dict[Engine, tuple[str | None, int]] = {}
+        """The token and the lease duration of each engine, as the supervisor knows them."""
         self._slots: dict[str, int] = {}
         """The slots in use, by the id of their lease or pull."""
         self._free: list[int] = []
@@ -83,8 +84,9 @@ class SupervisedHost(Host[Engine]):
 
     def received(self, engine: Engine, source: Source, jobs: Sequence[Job], lease_ids: Sequence[str]) -> None:
         transport = engine.plan.transport
-        if transport is not None and transport.credentials.last_token != self._tokens.get(engine):
-            self._tokens[engine] = transport.credentials.last_token
+        current = transport and (transport.credentials.last_token, engine.lease_time.ms)
+        if current and current != self._reported.get(engine):
+            self._reported[engine] = current
             self._report()  # One of these jobs may freeze the process before the next report.
         self._record(self._queues[engine, source], HELD, lease_ids, [job.id for job in jobs])
 
@@ -225,4 +227,4 @@ def _queue(engine: Engine, source: Source) -> Queue:
             is_direct=transport.homes is not None,
         )
     limit_s = options.time_limit_s and float(options.time_limit_s)
-    return Queue(*source, access, engine.header, int(options.lease_ms), limit_s)
+    return Queue(*source, access, engine.header, int(engine.lease_time.ms), limit_s)

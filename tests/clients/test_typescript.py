@@ -1127,6 +1127,30 @@ def test_selected_dead_letters_return_to_the_failed_consumer_or_are_deleted(scri
     assert len(between.heads) == 1
 
 
+def test_topics_and_rates_are_set_and_durations_take_units(script):
+    script("""
+    const warnings = [];
+    console.warn = (text) => warnings.push(text);
+    const name = `${topic}-new`;
+    const { rate } = await client.putConsumer(name, "c", { rate: "100/min" });
+    assert.deepEqual([rate, (await client.consumer(name, "c")).rate], [{ messages: 100, perMs: 60_000 }, rate]);
+    await client.putTopic(name, { retention: "10GB", leaseMs: "2m", defaultPriority: "high" });
+    assert.match(warnings.join(), /age limit of 14 days/);
+    await client.putTopic(name, { workQueue: true });
+    const { retention, leaseMs } = await client.topic(name);
+    assert.deepEqual([retention, leaseMs], [{ bytes: 1e10, acked: true }, 120_000]);
+    assert.equal((await client.publish(name, 1, { ttlMs: "1h" })).priority, "high");
+    const left = [];
+    await client.worker(name, "c", (job) => left.push(Date.parse(job.lease.expiresAt) - Date.now())).drain();
+    assert.ok(left[0] > 30_000);
+    assert.deepEqual([new RetryLater("1m30s").delayMs, new Postpone("0.5 s").delayMs], [90_000, 500]);
+    for (const wrong of ["60", "", "1M", "1 fortnight", "-1s"]) assert.throws(() => new RetryLater(wrong), TypeError);
+    await client.deleteConsumer(name, "c");
+    await client.deleteTopic(name);
+    await assert.rejects(client.topic(name), { code: "topic_not_found" });
+    """)
+
+
 def test_a_schedule_is_set_paused_run_once_and_deleted_though_responses_are_lost(script, between, client, topic):
     between.actions = [LOSSES["502"], rewrite(bytes)] * 2
     text = """

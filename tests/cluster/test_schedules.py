@@ -143,7 +143,7 @@ def test_schedules_are_listed_in_pages_and_end_with_their_topic(client, topic):
         client.schedule(topic, "a")
     client.delete_topic(topic)
     with pytest.raises(TopicNotFound):
-        client.put_schedule(topic, "a", "a", **RARELY)
+        client.schedules(topic, fresh=True)
     client.put_topic(topic)
     assert client.schedules(topic) == []
 

@@ -27,6 +27,7 @@ LAYERS = (
     "times",
     "environment",
     "installation",
+    "units",
     "client",
     "clock",
     "tls",

@@ -108,6 +108,89 @@ export interface components {
             oldestJob: components["schemas"]["RunningJobAnswer"] | null;
         };
         /**
+         * ConsumerAnswer
+         * @description A consumer with its settings and lag.
+         */
+        ConsumerAnswer: {
+            /** @description Topic name. */
+            topic: string;
+            /** @description Consumer name. */
+            consumer: string;
+            /** @description Start position: `earliest`, `latest`, an offset or a time. */
+            start: string | components["schemas"]["PlaceAnswer"];
+            /** @description Lease duration in ms; null means the topic's `leaseMs`. */
+            leaseMs: number | null;
+            /** @description Maximum number of messages in flight; null means the topic's `maxInFlight`. */
+            maxInFlight: number | null;
+            /**
+             * @description Scope in which messages are delivered one at a time.
+             * @enum {unknown}
+             */
+            ordering: "key" | "none" | "partition";
+            /** @description The most messages of one ordering key that a pull takes. */
+            messagesPerKey: number;
+            /** @description Limit of all its deliveries; null without one. */
+            rate: components["schemas"]["RateBody"] | null;
+            /** @description Limit of each key's deliveries; null without one. */
+            ratePerKey: components["schemas"]["RateBody"] | null;
+            /** @description Idle time after which it is deleted, in ms; 0 means never. */
+            expireAfterMs: number;
+            /** @description Whether deliveries are paused. */
+            paused: boolean;
+            /**
+             * Format: date-time
+             * @description Time of creation.
+             */
+            createdAt: string;
+            /** @description Time of last use, to the minute or an eighth of `expireAfterMs`. */
+            usedAt: string;
+            /** @description For each level, the number of undelivered messages. */
+            lag: {
+                [key: string]: number;
+            };
+            /** @description For each level, the age of the oldest undelivered message, in ms; null if none. */
+            oldestAgeMs: {
+                [key: string]: number | null;
+            };
+            /** @description Number of messages whose lease has not ended. */
+            inFlight: number;
+            /** @description Number of messages waiting for redelivery. */
+            returned: number;
+            /** @description For each level, the number of messages removed by retention before the consumer settled them. */
+            lost: {
+                [key: string]: number;
+            };
+            /** @description Number of deliveries that ended in a nack, a rejection or an expired lease, since the consumer was created or moved. An expired lease counts when its message is delivered again or becomes a dead letter. */
+            failed: number;
+            /** @description The last 5 different errors that workers gave, the newest first; empty without the role `consume`. */
+            lastErrors: components["schemas"]["LastErrorAnswer"][];
+        };
+        /**
+         * ConsumerBody
+         * @description Some or all settings of a consumer. Omitted settings keep their values, or take their defaults on creation.
+         */
+        ConsumerBody: {
+            /** @description Start position: `"earliest"` (default), `"latest"`, an offset or a time; must be the same after creation. */
+            start?: ("earliest" | "latest") | components["schemas"]["PlaceBody"];
+            /** @description Lease duration unless a pull sets one, in ms; by default, the topic's `leaseMs`. */
+            leaseMs?: number | null;
+            /** @description Maximum number of messages in flight; by default, the topic's `maxInFlight`. */
+            maxInFlight?: number | null;
+            /**
+             * @description Scope in which messages are delivered one at a time: `key`, `partition`, or `none` (default).
+             * @enum {unknown}
+             */
+            ordering?: "key" | "none" | "partition";
+            /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
+            messagesPerKey?: number;
+            /** @description Limit of all its deliveries; null, the default, means none. */
+            rate?: components["schemas"]["RateBody"] | null;
+            /** @description Limit of each key's deliveries; null, the default, means none. */
+            ratePerKey?: components["schemas"]["RateBody"] | null;
+            /** @description Idle ms after which it is deleted; 0, the default, means never. Otherwise at least 600000. */
+            expireAfterMs?: number;
+        };
+        /**
          * ConsumerStateAnswer
          * @description A message's delivery state for one consumer.
          */
@@ -481,6 +564,23 @@ export interface components {
             id: string;
         };
         /**
+         * LastErrorAnswer
+         * @description An error that a worker gave with a nack, or its reason for a rejection.
+         */
+        LastErrorAnswer: {
+            /** @description The worker's text. */
+            error: string;
+            /**
+             * Format: date-time
+             * @description Time at which it was last given.
+             */
+            at: string;
+            /** @description A lower bound: it starts anew whenever the error returns to this list. */
+            count: number;
+            /** @description Id of the last job with this error; null if that is gone, and far down in a list of consumers. */
+            jobId: string | null;
+        };
+        /**
          * LastRunAnswer
          * @description The latest run of a schedule.
          */
@@ -612,6 +712,32 @@ export interface components {
             partitionID: number | null;
             /** @description Offset in that partition. */
             offset: number | null;
+        };
+        /**
+         * PlaceAnswer
+         * @description A position in the topic: either an offset or a time.
+         */
+        PlaceAnswer: {
+            /** @description Offset in every partition. */
+            offset?: number | null;
+            /**
+             * Format: date-time
+             * @description Time of the position.
+             */
+            time?: string | null;
+        };
+        /**
+         * PlaceBody
+         * @description A position in the topic: either an offset or a time.
+         */
+        PlaceBody: {
+            /** @description Offset in every partition. */
+            offset?: number | null;
+            /**
+             * Format: date-time
+             * @description Time; selects each partition's first message published then or later.
+             */
+            time?: string | null;
         };
         /**
          * PostponeBody
@@ -783,6 +909,26 @@ export interface components {
             worker?: string | null;
         };
         /**
+         * QueueSummaryAnswer
+         * @description An SQS queue. Its clients follow these settings instead of the topic's lease, retry and dead-letter settings.
+         */
+        QueueSummaryAnswer: {
+            /** @description Name of the queue. */
+            name: string;
+            /** @description Whether it is a FIFO queue. */
+            fifo: boolean;
+            /** @description Its visibility timeout, in ms. */
+            visibilityTimeoutMs: number;
+            /** @description Its delivery delay, in ms. */
+            delayMs: number;
+            /** @description Topic of its dead-letter queue; null without one. */
+            deadLetterQueue: string | null;
+            /** @description Receives after which a message moves there; null without one. */
+            maxReceiveCount: number | null;
+            /** @description Whether the redrive policy of a queue names this one. */
+            isDeadLetterQueue: boolean;
+        };
+        /**
          * RangeAnswer
          * @description Consecutive messages of a batch.
          */
@@ -797,6 +943,18 @@ export interface components {
             count: number;
             /** @description Id of the first message; the number after the dot rises by one for each next. */
             id: string;
+        };
+        /**
+         * RateBody
+         * @description A limit of deliveries over all workers and nodes. Redeliveries count.
+         */
+        RateBody: {
+            /** @description Deliveries in the period. */
+            messages: number;
+            /** @description Length of the period, in ms. */
+            perMs: number;
+            /** @description The most deliveries at once; by default one, or those of a tenth of a second if they are more. */
+            burst?: number | null;
         };
         /**
          * RedriveBody
@@ -826,6 +984,32 @@ export interface components {
             reason?: string | null;
             /** @description Where it went wrong. Its last 1000 bytes are kept, and the job's lookup shows them. */
             traceback?: string | null;
+        };
+        /**
+         * RetentionAnswer
+         * @description The retention limits of a topic. A missing limit means no limit.
+         */
+        RetentionAnswer: {
+            /** @description Maximum age of a message, in ms. */
+            ms?: number;
+            /** @description Maximum size of all partitions together, in bytes of messages, keys and headers. */
+            bytes?: number;
+            /** @description Maximum number of messages in all partitions together. */
+            messages?: number;
+            /** @description Remove messages that every consumer has settled; a topic without consumers keeps all. Default: `false`. */
+            acked?: boolean;
+        };
+        /**
+         * RetryAnswer
+         * @description The back-off between a failed delivery and the next one.
+         */
+        RetryAnswer: {
+            /** @description Delay after the first failure, in ms. */
+            minMs: number;
+            /** @description Maximum delay, in ms. */
+            maxMs: number;
+            /** @description Factor by which each delay exceeds the previous one, kept to three decimals. */
+            factor: number;
         };
         /**
          * RunCountsAnswer
@@ -952,6 +1136,25 @@ export interface components {
             keepOutcomeMs?: number | null;
         };
         /**
+         * SchedulerAnswer
+         * @description How the priority level of the next delivery is chosen.
+         */
+        SchedulerAnswer: {
+            /**
+             * @description Scheduling policy.
+             * @enum {string}
+             */
+            policy: "strict" | "weighted" | "aged";
+            /** @description Each level's relative share of deliveries, 1 by default. Only for the policy `weighted`. */
+            weights?: {
+                [key: string]: number;
+            };
+            /** @description For each level, the wait in ms after which its messages go first. Only for the policy `aged`. */
+            overdueAfterMs?: {
+                [key: string]: number;
+            };
+        };
+        /**
          * SettledAnswer
          * @description The outcome of an ack request.
          */
@@ -1062,6 +1265,20 @@ export interface components {
             steps: components["schemas"]["StepAnswer"][];
         };
         /**
+         * StoredAnswer
+         * @description The messages that a topic stores, in all partitions together.
+         */
+        StoredAnswer: {
+            /** @description Number of messages. */
+            messages: number;
+            /** @description Their size, in bytes. */
+            bytes: number;
+            /** @description Number of delayed messages, which `messages` and `bytes` leave out. */
+            delayed: number;
+            /** @description Size of the results and histories of jobs, which `bytes` leaves out. */
+            outcomeBytes: number;
+        };
+        /**
          * StoredDeadLetterAnswer
          * @description Where a job's dead letter is.
          */
@@ -1070,6 +1287,90 @@ export interface components {
             topic: string;
             /** @description The id in the list of dead letters. */
             id: string;
+        };
+        /**
+         * TopicAnswer
+         * @description A topic with its settings.
+         */
+        TopicAnswer: {
+            /** @description Topic name. */
+            topic: string;
+            /** @description Number of partitions. It can grow but not shrink. */
+            partitions: number;
+            /** @description Priority levels, from least to most urgent. Levels can only be added at the end. */
+            levels: string[];
+            /** @description The level of messages that are published without a priority; empty for the least urgent. */
+            defaultPriority: string;
+            /** @description How the level of the next delivery is chosen: by urgency, by weight, or by waiting time. */
+            scheduler: components["schemas"]["SchedulerAnswer"];
+            /** @description Default lease duration, in ms. */
+            leaseMs: number;
+            /** @description Maximum number of messages in flight per consumer, unless the consumer sets its own. */
+            maxInFlight: number;
+            /**
+             * @description With `key`, the values of `partitionKey` that have waiting messages take turns within each priority.
+             * @enum {string}
+             */
+            fairness: "none" | "key";
+            /** @description Maximum number of unsettled messages of one `partitionKey` per consumer; 0 means no limit. */
+            maxInFlightPerKey: number;
+            /** @description Number of failed deliveries after which a message is dead-lettered; 0 means never. */
+            maxDeliveries: number;
+            /** @description Topic that receives the dead letters. By default it has this topic's name followed by `.dead`. */
+            deadLetterTopic: string;
+            /** @description Delay before redelivery after a failed delivery, unless the nack sets one. */
+            retry: components["schemas"]["RetryAnswer"];
+            /** @description Retention limits. A missing limit means no limit. */
+            retention: components["schemas"]["RetentionAnswer"];
+            /**
+             * @description What a full topic drops: its oldest messages, the new message, or the oldest of the least urgent level, but never one more urgent than the new message.
+             * @enum {string}
+             */
+            overflow: "drop-oldest" | "reject" | "drop-lowest";
+            /** @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes. */
+            dedupeWindowMs: number;
+            /** @description Whether a pull creates a missing consumer. Otherwise the pull is refused. */
+            autoCreateConsumers: boolean;
+            /**
+             * @description Where a consumer starts if a pull creates it.
+             * @enum {string}
+             */
+            consumerStart: "earliest" | "latest";
+            /** @description The topic's quotas. A missing quota means no limit. */
+            quotas: components["schemas"]["TopicQuotas"];
+            /**
+             * Format: date-time
+             * @description Time of creation.
+             */
+            createdAt: string;
+            /** @description Version of the settings, new after each change; in quotes, it is the ETag. */
+            version: string;
+            /** @description What the topic keeps now, as `retention` limits it. */
+            stored: components["schemas"]["StoredAnswer"];
+            /** @description Number of messages in its dead-letter topic and queue. */
+            deadLetters: number;
+            /** @description Whether it is a dead-letter topic. */
+            holdsDeadLetters: boolean;
+            /** @description Present if the topic is an SQS queue. */
+            sqsQueue?: components["schemas"]["QueueSummaryAnswer"];
+            /** @description What in this change is valid, but hardly means what was wanted. */
+            warnings?: string[];
+        };
+        /**
+         * TopicQuotas
+         * @description The quotas of a topic. A missing quota means no limit.
+         */
+        TopicQuotas: {
+            /** @description Messages published per second, at each node. */
+            publishesPerSecond?: number;
+            /** @description Bytes published per second, at each node. */
+            bytesPerSecond?: number;
+            /** @description Stored bytes beyond which publishes are refused. */
+            storedBytes?: number;
+            /** @description Idempotency keys and producers that it remembers. */
+            rememberedKeys?: number;
+            /** @description Messages in flight of all its consumers together. */
+            inFlight?: number;
         };
         /**
          * WorkerAnswer

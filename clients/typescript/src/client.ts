@@ -1,6 +1,7 @@
 /** The calls that programs make. */
 
 import type { components } from "./api.js";
+import { inMilliseconds, type WithUnits } from "./durations.js";
 import { jobId, query, segment } from "./encoding.js";
 import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";
 import { jobName, lookUp, lookUpSteps, type ReadJob, waitFor } from "./jobs.js";
@@ -13,6 +14,8 @@ import type {
   CallOptions,
   Changed,
   ConnectedWorker,
+  Consumer,
+  ConsumerSettings,
   DeadLetter,
   DeadLetterFilter,
   Delivery,
@@ -33,6 +36,8 @@ import type {
   ScheduleOptions,
   Settled,
   Settlement,
+  Topic,
+  TopicSettings,
 } from "./types.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
@@ -65,8 +70,13 @@ export class Client {
   }
 
   /** Publishes a JSON value exactly once. The message is on the disks of a majority when this resolves. */
-  async publish(topic: string, message: unknown, options: PublishOptions = {}): Promise<Published> {
-    const { idempotencyKey = crypto.randomUUID(), timeoutMs, signal, ...fields } = options;
+  async publish(topic: string, message: unknown, options: WithUnits<PublishOptions> = {}): Promise<Published> {
+    const {
+      idempotencyKey = crypto.randomUUID(),
+      timeoutMs,
+      signal,
+      ...fields
+    } = inMilliseconds(options) as PublishOptions;
     const path = `${topicPath(topic)}/messages`;
     const json = toJson({ ...fields, message });
     return (await this.#transport.ask({ path, json, idempotencyKey, timeoutMs, signal })).body as Published;
@@ -78,12 +88,16 @@ export class Client {
    * Unless the batch is atomic, each message succeeds or fails alone. Transient failures are retried. If any message
    * fails for good, this throws a `BatchError` with all results.
    */
-  async publishBatch(topic: string, messages: readonly NewMessage[], options: BatchOptions = {}): Promise<Published[]> {
+  async publishBatch(
+    topic: string,
+    messages: readonly WithUnits<NewMessage>[],
+    options: BatchOptions = {},
+  ): Promise<Published[]> {
     const { idempotencyKey = crypto.randomUUID(), atomic, timeoutMs, signal } = options;
     const path = `${topicPath(topic)}/messages:batch${atomic ? "?atomic=true" : ""}`;
     if (!Array.isArray(messages)) throw new TypeError("messages must be an array, such as [{ message: 1 }]");
     if (messages.length === 0) return [];
-    const json = `[${Array.from(messages, (each, index) => toJson(each, `the message at index ${index}`))}]`;
+    const json = `[${Array.from(messages, (each, index) => toJson(inMilliseconds(each), `the message at index ${index}`))}]`;
     let results: (Published | FalconQError)[] = [];
     const check = (body: unknown, mayBeDone: boolean) => {
       const answers = (body as Required<Schemas["BatchResultsAnswer"]>).results;
@@ -110,8 +124,12 @@ export class Client {
   }
 
   /** Leases up to 400 messages. A message is delivered again unless it is settled before its lease ends. */
-  async pull<T = unknown>(topic: string, consumer: string, options: PullOptions = {}): Promise<Delivery<T>[]> {
-    return (await this.#pull<T>(topic, consumer, options)).deliveries;
+  async pull<T = unknown>(
+    topic: string,
+    consumer: string,
+    options: WithUnits<PullOptions> = {},
+  ): Promise<Delivery<T>[]> {
+    return (await this.#pull<T>(topic, consumer, inMilliseconds(options) as PullOptions)).deliveries;
   }
 
   /**
@@ -144,7 +162,12 @@ export class Client {
   }
 
   /** Returns a worker that calls the handler for each message once it is `run`. */
-  worker<T = unknown>(topic: string, consumer: string, handler: Handler<T>, options: WorkerOptions = {}): Worker<T> {
+  worker<T = unknown>(
+    topic: string,
+    consumer: string,
+    handler: Handler<T>,
+    options: WithUnits<WorkerOptions> = {},
+  ): Worker<T> {
     const transport = this.#transport;
     const path = consumerPath(topic, consumer);
     const headers = identityHeader(options.name);
@@ -161,11 +184,11 @@ export class Client {
         transport
           .targets()
           .map((node) => ({ url: `${node.url}${path}/ack`, headers: { ...node.headers, ...headers } })),
-      readTopic: (call) => read(topicPath(topic), call),
-      readConsumer: (call) => read(path, call),
+      readTopic: (call, isFresh) => read(topicPath(topic) + (isFresh ? query(FRESH) : ""), call),
+      readConsumer: (call, isFresh) => read(path + (isFresh ? query(FRESH) : ""), call),
       readJob: (id, call) => this.job(topic, id, { ...call, consumer }),
     };
-    return new Worker(queue, handler, options);
+    return new Worker(queue, handler, inMilliseconds(options) as WorkerOptions);
   }
 
   /** Returns the present state of the job whose publish has returned this id. Unlike `wait`, it returns a failed job. */
@@ -193,8 +216,8 @@ export class Client {
    * It throws `JobFailed` if the job has ended in another way, `JobUnknown` if its outcome is not kept, and
    * `WaitTimeout` at most a second after `timeoutMs`, which may be `Infinity`.
    */
-  async wait<R = unknown>(topic: string, id: string, options: JobOptions = {}): Promise<JobInfo<R>> {
-    const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = options;
+  async wait<R = unknown>(topic: string, id: string, options: WithUnits<JobOptions> = {}): Promise<JobInfo<R>> {
+    const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = inMilliseconds(options) as JobOptions;
     const read = this.#jobReader(topic, id, consumer);
     return await waitFor((waitMs, call) => lookUp<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
   }
@@ -205,8 +228,12 @@ export class Client {
   }
 
   /** Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps. */
-  async waitForSteps<R = unknown>(topic: string, id: string, options: JobOptions = {}): Promise<JobSteps<R>> {
-    const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = options;
+  async waitForSteps<R = unknown>(
+    topic: string,
+    id: string,
+    options: WithUnits<JobOptions> = {},
+  ): Promise<JobSteps<R>> {
+    const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = inMilliseconds(options) as JobOptions;
     const read = this.#stepsReader(topic, id, consumer);
     return await waitFor((waitMs, call) => lookUpSteps<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
   }
@@ -287,9 +314,53 @@ export class Client {
     return (await this.#transport.ask({ ...options, path, json: '{"all":true}', isRepeatable: false })).body as Changed;
   }
 
+  /** Creates the topic, or changes the settings that are named. What the node warns of goes to the console. */
+  async putTopic(topic: string, settings: TopicSettings = {}, options: CallOptions = {}): Promise<Topic> {
+    const call = { ...options, path: topicPath(topic), json: toJson(settings) };
+    const found = await this.#read<Topic>(topic, { ...call, method: "PUT" });
+    for (const warning of found.warnings ?? []) console.warn(`Topic ${topic}: ${warning}`);
+    return found;
+  }
+
+  /** Returns one topic with its settings. */
+  async topic(topic: string, options: CallOptions = {}): Promise<Topic> {
+    return await this.#read(topic, { ...options, path: topicPath(topic) + query(FRESH) });
+  }
+
+  /** Deletes the topic with its messages and consumers. */
+  async deleteTopic(topic: string, options: CallOptions = {}): Promise<void> {
+    await this.#delete(topicPath(topic), "topic_not_found", options);
+  }
+
+  /** Creates the consumer, or changes the settings that are named. */
+  async putConsumer(
+    topic: string,
+    consumer: string,
+    settings: ConsumerSettings = {},
+    options: CallOptions = {},
+  ): Promise<Consumer> {
+    const path = consumerPath(topic, consumer);
+    return await this.#read(topic, { ...options, method: "PUT", path, json: toJson(settings) });
+  }
+
+  /** Returns one consumer with its settings and lag. */
+  async consumer(topic: string, consumer: string, options: CallOptions = {}): Promise<Consumer> {
+    return await this.#read(topic, { ...options, path: consumerPath(topic, consumer) + query(FRESH) });
+  }
+
+  /** Deletes the consumer and its position. */
+  async deleteConsumer(topic: string, consumer: string, options: CallOptions = {}): Promise<void> {
+    await this.#delete(consumerPath(topic, consumer), "consumer_not_found", options);
+  }
+
   /** Creates or replaces a schedule, which publishes the message by `cron` or `everyMs`. A repetition changes nothing. */
-  async putSchedule(topic: string, name: string, message: unknown, options: ScheduleOptions): Promise<Schedule> {
-    const { timeoutMs, signal, ...fields } = options;
+  async putSchedule(
+    topic: string,
+    name: string,
+    message: unknown,
+    options: WithUnits<ScheduleOptions>,
+  ): Promise<Schedule> {
+    const { timeoutMs, signal, ...fields } = inMilliseconds(options) as ScheduleOptions;
     const json = toJson({ ...fields, message });
     return await this.#read(topic, { method: "PUT", path: schedulePath(topic, name), json, timeoutMs, signal });
   }

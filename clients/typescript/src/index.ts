@@ -1,4 +1,5 @@
 export { Client, type ClientOptions } from "./client.js";
+export type { Duration } from "./durations.js";
 export { BatchError, FalconQError, ProxyError, UnknownOutcome, Unreachable } from "./errors.js";
 export { JobError, JobFailed, JobUnknown, NoResult, WaitTimeout } from "./jobs.js";
 export type * from "./types.js";

@@ -1,6 +1,7 @@
 /** The client's arguments and results, derived from the schemas of the OpenAPI document. */
 
 import type { components } from "./api.js";
+import type { Duration, WithUnits } from "./durations.js";
 
 type Schemas = components["schemas"];
 
@@ -115,6 +116,45 @@ export interface RedriveOptions extends CallOptions, Omit<Schemas["RedriveBody"]
 
 export interface ScheduleOptions extends CallOptions, Omit<Schemas["ScheduleBody"], "message"> {}
 
+/** A limit of deliveries, such as "100/min" or "5/10s,burst=20". Null means none. */
+export type Rate = string | { messages: number; perMs: Duration; burst?: number | null } | null;
+
+/** The settings of a topic, by their names in the HTTP API. Durations and sizes may have units, such as "10GB". */
+export interface TopicSettings {
+  /** Removes finished jobs, and drops no unfinished one. */
+  workQueue?: true;
+  partitions?: number;
+  /** The priorities, from least to most urgent. */
+  levels?: readonly string[];
+  defaultPriority?: string;
+  scheduler?: {
+    policy: "strict" | "weighted" | "aged";
+    weights?: Record<string, number>;
+    overdueAfterMs?: Record<string, Duration>;
+  };
+  leaseMs?: Duration;
+  maxInFlight?: number;
+  fairness?: "none" | "key";
+  maxInFlightPerKey?: number;
+  maxDeliveries?: number;
+  deadLetterTopic?: string;
+  retry?: { minMs?: Duration; maxMs?: Duration; factor?: number };
+  /** An object, or a list such as "7d,10GB". */
+  retention?: string | { ms?: Duration; bytes?: number | string; messages?: number; acked?: boolean };
+  overflow?: "drop-oldest" | "reject" | "drop-lowest";
+  dedupeWindowMs?: Duration;
+  autoCreateConsumers?: boolean;
+  consumerStart?: "earliest" | "latest";
+  quotas?: Record<string, number | string>;
+}
+
+export interface ConsumerSettings extends Omit<WithUnits<Schemas["ConsumerBody"]>, "rate" | "ratePerKey"> {
+  /** The limit of all its deliveries. */
+  rate?: Rate;
+  /** The limit of each key's deliveries. */
+  ratePerKey?: Rate;
+}
+
 export interface RunScheduleOptions extends CallOptions, Pick<PublishOptions, "idempotencyKey"> {}
 
 /** How many jobs or dead letters a call has changed, and why it left each of the others. */
@@ -122,6 +162,8 @@ export type Changed = Schemas["ActionAnswer"];
 export type DeadLetter = Schemas["DeadLetterAnswer"];
 export type ListedJob = Schemas["ListedJobAnswer"];
 export type ConnectedWorker = Schemas["ConnectedWorkerAnswer"];
+export type Topic = Schemas["TopicAnswer"];
+export type Consumer = Schemas["ConsumerAnswer"];
 export type Schedule = Schemas["ScheduleAnswer"];
 /** A stored message. Its `id` can be null only for a publish with a `producer`, which this client does not send. */
 export type Published = Schemas["PublishAnswer"] & { id: string };

@@ -37,9 +37,11 @@ from falconq_cluster.machine.commands.schedules import (
     SetSchedule,
 )
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
-from falconq_cluster.machine.format.rows import ScheduleRow
+from falconq_cluster.machine.format.rows import ScheduleRow, TopicRow
 from falconq_cluster.machine.operations.homes import is_foreign, misplaced
-from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.state.leases_in_flight import InFlightCount
+from falconq_cluster.machine.state.state import TopicState, new_topic
+from falconq_cluster.machine.stored_settings import TopicConfig
 
 PAGE_BYTES_MAX = 1 << 20
 """A page of schedules ends once their messages have this size."""
@@ -55,8 +57,13 @@ class Schedules:
     """
 
     def __init__(
-        self, engine: BrokerEngine, waits: AsyncEngine, confirm_read: Callable[[int], Awaitable[None]]
+        self,
+        engine: BrokerEngine,
+        waits: AsyncEngine,
+        confirm_read: Callable[[int], Awaitable[None]],
+        create_topic: Callable[[str, int], Awaitable[None]],
     ) -> None:
+        self._create_topic = create_topic
         self._confirm_read = confirm_read
         self._engine = engine
         self._waits = waits
@@ -147,7 +154,12 @@ class Schedules:
             raise FalconQError("body_too_large", f"{text}; schedule a reference to the data instead")
         while True:
             now_ms = await self._confirmed_now_ms(deadline_ms)
-            operation = self._setting(topic, name, settings, account, if_version, now_ms=now_ms)
+            if self._engine.would_create(topic) and misplaced(self._engine.views().state, topic) is None:
+                # A schedule that would be refused must not leave a topic behind.
+                future = new_topic(topic, TopicRow(0, 0, TopicConfig()), InFlightCount())
+                self._setting(future, name, settings, account, if_version, now_ms=now_ms)
+                await self._create_topic(topic, deadline_ms)
+            operation = self._setting(self._topic(topic), name, settings, account, if_version, now_ms=now_ms)
             try:
                 return await self._changed(operation, deadline_ms)
             except FalconQError as error:
@@ -156,7 +168,7 @@ class Schedules:
 
     def _setting(
         self,
-        topic: str,
+        found: TopicState,
         name: str,
         settings: ScheduleSettings,
         account: ScheduleAccount | None,
@@ -165,7 +177,7 @@ class Schedules:
         now_ms: int,
     ) -> SetSchedule:
         timing, limits = settings.timing, self._engine.limits
-        next_ms, found = first_run_ms(timing, now_ms), self._topic(topic)
+        next_ms, topic = first_run_ms(timing, now_ms), found.name
         if found.is_dead_letters:
             raise FalconQError("bad_request", f"topic {topic!r} holds dead letters, so it can't have a schedule")
         part_of(found, name, settings.message, next_ms)  # The runs of a message that doesn't fit would all be refused.

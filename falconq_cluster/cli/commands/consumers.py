@@ -105,8 +105,8 @@ def show_consumer(
     fields(first | {"retrying" if name == "returned" else name: value for name, value in found.items()})
     if errors:
         echo("")
-        rows = [(each["at"], each["count"], each["error"], each.get("jobId")) for each in errors]
-        table(("last reported", "count, at least", "error", "last job"), rows)
+        rows = [(each["at"], each["error"], each.get("jobId")) for each in errors]
+        table(("last reported", "error", "last job"), rows)
 
 
 @app.command("keys")

@@ -18,10 +18,10 @@ from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print
 from falconq_cluster.cli.tables import table
 from falconq_cluster.client.answers import KeyPair
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.config.units import DAY_MS
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.versions import REVOKED_SECRETS_VERSION
 from falconq_cluster.text import decode
+from falconq_cluster.units import DAY_MS
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client

@@ -191,9 +191,9 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
     from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole.
 
     Examples:
-        falconq topic set orders partitions=4 levels=low,normal,high
+        falconq topic set orders partitions=4 levels=low,normal,high defaultPriority=normal
         falconq topic set orders leaseMs=2m maxDeliveries=5 retention=7d,10GB
-        falconq topic set orders retention=forever,acked
+        falconq topic set orders workQueue=true
         falconq topic set orders 'retry={"minMs": "1s", "maxMs": "5m"}'
     """
     from falconq_cluster.client.calls import topics

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,7 +13,11 @@ from falconq_cluster.client.calls.building import JSON, nothing, path, reads, si
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import setting
 
-NOT_SETTINGS = frozenset({"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters", "sqsQueue"})
+NOT_SETTINGS = frozenset(
+    {"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters", "sqsQueue", "warnings"}
+)
+
+log = logging.getLogger("falconq.client")
 
 
 def topics(
@@ -32,8 +37,8 @@ def topic(name: str, *, fresh: bool = True) -> Call[Topic]:
 
 
 def put_topic(name: str, settings: Mapping[str, Any] | None = None) -> Call[Topic]:
-    """Creates the topic, or changes the settings that are named."""
-    return Call("PUT", path("v1", "topics", name), _read, msgspec.json.encode(setting(settings or {})), JSON)
+    """Creates the topic, or changes the settings that are named. What the node warns of is logged."""
+    return Call("PUT", path("v1", "topics", name), _read_and_warn, msgspec.json.encode(setting(settings or {})), JSON)
 
 
 def delete_topic(name: str) -> Call[None]:
@@ -67,6 +72,13 @@ def _count(reply: Reply) -> int:
 
 def _read(reply: Reply) -> Topic:
     return _topic(msgspec.json.decode(reply.body))
+
+
+def _read_and_warn(reply: Reply) -> Topic:
+    shown = msgspec.json.decode(reply.body)
+    for warning in shown.get("warnings", ()):
+        log.warning("topic %s: %s", shown["topic"], warning)
+    return _topic(shown)
 
 
 def _topic(shown: dict[str, Any]) -> Topic:

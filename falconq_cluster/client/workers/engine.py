@@ -40,6 +40,7 @@ from falconq_cluster.client.workers.failures import Sweeper, conclude
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Job, encoded_forward, jobs_of
 from falconq_cluster.client.workers.key_order import KeyOrder
+from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import STOP_S, WAIT_MS, WorkerOptions
@@ -118,10 +119,11 @@ class Engine:
         self.stop_s = default_stop_s if options.stop_s is None else options.stop_s
         self.watch = Watch(self.runner, host, self._source.topic, options)
         self._sweeper = Sweeper()
-        self._order = KeyOrder(options.lease_ms)
+        self.lease_time = LeaseTime(plan.ask, self.sources, options.lease_ms)
+        self._order = KeyOrder(self.lease_time.ms)
         linger_s = 0.0 if self._is_spread else AHEAD_S  # The pulls of a spread carry no acks.
         self._leases = {
-            each: Leases(options.lease_ms, linger_s=linger_s, on_settled=host.settled) for each in self.sources
+            each: Leases(self.lease_time.ms, linger_s=linger_s, on_settled=host.settled) for each in self.sources
         }
         """Each topic has its own requests, so one whose shard is down delays no other."""
         may_lease_ahead = options.lease_ahead and not self._takes_batches
@@ -133,7 +135,7 @@ class Engine:
             self._ask,
             self.sources,
             is_spread=self._is_spread,
-            lease_ms=options.lease_ms,
+            lease_ms=self.lease_time.ms,
             timeout_s=self._timeout_s,
             parallel_count=self._pull_count,
             on_no_room=partial(self._ahead.pause, REFUSED_S),
@@ -209,6 +211,7 @@ class Engine:
             return
         log.info("%s has started with concurrency %d at %s.", name, options.concurrency, self.plan.cluster)
         greeting = asyncio.create_task(self._greet())
+        following = asyncio.create_task(self.lease_time.follow(self._follow_lease_time))
         keeping = [asyncio.create_task(self._keep(leases)) for leases in self._leases.values()]
         pulls = [asyncio.create_task(self._pull()) for _ in range(self._pull_count)]
         others = (self._watch_handlers(), self._ahead.follow_settings(), self._stopped.wait())
@@ -223,10 +226,10 @@ class Engine:
         finally:
             self.has_finished = True
             self.runner.close()
-            for task in (greeting, *tasks, *self._forwards):
+            for task in (greeting, following, *tasks, *self._forwards):
                 task.cancel()
         log.info("%s has stopped after %d successful jobs.", name, self.done_count)
-        for end in await asyncio.gather(*tasks, greeting, return_exceptions=True):
+        for end in await asyncio.gather(*tasks, greeting, following, return_exceptions=True):
             if isinstance(end, Exception):
                 raise end
         if self.stuck is not None:
@@ -244,9 +247,18 @@ class Engine:
             if is_transient(error) and not self._is_connected:
                 log.warning("The worker of topic %s can't reach the cluster yet: %s", topic, error)
 
+    def _follow_lease_time(self) -> None:
+        lease_ms = self.lease_time.ms
+        self._order.lease_s = lease_ms / 1000
+        self._pulls.lease_for(lease_ms)
+        for leases in self._leases.values():
+            leases.extend_by(lease_ms)
+        self._has_outcomes.set()
+
     # Pulling.
 
     async def _pull(self) -> None:
+        await self.lease_time.is_read.wait()
         last = Pulled()
         while not self.runner.is_stopped:
             count, ahead_count = self._room()
@@ -327,7 +339,7 @@ class Engine:
 
     async def _lease(self, count: int, *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
         """Sends one pull, and holds its leases. The host knows of them at any moment, at first by the pull's id."""
-        host, pull_id, sent_at = self._host, new_key(), time.monotonic()
+        host, pull_id, sent_at, lease_ms = self._host, new_key(), time.monotonic(), self.lease_time.ms
         if not self._is_spread:
             host.pull_sent(self, self._source, pull_id, count)
         try:
@@ -335,6 +347,9 @@ class Engine:
         except ProblemError:
             host.pull_ended(pull_id)
             raise
+        if lease_ms < self.lease_time.ms:  # These leases are shorter than the next, so they are extended at once.
+            sent_at = -math.inf
+            self._has_outcomes.set()
         for source, jobs in self._by_source(pulled.jobs).items():
             lease_ids = [job.lease.id for job in jobs]
             host.received(self, source, jobs, lease_ids)

@@ -33,7 +33,7 @@ class KeyOrder:
     """The ordered keys whose handlers are running, each with the messages that wait for that handler."""
 
     def __init__(self, lease_ms: int) -> None:
-        self._lease_s = lease_ms / 1000
+        self.lease_s = lease_ms / 1000
         self._waiting: dict[OrderingKey, deque[Job]] = {}
         self._leased_until: dict[str, float] = {}
         """For each waiting message, the monotonic time until which its lease is known to last."""
@@ -56,7 +56,7 @@ class KeyOrder:
                     # The cluster delivers a key again only after its earlier leases have ended.
                     outdated += self._take_waiting(key)
                 self._waiting[key].append(message)
-                self._leased_until[lease_of(message)] = time.monotonic() + self._lease_s
+                self._leased_until[lease_of(message)] = time.monotonic() + self.lease_s
             pulled.add(key)
         return ready, outdated
 
@@ -77,7 +77,7 @@ class KeyOrder:
     def extended(self, lease_ids: Iterable[str], *, sent_at: float, lost: Iterable[str]) -> None:
         """Records the response to a request that was sent at this monotonic time to extend leases."""
         for lease_id in self._leased_until.keys() & lease_ids:
-            self._leased_until[lease_id] = sent_at + self._lease_s
+            self._leased_until[lease_id] = sent_at + self.lease_s
         for lease_id in self._leased_until.keys() & lost:
             self._leased_until[lease_id] = -math.inf
 

@@ -71,11 +71,10 @@ class Leases:
         `on_settled` gets the leases whose outcomes need not be sent, or not again.
         """
         self._on_settled = on_settled
-        self._lease_ms = lease_ms
         self._linger_s = linger_s
-        self._interval_s = lease_ms / 1000 / EXTENSIONS_PER_LEASE
-        self.timeout_s = min(max(self._interval_s, TIMEOUT_S_MIN), TIMEOUT_S_MAX)
+        self.timeout_s: float
         """The deadline for each request."""
+        self.extend_by(lease_ms)
         # gevent and eventlet leave this lock alone, and a signal handler may enter it again.
         self._lock = _thread.RLock()
         self._held: dict[str, Source] = {}
@@ -86,7 +85,7 @@ class Leases:
         self._result_bytes = 0
         """The size of the results among them."""
         self._extensions: list[tuple[Source, list[str]]] = []
-        self._extend_at = time.monotonic() + self._interval_s
+        self._extend_at: float = time.monotonic() + self._interval_s
         self._settle_at = math.inf
         self._has_just_settled = False
         self._progress: dict[str, tuple[Source, Progress]] = {}
@@ -94,8 +93,15 @@ class Leases:
         self._report_at = self._no_progress_until = -math.inf
         self._hastened: list[str] = []
         self._has_just_reported = self._has_warned_of_progress = False
-        self.is_failing = False
+        self.is_failing: bool = False
         """Whether the last settlement has to be retried."""
+
+    def extend_by(self, lease_ms: int) -> None:
+        """Sets the duration of extensions. The next is due now, because held leases have another duration."""
+        self._lease_ms = lease_ms
+        self._extend_at = 0.0
+        self._interval_s: float = lease_ms / 1000 / EXTENSIONS_PER_LEASE
+        self.timeout_s = min(max(self._interval_s, TIMEOUT_S_MIN), TIMEOUT_S_MAX)
 
     def __len__(self) -> int:
         return len(self._held) + self._unsettled_count

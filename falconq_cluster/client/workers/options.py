@@ -8,6 +8,7 @@ from falconq_cluster.client.calls.queues import LEASES_MAX
 
 CONCURRENCY = 10
 LEASE_MS = 30_000
+"""This is the default of topics. A worker uses it until it knows the setting of its own."""
 WAIT_MS = 1_000
 """The long poll is short, because a stopping worker waits for it to end."""
 STOP_S = 25.0
@@ -20,7 +21,7 @@ class WorkerOptions:
     """The options of a worker, which `Client.worker` describes."""
 
     concurrency: int
-    lease_ms: int
+    lease_ms: int | None
     wait_ms: int
     stop_s: float | None
     pull_max: int = LEASES_MAX

@@ -39,7 +39,7 @@ class RejectMessage(Exception):
 class RetryLater(Exception):
     """A handler raises this to have its message redelivered after `delay_s`, which is capped at a week.
 
-    The delivery counts as failed. With `raise RetryLater(60) from error`, that error is reported.
+    The delivery counts as failed. With `raise RetryLater("1m") from error`, that error is reported.
     """
 
     def __init__(self, delay_s: Duration) -> None:

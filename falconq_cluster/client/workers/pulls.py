@@ -68,12 +68,17 @@ class Pulls:
     ) -> None:
         """`parallel_count` pulls share the link. `on_no_room` is called for a refusal that is about to be retried."""
         self._ask, self._sources, self._is_spread = ask, sources, is_spread
-        self._lease_ms, self._timeout_s, self._on_no_room = lease_ms, timeout_s, on_no_room
+        self._parallel_count, self._timeout_s, self._on_no_room = parallel_count, timeout_s, on_no_room
         self._on_progress = on_progress
-        self._transfer_s = min(lease_ms / 1000 / EXTENSIONS_PER_LEASE, timeout_s / 2)
-        self._bytes_max = max(int(SLOW_LINK_BYTES_PER_S * self._transfer_s / parallel_count), 1)
+        self.lease_for(lease_ms)
         self.heard_at = -math.inf
         """The monotonic time at which a part of a response has last arrived."""
+
+    def lease_for(self, lease_ms: int) -> None:
+        """Sets the duration of the next pulls' leases."""
+        self._lease_ms = lease_ms
+        self._transfer_s = min(lease_ms / 1000 / EXTENSIONS_PER_LEASE, self._timeout_s / 2)
+        self._bytes_max = max(int(SLOW_LINK_BYTES_PER_S * self._transfer_s / self._parallel_count), 1)
 
     async def pull(self, count: int, *, wait_ms: int, ack: Sequence[str] = (), pull_id: str | None = None) -> Pulled:
         """Acknowledges these leases, and leases up to `count` jobs. A spread takes neither `ack` nor `pull_id`.

@@ -61,14 +61,19 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
         raise too_deep(depth_max) from error
     if depth_exceeds(text.encode(), depth_max):
         raise too_deep(depth_max)
+    # Fast path: if each colon belongs to another top-level field, no name is repeated.
+    if text.count(":") != len(_decode_fields(text)):
+        refuse_repeats(text)
+    return body
+
+
+def refuse_repeats(text: str) -> None:
+    """Raises: bad_request if an object in this valid JSON has a name twice."""
     try:
-        # Fast path: if each colon belongs to another top-level field, no name is repeated.
-        if text.count(":") != len(_decode_fields(text)):
-            _refuse_repeats(text)
+        _refuse_repeats(text)
     except _RepeatedFieldError as error:
         name = error.name[:QUOTED_CHARS_MAX]
         raise bad_field(name, f"field {quoted(error.name)} appears more than once; give it one value") from error
-    return body
 
 
 def decode_struct(text: str | bytes, shape: type[T]) -> T:

@@ -11,6 +11,7 @@ from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import PARTITION_MAX, describe
 from falconq_cluster.gateway.parsing.bodies import read_body, utf8_body
 from falconq_cluster.gateway.parsing.publish import HEADER_COUNT_MAX, PARTITION_KEY_CHARS_MAX, stored_headers
+from falconq_cluster.gateway.parsing.units import without_units
 from falconq_cluster.machine.commands.schedules import ScheduleOptions, Timing
 from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
@@ -71,6 +72,7 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
 
 def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
     """Decodes a `ScheduleBody`. The broker checks the calendar and the topic. Raises: bad_request, unknown_field."""
+    data = without_units(data)
     body = read_body(data, ScheduleBody, depth_max=depth_max, example=msgspec.json.encode(EXAMPLE).decode())
     if (body.cron is None) == (body.every_ms is None):
         raise bad_field("cron", "a schedule needs either 'cron' or 'everyMs'")

@@ -25,9 +25,11 @@ from falconq_cluster.gateway.parsing.bodies import body_text, too_deep
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.quotas import QUOTA_MAX, TopicQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.parsing.setting_values import Member, Pairs, ValueType, WrongValueError, whole_number
+from falconq_cluster.gateway.parsing.units import without_units
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations import topics as bounds
 from falconq_cluster.machine.operations.topics import Mistake, config_mistakes
+from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.stored_settings import (
     FACTOR_ONE,
     Quotas,
@@ -37,9 +39,16 @@ from falconq_cluster.machine.stored_settings import (
     TopicConfig,
     TopicSettings,
 )
+from falconq_cluster.units import DAY_MS
 
 SQS_QUEUE = "sqsQueue"
 """This field of a topic is no setting. Older clients take it for one and send it back, so it is ignored in a body."""
+WARNINGS = "warnings"
+"""The same holds for this one."""
+WORK_QUEUE = "workQueue"
+"""This is short for `retention.acked` and the overflow `reject`. It is not stored, and responses show those instead."""
+OF_WORK_QUEUE = Retention(acked=True)
+"""`read_settings` returns this very object for a work queue whose request has no `retention`."""
 _MISTAKES_MAX = 20
 _POLICIES = (stored.STRICT, stored.WEIGHTED, stored.AGED)
 _NO_LIMIT = ", or be left out for no limit"
@@ -279,11 +288,20 @@ _DECLARED = (
     Setting("quotas", _QUOTAS, "The topic's quotas. A missing quota means no limit.", attribute="quotas"),
 )
 SETTINGS = {setting.name: setting for setting in _DECLARED}
+NAMES = (*SETTINGS, WORK_QUEUE)
 SETTINGS_SCHEMA: Schema = {
     "title": "TopicSettings",
     "description": "All or some settings of a topic.",
     "type": "object",
-    "properties": {name: setting.schema for name, setting in SETTINGS.items()},
+    "properties": {name: setting.schema for name, setting in SETTINGS.items()}
+    | {
+        WORK_QUEUE: {
+            "type": "boolean",
+            "const": True,
+            "description": "Makes it a work queue, which removes finished jobs and drops no unfinished one. This sets "
+            "`retention.acked` and the `overflow` `reject`, and ends the age limit unless `retention` names one.",
+        }
+    },
     "additionalProperties": False,
 }
 NamedSettings: Any = values.response_struct(
@@ -301,17 +319,17 @@ def shown_settings(topic: TopicInfo) -> dict[str, object]:
 
 def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterSettings]:
     """Returns the settings that a body names. Raises: bad_request, unknown_field."""
-    pairs = _read_object(data, depth_max) if data else []
+    pairs = _read_object(without_units(data), depth_max) if data else []
     names = [name for name, _ in pairs]
     mistakes = [
-        (quoted(name)[1:-1], f"Setting {quoted(name)} is not known; the settings are {', '.join(SETTINGS)}.")
+        (quoted(name)[1:-1], f"Setting {quoted(name)} is not known; the settings are {', '.join(NAMES)}.")
         for name in names
-        if name not in SETTINGS and name != SQS_QUEUE
+        if name not in (*NAMES, SQS_QUEUE, WARNINGS)
     ]
     code = "unknown_field" if mistakes else "bad_request"
     mistakes += [
         (name, f"Setting '{name}' appears more than once; give it one value.")
-        for name in SETTINGS
+        for name in NAMES
         if names.count(name) > 1
     ]
     in_config: dict[str, Any] = {}
@@ -322,10 +340,48 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterS
                 (in_config if setting.is_in_config else others)[setting.attribute] = setting.type.read(value, name)
             except WrongValueError as error:
                 mistakes.append((name, str(error)))
+    if (priority := others.get("default_priority")) and not is_name(priority):
+        mistakes.append(("defaultPriority", f"{quoted(priority)} can't be the name of a level."))
+    if WORK_QUEUE in names:
+        mistakes += _make_work_queue(dict(pairs)[WORK_QUEUE], in_config)
     mistakes += config_mistakes(TopicConfig(**in_config), partitions_max=DEFAULT_LIMITS.partitions_per_topic_max)
     if mistakes:
         raise _refusal(mistakes, code)
     return TopicSettings(**in_config), LaterSettings(**others)
+
+
+def _make_work_queue(value: object, in_config: dict[str, Any]) -> list[Mistake]:
+    """Adds the settings that the word stands for."""
+    if value is not True:
+        return [(WORK_QUEUE, f"'{WORK_QUEUE}' can only be true; to undo it, set 'retention' and 'overflow'.")]
+    if (overflow := in_config.setdefault("overflow", stored.REJECT)) != stored.REJECT:
+        return [("overflow", f"'overflow' is {overflow!r}, but a work queue drops no job; leave out one of the two.")]
+    in_config["retention"] = replace(in_config["retention"], acked=True) if "retention" in in_config else OF_WORK_QUEUE
+    return []
+
+
+def of_work_queue(retention: Retention) -> Retention:
+    """Keeps the limits of size. An age limit stays only if it was set together with `acked`."""
+    return retention if retention.acked else replace(retention, ms=0, acked=True)
+
+
+def warnings_of(given: TopicSettings, before: Retention, config: TopicConfig) -> list[str]:
+    """Returns what in a request is valid, but hardly means what was wanted. `config` is its result."""
+    retention, warnings = config.retention, []
+    is_limited = retention.bytes or retention.messages
+    if retention.acked or not is_limited or (given.retention, given.overflow) == (None, None):
+        return []
+    if config.overflow == stored.REJECT:
+        warnings.append(
+            "Finished jobs count toward 'retention', so the topic will refuse publishes although all jobs are done. "
+            f"Set '{WORK_QUEUE}' to remove them."
+        )
+    if before.ms and not retention.ms:
+        warnings.append(
+            f"The new 'retention' replaces the age limit of {before.ms / DAY_MS:g} days, so only their size now "
+            "removes messages. To have both limits, name both, such as 14d,10GB."
+        )
+    return warnings
 
 
 def mean_the_same(name: str, one: object, other: object) -> bool:

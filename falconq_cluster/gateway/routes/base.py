@@ -27,6 +27,7 @@ from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.query import read_number
+from falconq_cluster.gateway.parsing.units import without_units
 from falconq_cluster.gateway.ports import NodeStatus, QueueManager
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
 
@@ -119,11 +120,12 @@ class Routes(ABC):
             check_token(request)
 
 
-async def read_json(request: Request, shape: type[Shape], depth_max: int) -> Shape:
+async def read_json(request: Request, shape: type[Shape], depth_max: int, *, has_units: bool = False) -> Shape:
     """Decodes and validates the request's body. An empty one counts as `{}`. Raises: FalconQError."""
     assert request.operation.body is not None
     if data := await request.body():
         check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
+        data = without_units(data) if has_units else data
     return read_body(data or b"{}", shape, depth_max=depth_max, example=request.operation.body.hint)
 
 

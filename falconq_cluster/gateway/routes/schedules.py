@@ -46,6 +46,7 @@ from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, 
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.publish import read_idempotency_key
 from falconq_cluster.gateway.parsing.schedule_settings import EXAMPLE, ScheduleBody, read_schedule
+from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.gateway.routes.operating.activity import FILTER, OFFSET, Matching, filter_words, has_words
@@ -200,7 +201,8 @@ SCHEDULE = {
         id="putSchedule",
         summary="Create or replace a schedule",
         text="It needs the role `publish` too. Only another `cron`, `timeZone` or `everyMs` changes the next run, and "
-        "a paused schedule stays paused. Its runs count toward the quotas of the token that set it last.",
+        "a paused schedule stays paused. Its runs count toward the quotas of the token that set it last. "
+        f"A missing topic is created unless `auto_create` is off. {UNITS_TEXT}",
         headers=(IF_MATCH, IF_NONE_MATCH, MIN_INDEX),
         refused_headers=(),
         body=Body(content={JSON: ScheduleBody}, examples={JSON: EXAMPLE}),

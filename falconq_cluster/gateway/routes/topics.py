@@ -37,12 +37,16 @@ from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.topic_settings import (
+    OF_WORK_QUEUE,
     SETTINGS_SCHEMA,
     SQS_QUEUE,
     NamedSettings,
+    of_work_queue,
     read_settings,
     shown_settings,
+    warnings_of,
 )
+from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.gateway.routes.sqs_queues import QueueSummaryAnswer
@@ -86,6 +90,9 @@ class TopicAnswer(NamedSettings, frozen=True):  # type: ignore[misc,call-arg]  #
     queue: Annotated[QueueSummaryAnswer | msgspec.UnsetType, describe("Present if the topic is an SQS queue.")] = (
         msgspec.field(name=SQS_QUEUE, default=msgspec.UNSET)
     )
+    warnings: Annotated[
+        list[str] | msgspec.UnsetType, describe("What in this change is valid, but hardly means what was wanted.")
+    ] = msgspec.UNSET
 
 
 class TopicPageAnswer(msgspec.Struct, frozen=True):
@@ -145,7 +152,7 @@ TOPIC: dict[str, HttpOperation] = {
         summary="Create a topic, or change some of its settings",
         tag="Topics",
         role=Role.MANAGE,
-        text="Omitted settings stay unchanged; a new topic gets their defaults.",
+        text=f"Omitted settings stay unchanged; a new topic gets their defaults. {UNITS_TEXT}",
         headers=(IF_MATCH, IF_NONE_MATCH, MIN_INDEX),
         body=Body(content={JSON: SETTINGS_SCHEMA}, is_required=False, examples={JSON: SETTINGS_EXAMPLE}),
         replies=(
@@ -283,6 +290,11 @@ class TopicRoutes(Routes):
             given = replace(given, dead_letter_topic=None)
         if later.quotas is not None and not await self._changes(request, topic, later.quotas):
             later = replace(later, quotas=None)
+        if given.retention is OF_WORK_QUEUE:
+            await self._service.confirm_read(request.deadline_ms)  # A limit that was just set must not be lost.
+        before = self._service.retention_of(topic)
+        if given.retention is OF_WORK_QUEUE:
+            given = replace(given, retention=of_work_queue(before))
         info = await self._service.set_topic(
             TopicRequest(
                 topic=topic,
@@ -293,7 +305,7 @@ class TopicRoutes(Routes):
                 deadline_ms=request.deadline_ms,
             )
         )
-        return _shown(info)
+        return _shown(info, warnings_of(given, before, info.config))
 
     async def _may_name(self, request: Request, topic: str, name: str) -> bool:
         """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.
@@ -337,11 +349,12 @@ class TopicRoutes(Routes):
         return Response(encode(TopicDeletedAnswer(DELETED, topic)), index=index)
 
 
-def _shown(topic: TopicInfo) -> Response:
+def _shown(topic: TopicInfo, warnings: list[str] | None = None) -> Response:
     headers = {"ETag": f'"{topic_version(topic)}"'}
     if topic.is_new:
         headers["Location"] = f"/v1/topics/{topic.topic}"
-    return Response(encode(shown_topic(topic)), status=201 if topic.is_new else 200, index=topic.index, headers=headers)
+    shown = replace(shown_topic(topic), warnings=warnings) if warnings else shown_topic(topic)
+    return Response(encode(shown), status=201 if topic.is_new else 200, index=topic.index, headers=headers)
 
 
 def topic_version(topic: TopicInfo) -> str:

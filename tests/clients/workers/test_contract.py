@@ -11,11 +11,14 @@ import socket
 import sys
 from collections import Counter
 from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from falconq_cluster.client import Client, JobFailed, Nack
+from falconq_cluster.client.calls.building import as_dictionary, nothing, path
+from falconq_cluster.client.connections.exchange import Call
 from tests.clients.typescript import install
 from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT, Stage
 from tests.cluster.support.processes import free_ports
@@ -105,9 +108,19 @@ def test_a_job_that_outlasts_its_lease_runs_once_and_is_logged(stage):
     assert worker.logged(message_id)
 
 
+def test_a_worker_follows_the_lease_of_its_consumer_before_that_of_its_topic(stage):
+    stage.declare({"leaseMs": "1h"}, {"leaseMs": "2h"})
+    stage.publish(["wait"])
+    stage.start().wait_for_starts(1)
+    listing = Call("GET", path("v1", "topics", stage.topic, "consumers", CONSUMER, "leases"), nothing)
+    [held] = stage.client.ask(as_dictionary(listing))["holders"]
+    assert datetime.fromisoformat(held["expiresAt"]) > datetime.now(UTC) + timedelta(minutes=90)
+
+
 def test_a_job_that_blocks_for_longer_than_its_lease_runs_once(stage):
+    stage.declare({"leaseMs": LEASE_MS})
     stage.publish(["sleep", 10], ["block", LEASE_MS * 1.2])
-    stage.assert_each_ran_once(stage.start(leaseMs=LEASE_MS))
+    stage.assert_each_ran_once(stage.start())
 
 
 def test_messages_that_arrive_while_a_handler_blocks_past_the_timeout_are_started(stage):

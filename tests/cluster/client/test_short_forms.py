@@ -2,7 +2,8 @@
 
 import pytest
 
-from falconq_cluster.client import Nack, NewMessage
+from falconq_cluster.client import Nack, NewMessage, Postpone, RetryLater
+from falconq_cluster.client.calls.schedules import declare
 from falconq_cluster.client.errors import BadRequest, UnknownPriority
 
 
@@ -55,3 +56,74 @@ def test_a_default_priority_must_be_a_level_and_stays_until_it_is_changed(client
     assert client.put_topic("t", {"fairness": "key"}).settings["defaultPriority"] == "high"
     client.put_topic("t", {"defaultPriority": ""})
     assert client.publish("t", 1).priority == "low"
+
+
+def test_one_word_makes_a_work_queue_and_keeps_its_limit_of_size(client, caplog):
+    assert client.put_topic("new", {"workQueue": True}).settings["retention"] == {"acked": True}
+    client.put_topic("t", {"retention": {"ms": "14d", "messages": 1}})
+    settings = client.put_topic("t", {"workQueue": True}).settings
+    assert (settings["retention"], settings["overflow"]) == ({"messages": 1, "acked": True}, "reject")
+    for number in range(3):
+        client.publish("t", number)
+        client.pull("t", "c")[0].ack()
+    aged = client.put_topic("t", {"workQueue": True, "retention": "7d"})
+    assert aged.settings["retention"] == {"ms": 604_800_000, "acked": True}
+    assert client.put_topic("t", {"workQueue": True}).version == aged.version
+    assert not caplog.records
+    for wrong in ({"workQueue": False}, {"workQueue": True, "overflow": "drop-oldest"}):
+        with pytest.raises(BadRequest, match=r"work ?[qQ]ueue"):
+            client.put_topic("t", wrong)
+
+
+def test_a_declared_work_queue_stays_one_when_its_limit_changes(client):
+    for size in ("1GB", "2GB"):
+        declared = {"topics": {"t": {"workQueue": True, "retention": size}}}
+        assert client.apply(declared)
+        assert not client.apply(declared)
+    assert client.topic("t").settings["retention"] == {"bytes": 2 * 10**9, "acked": True}
+
+
+def test_a_retention_that_hardly_means_what_was_wanted_warns(client, caplog):
+    changed = client.put_topic("t", {"retention": "10GB"})
+    assert changed.settings["retention"] == {"bytes": 10**10}
+    assert client.put_topic("t", changed.settings).version == changed.version
+    client.put_topic("t", {"overflow": "reject"})
+    client.put_topic("t", {"maxDeliveries": 3})
+    age, finished = caplog.messages
+    assert "age limit of 14 days" in age
+    assert "workQueue" in finished
+
+
+def test_settings_take_units_and_create_their_topic(client):
+    aged = {"policy": "aged", "overdueAfterMs": {"low": "1m"}}
+    given = {"leaseMs": "2m", "retry": {"maxMs": "1h"}, "scheduler": aged, "quotas": {"storedBytes": "1GiB"}}
+    settings = client.put_topic("t", given).settings
+    assert (settings["leaseMs"], settings["retry"]["maxMs"]) == (120_000, 3_600_000)
+    assert (settings["scheduler"]["overdueAfterMs"], settings["quotas"]) == ({"low": 60_000}, {"storedBytes": 2**30})
+    consumer = client.put_consumer("consumed", "c", {"leaseMs": "2m", "rate": "5/s"})
+    assert (consumer.lease_ms, consumer.rate) == (120_000, {"messages": 5, "perMs": 1000})
+    schedule = client.ask(declare("scheduled", "s", b'{"everyMs": "1h", "message": {"leaseMs": "2m"}}'))
+    assert (schedule.every_ms, schedule.message) == (3_600_000, {"leaseMs": "2m"})
+    assert client.topic("scheduled").settings["retention"] == {"ms": 1_209_600_000}
+    with pytest.raises(BadRequest, match=r"retry\.minMs.*not a duration"):
+        client.put_topic("t", {"retry": {"minMs": "soon"}})
+    with pytest.raises(BadRequest, match="more than once"):
+        client.ask(declare("t", "s", b'{"everyMs": "1h", "everyMs": "2h", "message": 1}'))
+
+
+def test_a_refused_schedule_or_consumer_leaves_no_topic(client):
+    for wrong in ({"cron": "never"}, {"cron": "@daily", "priority": "urgent"}):
+        with pytest.raises((BadRequest, UnknownPriority)):
+            client.put_schedule("t", "s", 1, **wrong)
+    with pytest.raises(BadRequest, match="needs an ordering"):
+        client.put_consumer("t", "c", {"messagesPerKey": 2, "ordering": "none"})
+    assert not client.topics(fresh=True)
+
+
+def test_durations_of_the_client_take_units(client):
+    assert (RetryLater("1m30s").delay_s, Postpone("500ms").delay_s) == (90, 0.5)
+    assert client.put_schedule("t", "s", 1, every_ms="2h").every_ms == 7_200_000
+    client.publish("t", 1, delay_ms="1h")
+    assert not client.pull("t", "c", wait_ms="1ms")
+    with pytest.raises(ValueError, match="needs a unit"):
+        RetryLater("60")

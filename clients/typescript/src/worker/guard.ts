@@ -172,10 +172,9 @@ export class Guard {
     this.#queue = queue;
     this.#options = options;
     this.#exitAfterMs = mayExit ? options.stopTimeoutMs : Number.POSITIVE_INFINITY;
-    this.update(); // The thread should be ready before the first handler can block.
   }
 
-  /** Tells the thread the current node and token, and the leases of a new pull. */
+  /** Tells the thread the current node and token, and the leases of a new pull. The first call starts it. */
   update(table?: LeaseTable): void {
     const { name } = this.#queue;
     const { leaseMs, timeLimitMs, warnAfterMs } = this.#options;

@@ -75,7 +75,7 @@ export class Handlers<T> {
   constructor(handler: Handler<T>, around: Surroundings) {
     this.#handler = handler;
     this.#around = around;
-    this.#pacer = new Pacer(around.options.leaseMs, () => around.leases.flush());
+    this.#pacer = new Pacer(around.options, () => around.leases.flush());
   }
 
   /** The number of sequences that have a handler or wait for one. */

@@ -52,7 +52,7 @@ export class Leases {
   /** How long outcomes wait for a pull that carries them. */
   lingerMs = 0;
   readonly #queue: Queue;
-  readonly #leaseMs: number;
+  #leaseMs = 0;
   readonly #logger: Logger;
   readonly #guard: Guard;
   /** The leases that have no outcome yet and are not known to be lost. */
@@ -71,17 +71,25 @@ export class Leases {
   #sleepers: (() => void)[] = [];
   #endLinger = () => {};
   readonly #closed = new AbortController();
-  readonly #timer: ReturnType<typeof setInterval>;
+  #timer: ReturnType<typeof setInterval> | undefined;
   #extending: Promise<void> | undefined;
   #settling: Promise<void> | undefined;
 
   constructor(queue: Queue, { leaseMs, logger }: Options, guard: Guard) {
     this.#queue = queue;
-    this.#leaseMs = leaseMs;
     this.#logger = logger;
     this.#guard = guard;
     this.#progress = new Progress(queue, logger, this.#closed.signal);
+    this.extendBy(leaseMs);
+  }
+
+  /** Sets the duration of later extensions. */
+  extendBy(leaseMs: number): void {
+    this.#leaseMs = leaseMs;
+    clearInterval(this.#timer);
     this.#timer = setInterval(() => void this.#extendDue(), leaseMs / EXTENSIONS_PER_LEASE / 2);
+    this.#guard.update();
+    if (this.#held.size > 0) void this.#extendDue();
   }
 
   /** Whether the cluster knows every outcome. */
@@ -94,9 +102,9 @@ export class Leases {
     return this.#resultBytes > 2 * REQUEST_BYTES_MAX;
   }
 
-  /** Extends the leases of a pull until `finish` is called for them. They may have begun when the pull was sent. */
-  hold(ids: string[], sentAt: number): Lease[] {
-    const table = newTable(ids, sentAt + this.#leaseMs);
+  /** Extends the leases of a pull until `finish` is called for them. They last at least until that time. */
+  hold(ids: string[], until: number): Lease[] {
+    const table = newTable(ids, until);
     const leases = ids.map((_, index) => new Lease(table, index));
     for (const lease of leases) this.#held.add(lease);
     this.#guard.update(table);

@@ -1,5 +1,6 @@
 /** How the end of a handler settles its message. */
 
+import { type Duration, milliseconds } from "../durations.js";
 import { describe } from "../errors.js";
 import { byteLength, toJson, withExactIntegers } from "../json.js";
 import type { Settlement } from "../types.js";
@@ -31,7 +32,8 @@ export class RetryLater extends Error {
   override name = "RetryLater";
   readonly delayMs: number;
 
-  constructor(delayMs: number, options?: ErrorOptions) {
+  constructor(delay: Duration, options?: ErrorOptions) {
+    const delayMs = milliseconds(delay);
     super(`the message will be retried in ${delayMs} ms`, options);
     this.delayMs = validDelay(delayMs);
   }
@@ -46,7 +48,8 @@ export class Postpone extends Error {
   override name = "Postpone";
   readonly delayMs: number;
 
-  constructor(delayMs: number) {
+  constructor(delay: Duration) {
+    const delayMs = milliseconds(delay);
     super(`the message is postponed by ${delayMs} ms`);
     this.delayMs = validDelay(delayMs);
   }
@@ -147,5 +150,5 @@ function validDelay(delayMs: number): number {
   if (typeof delayMs === "number" && !Number.isNaN(delayMs)) {
     return Math.round(Math.min(Math.max(delayMs, 0), DELAY_MS_MAX));
   }
-  throw new TypeError(`a delay must be a number of milliseconds, not ${delayMs}`);
+  throw new TypeError(`a delay must be a number of milliseconds or a text such as "30s", not ${delayMs}`);
 }

@@ -9,12 +9,12 @@ const BLOCKED_MS = 50;
 
 export class Pacer {
   readonly #flush: () => Promise<void>;
-  readonly #blockedMs: number;
+  readonly #options: { readonly leaseMs: number };
   #turn: { startedAt: number; ended: Promise<void> } | undefined;
 
-  constructor(leaseMs: number, flush: () => Promise<void>) {
+  constructor(options: { readonly leaseMs: number }, flush: () => Promise<void>) {
     this.#flush = flush;
-    this.#blockedMs = Math.min(BLOCKED_MS, leaseMs / 40);
+    this.#options = options;
   }
 
   /** Returns nothing if a handler may start now. Otherwise the caller waits for the promise, and asks again. */
@@ -26,7 +26,7 @@ export class Pacer {
 
   async #end(startedAt: number): Promise<void> {
     await nextTurn();
-    if (performance.now() - startedAt > this.#blockedMs) await this.#flush();
+    if (performance.now() - startedAt > Math.min(BLOCKED_MS, this.#options.leaseMs / 40)) await this.#flush();
     this.#turn = undefined;
   }
 }

@@ -23,6 +23,8 @@ const CLEANUP_MS = 2000;
 const SETTLE_MS = 2000;
 const LIMIT_CODES = ["quota_exceeded", "leases_full"];
 const FIRST_LOOK_MS = 2000;
+/** How often `leaseMs` is read again, and how soon if the topic was missing or the cluster unreachable. */
+const LEASE_LOOK_MS = { known: 30_000, unknown: 5000 };
 /** When a stopping worker says what it waits for. */
 const REPORT_MS = { first: 1000, later: 5000 };
 /** A job that must run alone waits this long for the others to end. A job that hangs would otherwise halt the worker. */
@@ -39,7 +41,7 @@ export class Run<T> {
   readonly #options: Options;
   readonly #leases: Leases;
   readonly #ahead: LeaseAhead;
-  readonly #budget: ByteBudget;
+  #budget: ByteBudget;
   readonly #suspects: Suspects;
   readonly #handlers: Handlers<T>;
   readonly #stopped = new AbortController();
@@ -144,7 +146,31 @@ export class Run<T> {
     }
   }
 
+  /**
+   * Reads the `leaseMs` of the consumer or its topic, now and from time to time.
+   *
+   * Pulls name it nevertheless, because a response doesn't say how soon its leases must be extended.
+   */
+  async #followLease(isFresh: boolean): Promise<void> {
+    const call = { timeoutMs: FIRST_LOOK_MS, signal: this.#stopped.signal };
+    const isLasting = (error: unknown) => error instanceof FalconQError && !isTransient(error);
+    const orNone = (error: unknown) => (isLasting(error) ? undefined : Promise.reject(error));
+    const reads = [this.#queue.readConsumer(call, isFresh).catch(orNone), this.#queue.readTopic(call, isFresh)];
+    const [consumer, topic] = await Promise.all(reads).catch(() => []);
+    if (this.#stopped.signal.aborted) return;
+    const leaseMs = consumer?.leaseMs || topic?.leaseMs;
+    if (leaseMs && leaseMs !== this.#options.leaseMs) {
+      this.#options.leaseMs = leaseMs;
+      this.#budget = new ByteBudget(leaseMs);
+      this.#leases.extendBy(leaseMs);
+    }
+    void sleep(leaseMs ? LEASE_LOOK_MS.known : LEASE_LOOK_MS.unknown, this.#stopped.signal).then(async () => {
+      if (!this.#stopped.signal.aborted) await this.#followLease(false);
+    });
+  }
+
   async #pullUntilStopped(isDrain: boolean): Promise<void> {
+    if (this.#options.followsLease) await this.#followLease(true);
     const { concurrency, leaseAhead, logger } = this.#options;
     const { signal } = this.#abandoned;
     let isRateLimited = false;
@@ -207,7 +233,7 @@ export class Run<T> {
       this.#hasPulled = true;
       this.#isOrdered ||= pulled.deliveries.some(({ ordering }) => ordering);
       this.#budget.record(pulled.size, performance.now() - sentAt, waitMs);
-      if (pulled.deliveries.length > 0) await this.#receive(pulled.deliveries, sentAt, isAhead);
+      if (pulled.deliveries.length > 0) await this.#receive(pulled.deliveries, sentAt + fields.leaseMs, isAhead);
       // The jobs that come after a pause may be of another kind.
       else if (!hasAcks && this.#handlers.count === 0) this.#ahead.reset();
       return pulled;
@@ -217,10 +243,10 @@ export class Run<T> {
   }
 
   /** Gives the jobs to the handlers, or runs a suspect alone and releases the others. */
-  async #receive(deliveries: Pulled<T>["deliveries"], sentAt: number, isAhead: boolean): Promise<void> {
+  async #receive(deliveries: Pulled<T>["deliveries"], until: number, isAhead: boolean): Promise<void> {
     const held = this.#leases.hold(
       deliveries.map(({ lease }) => lease.id),
-      sentAt,
+      until,
     );
     const jobs = deliveries.map((delivery, index) => ({ delivery, lease: held[index] as Lease }));
     const suspect = await this.#suspects.firstOf(deliveries);

@@ -39,7 +39,7 @@ export interface WorkerOptions {
   name?: string;
   /** How many handlers run at a time. The default is 10. */
   concurrency?: number;
-  /** How long the messages of a dead worker wait. The default is 30,000, whatever the topic's `leaseMs`. */
+  /** How long the messages of a dead worker wait. The default is the consumer's `leaseMs`, or else the topic's. */
   leaseMs?: number;
   /** How long a pull waits for messages. The default is only 1,000, because a stopping worker waits for its pull. */
   waitMs?: number;
@@ -63,10 +63,13 @@ export interface RunOptions {
 /** The options with their defaults. Without a time limit, `timeLimitMs` is infinite. */
 export interface Options extends Required<Omit<WorkerOptions, "name">> {
   logger: Required<Logger>;
+  /** Whether `leaseMs` follows the settings. Each run then changes it in a copy of its own. */
+  followsLease: boolean;
 }
 
 /** The settings of a topic or a consumer, as far as a worker reads them. */
 export interface Settings {
+  leaseMs?: number | null;
   rate?: unknown;
   ratePerKey?: unknown;
   ordering?: string | null;
@@ -100,7 +103,7 @@ export interface Queue<T = unknown> {
   forward(leaseId: string, to: string, texts: string[], options: CallOptions): Promise<unknown>;
   /** Returns where another thread can post a settlement. */
   settleTargets(): Target[];
-  readTopic(options: CallOptions): Promise<Settings>;
-  readConsumer(options: CallOptions): Promise<Settings>;
+  readTopic(options: CallOptions, isFresh?: boolean): Promise<Settings>;
+  readConsumer(options: CallOptions, isFresh?: boolean): Promise<Settings>;
   readJob(id: string, options: CallOptions): Promise<{ error?: string | null }>;
 }

@@ -39,6 +39,7 @@ export class Worker<T = unknown> {
     this.#options = {
       concurrency: inRange("concurrency", concurrency, 1),
       leaseMs: inRange("leaseMs", leaseMs, 100, LEASE_MS_MAX),
+      followsLease: options.leaseMs === undefined,
       waitMs: inRange("waitMs", waitMs, 1),
       stopTimeoutMs: inRange("stopTimeoutMs", stopTimeoutMs, 0),
       timeLimitMs: timeLimitMs === undefined ? Number.POSITIVE_INFINITY : inRange("timeLimitMs", timeLimitMs, 1),
@@ -79,7 +80,7 @@ export class Worker<T = unknown> {
     if (this.#isStopped) return 0;
     const stop = () => void this.stop();
     const removeListeners = stopOnSignals(signals, { stop, releaseAll: () => run.releaseAll() });
-    const run = new Run(this.#queue, this.#handler, this.#options, signals.length > 0);
+    const run = new Run(this.#queue, this.#handler, { ...this.#options }, signals.length > 0);
     this.#run = run;
     const working = run.work(isDrain).finally(() => {
       removeListeners();

@@ -12,7 +12,7 @@ import { changedSettings, loadSchema, settingsFields } from "./settings.js";
 import { store } from "./store.js";
 import { select } from "./widgets.js";
 
-const BASIC_SETTINGS = ["partitions", "levels"];
+const BASIC_SETTINGS = ["partitions", "levels", "defaultPriority", "workQueue"];
 
 const consumerPath = ({ topic, consumer }, ...more) => topicPath(topic, "consumers", consumer, ...more);
 
@@ -37,6 +37,8 @@ function readRate(name, values) {
 
 // `prepare(target)` adds to the target before the dialog opens. `run(target, values, form)` sends the request, and returns
 // a confirmation, or a report { title, content } that the user must read. `needsName` makes the user type the topic.
+const withWarnings = (done, warnings) => (warnings ? { title: `${done}, with a warning`, content: warnings.map((text) => make("p", {}, text)) } : `${done}.`);
+
 const ACTIONS = {
   ...JOB_ACTIONS,
   ...SCHEDULE_ACTIONS,
@@ -54,9 +56,9 @@ const ACTIONS = {
     },
     async run(_target, { topic }, form) {
       const options = { method: "PUT", body: changedSettings(form), headers: { "If-None-Match": "*" } };
-      await request(topicPath(topic), options).catch(onConflict(`The topic ${topic} already exists`));
+      const { warnings } = await request(topicPath(topic), options).catch(onConflict(`The topic ${topic} already exists`));
       location.hash = href("topics", topic);
-      return `Created topic ${topic}.`;
+      return withWarnings(`Created topic ${topic}`, warnings);
     },
   },
   saveSettings: {
@@ -64,8 +66,8 @@ const ACTIONS = {
       const body = changedSettings(form);
       if (!Object.keys(body).length) return "Nothing was changed.";
       const options = { method: "PATCH", body, headers: { "If-Match": `"${version}"` } };
-      await request(topicPath(topic), options).catch(onConflict("Somebody else has changed the settings. Reload the page to see them"));
-      return `Saved the settings of ${topic}.`;
+      const { warnings } = await request(topicPath(topic), options).catch(onConflict("Somebody else has changed the settings. Reload the page to see them"));
+      return withWarnings(`Saved the settings of ${topic}`, warnings);
     },
   },
   publish: {
@@ -74,10 +76,10 @@ const ACTIONS = {
     tone: "primary",
     title: ({ topic }) => `Publish to ${topic}`,
     async fields({ topic }) {
-      const { levels } = await request(topicPath(topic));
+      const { levels, defaultPriority } = await request(topicPath(topic));
       return [
         field("Message, as JSON or text", make("textarea", { name: "message", rows: 5, required: true, spellcheck: "false" })),
-        field("Priority", select({ name: "priority" }, levels.toReversed().map((level) => [level, level]), levels[0])),
+        field("Priority", select({ name: "priority" }, levels.toReversed().map((level) => [level, level]), defaultPriority || levels[0])),
         input("partitionKey", "Key (optional)", { maxlength: 256 }),
         input("delay", "Delay in seconds (optional)", { type: "number", min: 0, step: "any" }),
       ];

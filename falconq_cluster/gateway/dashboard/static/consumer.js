@@ -137,12 +137,11 @@ function errorsCard(owner, errors) {
   };
   const shown = [
     { title: "Error", class: "text", cell: (row) => userText(row.error) },
-    { title: "Count", class: "n", cell: (row) => [muted("at least "), number(row.count)] },
     { title: "Last reported", class: "n", cell: (row) => dateTime(row.at) },
     { title: "Last job", class: "n", cell: (row) => jobCell(owner, row.jobId) },
     { title: "Jobs with it", class: "n links", cell: similar },
   ];
-  return card("Last errors", muted("The last five, newest first. A count starts anew when its error returns to this list."), table(shown, errors, { key: (row) => row.error }));
+  return card("Last errors", muted("The last five, newest first."), table(shown, errors, { key: (row) => row.error }));
 }
 
 function workersCard(owner, { workers, total, error }) {

@@ -79,7 +79,9 @@ function rows(name, field, value) {
 
 // Shows `values`, or else the defaults. `isShown` selects settings by name. Groups of settings come last.
 export function settingsFields({ properties }, values, { mayEdit = true, isShown = () => true } = {}) {
-  const shown = Object.entries(properties).filter(([name]) => isShown(name));
+  // The word `workQueue` only sets other settings, and can't be taken back.
+  const isWorkQueue = values?.retention?.acked && values.overflow === "reject";
+  const shown = Object.entries(properties).filter(([name]) => isShown(name) && !(isWorkQueue && name === "workQueue"));
   shown.sort(([, a], [, b]) => Boolean(a.properties) - Boolean(b.properties));
   return make("fieldset", { class: "plain", disabled: !mayEdit }, shown.map(([name, field]) => rows(name, field, values ? values[name] : field.default)));
 }

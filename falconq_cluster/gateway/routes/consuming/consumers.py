@@ -38,8 +38,9 @@ from falconq_cluster.gateway.parsing.consumer_settings import (
     read_position,
     read_rate,
 )
+from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page, read_json, refuse_body
 from falconq_cluster.machine.commands.consumers import NO_RATE, Rate, Start, StartKind
 from falconq_cluster.machine.delivery.failures import ERRORS_MAX
 from falconq_cluster.times import rfc3339
@@ -68,7 +69,7 @@ class LastErrorAnswer(msgspec.Struct, frozen=True):
 
     error: Annotated[str, describe("The worker's text.")]
     at: Annotated[str, describe("Time at which it was last given.", format="date-time")]
-    count: Annotated[int, describe("How often it was given since it last came into this list.")]
+    count: Annotated[int, describe("A lower bound: it starts anew whenever the error returns to this list.")]
     job_id: Annotated[
         str | None,
         describe("Id of the last job with this error; null if that is gone, and far down in a list of consumers."),
@@ -177,7 +178,7 @@ CONSUMER: dict[str, HttpOperation] = {
         tag="Consumers",
         role=Role.MANAGE,
         text="Omitted settings stay unchanged; a new consumer gets their defaults. The `start` of an existing "
-        "consumer can't be changed; use seek.",
+        f"consumer can't be changed; use seek. A missing topic is created unless `auto_create` is off. {UNITS_TEXT}",
         headers=(IF_MATCH, IF_NONE_MATCH, MIN_INDEX),
         body=Body(
             content={JSON: ConsumerBody}, is_required=False, examples={JSON: {"start": "latest", "leaseMs": 60000}}
@@ -284,7 +285,7 @@ class ConsumerRoutes(Routes):
                 return _response(request, await self._service.consumer(topic, consumer))
 
     async def _set(self, request: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
-        body = await self._read_body(request, ConsumerBody)
+        body = await read_json(request, ConsumerBody, self._limits.json_depth_max, has_units=True)
         given = read_consumer_settings(body)
         await self._wait_min_index(request)
         if not is_change:

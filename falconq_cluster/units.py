@@ -1,4 +1,4 @@
-"""Reads numbers, durations and sizes as people write them: `1_000`, `1h30m`, `64MiB`."""
+"""Reads numbers, durations, sizes and rates as people write them: `1_000`, `1h30m`, `64MiB`, `5/s`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ DAY_MS = 86_400_000
 _NUMBER = r"(?:[0-9]{1,30}(?:_[0-9]{1,30}){0,9}(?:\.[0-9]{0,30})?|\.[0-9]{1,30})(?:e[+-]?[0-9]{1,2})?"
 _SIGNED = re.compile(rf"[+-]?{_NUMBER}", re.IGNORECASE)
 _WITH_UNIT = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
+_RATE = re.compile(r"([0-9]{1,10}) */ *([0-9.]*) *([A-Za-z][A-Za-z0-9]*)(?: *, *burst=([0-9]{1,10}))?")
 _MS_PER_UNIT = {
     name: ms
     for names, ms in (
@@ -53,6 +54,41 @@ def parse_size(text: str) -> int:
     if size is None or (parse_number(text) is not None and size != int(size)):
         raise ValueError(f"{quoted(text)} is not a size; write bytes, or use a unit: 500kB, 64MiB, 2GB")
     return round(size)
+
+
+def parse_rate(text: str) -> dict[str, int] | None:
+    """Reads `100/min`, `5/10s,burst=20` or `none`."""
+    if text.strip().lower() in ("none", "off"):
+        return None
+    found = _RATE.fullmatch(text.strip())
+    if found is None:
+        raise ValueError(f"{quoted(text)} is not a rate; write 100/min, 5/10s, 100/min,burst=20 or none")
+    rate = {"messages": int(found[1]), "perMs": parse_duration_ms((found[2] or "1") + found[3])}
+    return rate | {"burst": int(found[4])} if found[4] else rate
+
+
+def parse_retention(text: str) -> dict[str, int]:
+    """Reads a list such as `7d,10GB,acked`. A plain number is refused: it could be an age, a size or a count."""
+    limits: dict[str, int | None] = {}
+    for name, limit in map(_limit, text.split(",")):
+        if name in limits:
+            raise ValueError(f"{quoted(name)} is given twice")
+        limits[name] = limit
+    return {name: limit for name, limit in limits.items() if limit is not None}
+
+
+def _limit(text: str) -> tuple[str, int | None]:
+    word = text.strip().lower()
+    if word in ("forever", "acked"):
+        return ("ms", None) if word == "forever" else ("acked", True)
+    if parse_number(text) is not None:
+        raise ValueError(f"{quoted(text)} needs a unit, such as 7d or 10GB")
+    try:
+        return ("bytes", parse_size(text)) if word.endswith(("b", "i")) else ("ms", parse_duration_ms(text))
+    except ValueError as error:
+        raise ValueError(
+            f"{quoted(text)} is not a limit; write an age or size such as 7d or 10GB, forever, or acked"
+        ) from error
 
 
 def _amount(text: str, units: dict[str, int], plain: int) -> Decimal | None:

@@ -1,0 +1,38 @@
+/** Reads durations with units, as nodes and the Python client do. */
+
+/** Milliseconds, or a text with a unit, such as "500ms", "30s", "2m", "1h30m" or "7d". */
+export type Duration = number | string;
+
+/** The same options, in which those that end with `Ms` take a `Duration`. */
+export type WithUnits<T> = { [Name in keyof T]: Name extends `${string}Ms` ? T[Name] | string : T[Name] };
+
+const UNITS: [string, number][] = [
+  ["ms", 1],
+  ["s sec secs second seconds", 1000],
+  ["m min mins minute minutes", 60_000],
+  ["h hr hrs hour hours", 3_600_000],
+  ["d day days", 86_400_000],
+  ["w week weeks", 604_800_000],
+];
+const MS_PER_UNIT = new Map(UNITS.flatMap(([names, ms]) => names.split(" ").map((name) => [name, ms] as const)));
+const PART = /(\d+(?:\.\d*)?|\.\d+)\s*([a-z]+)\s*/g;
+
+export function milliseconds(duration: Duration): number {
+  if (typeof duration !== "string") return duration;
+  const text = duration.trim().toLowerCase();
+  let sum = 0;
+  for (const [, count, unit = ""] of text.matchAll(PART)) sum += Number(count) * (MS_PER_UNIT.get(unit) ?? Number.NaN);
+  // Elsewhere `1M` is a month, so it is not taken for a minute.
+  if (text && !text.replace(PART, "") && !Number.isNaN(sum) && !/M(?![A-Za-z])/.test(duration)) return Math.round(sum);
+  throw new TypeError(`"${duration}" is not a duration; give milliseconds as a number, or a unit as in "30s" or "2m"`);
+}
+
+/** Converts the texts among the options that end with `Ms`. Without one, it returns the same object. */
+export function inMilliseconds<T>(options: T): T {
+  let converted = options;
+  for (const name in options) {
+    const value = options[name];
+    if (typeof value === "string" && name.endsWith("Ms")) converted = { ...converted, [name]: milliseconds(value) };
+  }
+  return converted;
+}
