@@ -30,17 +30,29 @@ _DOUBTFUL = re.compile(r"\+[0-9]+|0x[0-9a-fA-F]+|0o[0-7]+")
 """YAML reads these as numbers, but they are as likely to be a phone number or a hash."""
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 _OLD_BOOLEAN = re.compile(r"yes|no|on|off", re.IGNORECASE)
+_OF_PROGRAMS = frozenset({"None", "NaN", "Infinity", "-Infinity"})
+"""Python prints these for values that are no text."""
 _OLD_NUMBER = re.compile(r"-?[1-9][0-9]*(_[0-9]+)+(\.[0-9]+)?")
 _WRONG_SPACE = re.compile(r"""(?: *|[^#"']*[:,{\[] *)\xa0""")
 
 
 class _Loader(yaml.SafeLoader):
-    """Marks a scalar without quotes or a tag, which PyYAML would give a type of YAML 1.1."""
+    """Composes nodes by YAML 1.2, where PyYAML follows 1.1."""
 
     def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
+        """Marks a scalar without quotes or a tag, instead of guessing its type."""
         if kind is yaml.ScalarNode and implicit[0]:
             return _PLAIN
         return super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call]
+
+    def compose_scalar_node(self, anchor: Any) -> yaml.ScalarNode:
+        """Joins the two escapes with which JSON writes a character such as an emoji. PyYAML leaves them apart."""
+        node = super().compose_scalar_node(anchor)
+        try:
+            node.value = node.value.encode("utf-16", "surrogatepass").decode("utf-16")
+        except UnicodeDecodeError as error:
+            raise ValueError(f"line {_line(node)} has a \\u escape that is only half of a character") from error
+        return node
 
 
 def read_documents(text: str, source: str, warn: Warn) -> list[tuple[int, Any]]:
@@ -136,6 +148,8 @@ def _as_json(text: str, where: str, warn: Warn) -> str | None:
         return f"{sign or ''}{whole or 0}{'' if fraction is None else f'.{fraction or 0}'}{exponent or ''}"
     if _OLD_BOOLEAN.fullmatch(text):
         warn(f"{where} is sent as text; write true or false for a boolean, or put it in quotes")
+    elif text in _OF_PROGRAMS:
+        warn(f"{where} is sent as text; write null for no value, or put it in quotes")
     elif _OLD_NUMBER.fullmatch(text):
         warn(f"{where} is sent as text; remove the underscores for a number, or put it in quotes")
     return None

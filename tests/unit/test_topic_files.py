@@ -23,7 +23,8 @@ def message(typed):
     ("typed", "sent"),
     [
         ("{delete: False, a: [True, TRUE, false, tRue]}", '{"delete":false,"a":[true,true,false,"tRue"]}'),
-        ("[null, Null, NULL, ~, None, '']", '[null,null,null,null,"None",""]'),
+        ("[null, Null, NULL, ~, '']", '[null,null,null,null,""]'),
+        (r'{"\ud83d\ude00": "Zo\u00eb \ud83d\ude00"}', '{"😀":"Zoë 😀"}'),
         ("[19.90, -0, 1e3, .5, -.5, 5., +1.5, 1.E+3]", "[19.90,-0,1e3,0.5,-0.5,5.0,1.5,1.0E+3]"),
         (
             "[01234, -012, 12:30, 2026-01-31, 1.2.3, ., e3, =]",
@@ -40,14 +41,23 @@ def test_a_message_has_the_types_of_yaml_1_2(typed, sent):
 
 @pytest.mark.parametrize(
     ("typed", "sent"),
-    [("NO", '"NO"'), ("off", '"off"'), ("1_000", '"1_000"'), ("{days:30}", '{"days:30":null}')],
+    [
+        ("NO", '"NO"'),
+        ("None", '"None"'),
+        ("NaN", '"NaN"'),
+        ("off", '"off"'),
+        ("1_000", '"1_000"'),
+        ("{days:30}", '{"days:30":null}'),
+    ],
 )
 def test_what_may_have_been_meant_otherwise_is_sent_with_a_warning(typed, sent):
     found, [warning] = message(typed)
     assert (found, warning.startswith("1.yaml: line 6: ")) == (sent, True)
 
 
-@pytest.mark.parametrize("typed", ["+4930123", "0x1F", "0o17", ".inf", "-.Inf", ".NaN", "!!int 012", "!!binary aGk="])
+@pytest.mark.parametrize(
+    "typed", ["+4930123", "0x1F", "0o17", ".inf", "-.Inf", ".NaN", "!!int 012", "!!binary aGk=", r'"\ud83d"']
+)
 def test_a_doubtful_value_is_refused_with_its_line(typed):
     with pytest.raises(ValueError, match=r"1\.yaml: line 6"):
         message(f"[{typed}]")

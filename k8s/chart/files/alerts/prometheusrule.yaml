@@ -191,7 +191,7 @@ spec:
           annotations:
             summary: Messages of {{ $labels.topic }} have become dead letters.
             description: In the last ten minutes, workers rejected messages, or failed at them as often as the topic or SQS queue allows.
-            runbook: Read the reasons with falconq dlq list. After fixing the cause, run falconq dlq redrive TOPIC --to failed. Without that option, consumers that have finished these messages get them again.
+            runbook: Read the reasons with falconq dlq list. After fixing the cause, run falconq job retry TOPIC --status dead, or for an SQS queue falconq dlq redrive TOPIC --to failed.
         - alert: FalconQLagNotShown
           expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
           for: 5m
