@@ -162,7 +162,8 @@ def test_the_command_line_and_apply_declare_schedules(node, client, topic):
     assert 'priority: "high" -> null' in falconq("apply", "-f", "-", "--yes", typed=file)
     found = client.schedule(topic, "s")
     assert (found.message, found.ttl_ms) == ({"n": 2, "id": "010", "tags": ["on", True, None]}, 60_000)
-    assert falconq("apply", "-f", "-", "--dry-run", typed=file) == "no changes\n"
+    result, warning = falconq("apply", "-f", "-", "--dry-run", typed=file).splitlines()
+    assert (result, "'on' is sent as text" in warning) == ("no changes", True)
     assert "never comes" in falconq("apply", "-f", "-", "--yes", typed=file.replace("29 2", "30 2"), code=2)
 
 
