@@ -118,7 +118,7 @@ class Settings(FromAllSources):
         (), description="Rules that grant roles, as CLAIM=VALUE -> ROLES, separated by semicolons."
     )
     insecure: bool = Field(default=False, description="Allow public addresses without TLS or access control.")
-    auto_create: bool = Field(default=True, description="Create a missing topic when a message is published to it.")
+    auto_create: bool = Field(default=True, description="Create a missing topic for a publish, consumer or schedule.")
     lock_wait_ms: int = Field(
         5000, ge=0, description="Time that a starting node waits for an earlier process to release data_dir."
     )

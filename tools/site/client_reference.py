@@ -29,7 +29,7 @@ you await the ones that send requests. `AsyncWorker.stop` has no `wait`: await i
 
 | type | accepts |
 |---|---|
-| `Duration` | a `timedelta`, or a number in the unit that the argument's name ends with |
+| `Duration` | a text such as `"2m"`, a `timedelta`, or a number in the unit that the argument's name ends with |
 | `Moment` | a `datetime` with a time zone, or an RFC 3339 string |
 | `Key` | a string, or an integer or `UUID`, which stands for its text |
 | `Token` | a string, the `Path` of a file, or a plain function that returns a string |
