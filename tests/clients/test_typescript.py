@@ -1048,6 +1048,7 @@ def test_many_large_results_are_sent_in_requests_that_a_node_accepts(script, cli
     text = """
     const messages = Array.from({ length: 60 }, (_, message) => ({ message, ...KEEP }));
     const published = await client.publishBatch(topic, messages);
+    await client.putConsumer(topic, "c");
     const statuses = new Set();
     const record = (url, init) => fetch(url, init).then((response) => (statuses.add(response.status), response));
     const resultOf = ({ message }) => `${message}${"語".repeat(21_000)}`;

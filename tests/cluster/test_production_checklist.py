@@ -36,7 +36,7 @@ def work(url, command, job_count, timeout_s):
 
 def test_the_work_queue_of_the_checklist_takes_more_jobs_than_its_limit_holds(url):
     command, of_dead_letters = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
-    smaller, count = re.subn(r'"bytes": \d+', '"bytes": 1048576', command)
+    smaller, count = re.subn("10GiB", "1MiB", command)
     assert count == 1
     work(url, smaller, 15, DEADLINE_SECONDS)
     assert CliRunner().invoke(app, [*shlex.split(of_dead_letters)[1:], "--url", url]).exit_code == 0

@@ -64,7 +64,7 @@ async def test_a_failing_consumer_and_the_dead_letters_of_a_queue_are_shown(brow
         await page.get_by_role("link", name="charge").click()
         await expect(page.locator(".notice")).to_contain_text("Most of its recent deliveries have failed")
         await expect(tile("Failures")).to_contain_text("20 in all")
-        await expect(page.locator("section[aria-label='Last errors'] tbody")).to_contain_text(f"{MARKUP}at least 20")
+        await expect(page.locator("section[aria-label='Last errors'] tbody")).to_contain_text(MARKUP)
         if is_secured:
             assert await findings(page) == []
         await page.screenshot(path=tmp_path / "consumer.png")

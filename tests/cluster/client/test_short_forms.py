@@ -2,9 +2,11 @@
 
 import pytest
 
-from falconq_cluster.client import Nack, NewMessage, Postpone, RetryLater
+from falconq_cluster.client import Client, Nack, NewMessage, Postpone, RetryLater
 from falconq_cluster.client.calls.schedules import declare
-from falconq_cluster.client.errors import BadRequest, UnknownPriority
+from falconq_cluster.client.errors import BadRequest, TopicNotFound, UnknownPriority
+from tests.cluster.support.shards import running_shards
+from tests.cluster.support.single import single_node
 
 
 @pytest.fixture
@@ -127,3 +129,24 @@ def test_durations_of_the_client_take_units(client):
     assert not client.pull("t", "c", wait_ms="1ms")
     with pytest.raises(ValueError, match="needs a unit"):
         RetryLater("60")
+
+
+@pytest.mark.slow
+async def test_shards_place_the_topic_of_a_consumer_or_schedule_and_relay_a_default_priority(tmp_path, http):
+    async with running_shards(tmp_path, http, 1, 1) as shards:
+        await shards.until_ok("PATCH", "/v1/shards/shard-1", {"open": True})
+        await shards.until_ok("PATCH", "/v1/shards/shard-0", {"open": False})
+        for path, body in (("a/consumers/c", {}), ("b/schedules/s", {"everyMs": "1h", "message": 1})):
+            created = await shards.call(shards.node(), "PUT", f"/v1/topics/{path}", body)
+            assert (created.status, created.headers["FalconQ-Shard"]) == (201, "shard-1")
+        await shards.until_ok("PUT", "/v1/topics/a", {"defaultPriority": "high"})
+        assert (await shards.until_ok("POST", "/v1/topics/a/messages", {"message": 1})).body["priority"] == "high"
+
+
+@pytest.mark.slow
+def test_without_auto_create_a_consumer_or_schedule_needs_its_topic(tmp_path):
+    with single_node(tmp_path, auto_create=False) as node, Client(node.url) as client:
+        with pytest.raises(TopicNotFound):
+            client.put_consumer("t", "c")
+        with pytest.raises(TopicNotFound):
+            client.put_schedule("t", "s", 1, cron="@daily")
