@@ -19,7 +19,7 @@ READING = ("GET", "HEAD", "OPTIONS")
 REPEATS = [
     (Sent("PUT", TOPIC, {"leaseMs": 5_000}), SAME),
     (Sent("PUT", "/v1/topics/new", {"partitions": 2}), SAME),
-    (Sent("PATCH", TOPIC, {"retention": {"messages": 9}}), SAME),
+    (Sent("PATCH", TOPIC, {"retention": {"messages": 9, "ms": 3_600_000}}), SAME),
     (Sent("PATCH", TOPIC, {"leaseMs": 5_000}, {"If-Match": "VERSION"}), "precondition_failed"),
     (Sent("PUT", "/v1/topics/new", {}, {"If-None-Match": "*"}), "precondition_failed"),
     (Sent("DELETE", TOPIC), "topic_not_found"),
