@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from datetime import timedelta
 
 from fastapi import FastAPI, HTTPException, Request, Response
 from models import ORDERS, Order
@@ -26,7 +25,7 @@ async def place_order(order: Order, request: Request, response: Response) -> dic
     queue: AsyncClient = request.app.state.queue
     try:
         published = await queue.publish(
-            ORDERS, order, partition_key=order.customer, idempotency_key=order.id, keep_outcome_ms=timedelta(days=1)
+            ORDERS, order, partition_key=order.customer, idempotency_key=order.id, keep_outcome_ms="1d"
         )
     except KeyReused as error:
         raise HTTPException(409, "Another order has this id.") from error
