@@ -40,7 +40,7 @@ TESTS = (
     "tests/unit/gateway/test_slow_clients.py",
     "tests/unit/gateway/test_spans.py",
     "tests/unit/gateway/test_web_tokens.py",
-    "tests/cluster/test_make_run.py::test_a_local_cluster_serves_and_ends_with_ctrl_c",
+    "tests/cluster/commands/test_make_run.py::test_a_local_cluster_serves_and_ends_with_ctrl_c",
     "tests/cluster/client/test_basics.py::test_the_plain_client_produces_works_follows_and_reads",
 )
 WITH_LOWEST = "3.12"

@@ -27,10 +27,10 @@ SHORT = [
         "unit",
         "sim/test_stories.py",
         "cluster/client/test_basics.py",
-        "cluster/test_commands.py",
-        "cluster/test_delivery.py",
-        "cluster/test_kill.py",
-        "cluster/test_publishing.py",
+        "cluster/commands/test_commands.py",
+        "cluster/delivery/test_delivery.py",
+        "cluster/replication/test_kill.py",
+        "cluster/messages/test_publishing.py",
     )
 ]
 MARKS = ("slow", "needs")

@@ -17,7 +17,7 @@ from tests.cluster.support.harness import Cluster, store_dump
 from tests.cluster.support.processes import Node
 from tests.cluster.support.waiting import until
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 MESSAGES = 4000
 MESSAGE_BYTES = 8_000
 BATCH_COUNT = 20

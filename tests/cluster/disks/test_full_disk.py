@@ -94,7 +94,7 @@ async def test_a_store_that_fills_its_disk_ends_the_node_with_a_sentence_and_com
 def shim(tmp_path: Path) -> Path:
     """The disk that can be told to fail."""
     library = tmp_path / "disk.so"
-    source = Path(__file__).parents[2] / "chaos/shims/disk.c"
+    source = Path(__file__).parents[3] / "chaos/shims/disk.c"
     run(tool("gcc"), "-shared", "-fPIC", "-O2", "-o", library, source, "-ldl")
     return library
 

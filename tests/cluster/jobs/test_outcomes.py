@@ -12,13 +12,13 @@ from typing import Any
 import aiohttp
 
 from falconq_cluster.node.open_files import raise_limit
+from tests.cluster.backups.test_backup import download
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.operated_shards import invoke, sharded
 from tests.cluster.support.processes import Node
 from tests.cluster.support.shard_load import kill_leader
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
-from tests.cluster.test_backup import download
 
 TOPIC = "/v1/topics/exports"
 HOUR_MS = 3_600_000

@@ -1,4 +1,4 @@
-"""Histories that the random ones of test_amending_model.py once failed on."""
+"""Histories that the random ones of test_edit_model.py once failed on."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from falconq_cluster.client import Client
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import wait_for
 
-INPUTS = Path(__file__).parents[1] / "inputs"
+INPUTS = Path(__file__).parents[2] / "inputs"
 TOKEN = "example-token-not-a-secret"
 ORDERS = ['{"order":17}', '{"order":18}']
 NUMBERS = '{"amount":19.90,"rate":0.1234567890123456789012,"count":1e3}'

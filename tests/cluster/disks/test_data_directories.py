@@ -14,7 +14,7 @@ from falconq_cluster.errors import EXIT_CONFIGURATION
 from tests.cluster.support.processes import Node, free_ports, node_environment
 from tests.cluster.support.single import single_node
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture(scope="module")

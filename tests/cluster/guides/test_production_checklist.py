@@ -13,7 +13,7 @@ from falconq_cluster.client.errors import TopicFull
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
-CHECKLIST = Path(__file__).parents[2] / "docs" / "operate/production.md"
+CHECKLIST = Path(__file__).parents[3] / "docs" / "operate/production.md"
 JOB = "x" * 100_000
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.cluster.support.processes import free_ports, node_environment
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 COMMAND = 'falconq() { "$PYTHON" -m falconq_cluster "$@"; }\n'
 SECONDS = 240
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.ablations import keys
-from tests.unit.machine import test_keys
+from tests.unit.machine.delivery import test_keys
 
 SCENARIOS = {
     keys.keeps_a_stale_index: "test_a_key_at_its_limit_waits_until_one_of_its_messages_is_settled_or_the_limit_rises",

@@ -21,7 +21,7 @@ from chaos.judge.operations import fold
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 ADMIN = "an-admin-token-only-for-these-tests"
 
 

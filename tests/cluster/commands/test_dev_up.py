@@ -21,7 +21,7 @@ from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import running
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 OK = 200
 PID = re.compile(r"127\.0\.0\.1:\d+ +│ +(\d+) +│")
 
