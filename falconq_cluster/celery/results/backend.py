@@ -17,8 +17,8 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, briefly
-from falconq_cluster.celery.results.chords import Chord, Metas
-from falconq_cluster.celery.results.store import READERS, WRITE_S, Store
+from falconq_cluster.celery.results.chords import RENEWAL_S_MAX, Chord, Metas
+from falconq_cluster.celery.results.store import READERS, WRITE_S, Store, map_concurrently
 from falconq_cluster.celery.transport import client_of, masked
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.errors import BodyTooLarge, UnknownOutcome
@@ -60,7 +60,9 @@ class ResultBackend(KeyValueStoreBackend):
         self.thread_safe = True  # Celery would otherwise open connections for each thread or greenlet.
         failure_expires = app.conf.result_failure_expires
         self._failure_keep_s = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
-        self.chord_keep_s = _longest(self.expires, self.chord_expires)
+        idle_s = _longest(self.expires, self.chord_expires)
+        self.chord_renewal_s = min(idle_s or 0, RENEWAL_S_MAX)
+        self.chord_keep_s = idle_s + self.chord_renewal_s if idle_s else None
         self.client = client_of(self.url, app.conf.result_backend_transport_options or {})
         topic = TopicNames(self.client, unquote(urlsplit(self.url).path).strip("/")).topic_of(TOPIC)
         self.store = Store(self.client, topic, _longest(self.chord_keep_s, self._failure_keep_s))
@@ -117,9 +119,7 @@ class ResultBackend(KeyValueStoreBackend):
         if states.SUCCESS in (meta["status"] for meta in self.read_ready([task_id], WRITE_S).values()):
             return result
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
-        keep_s = self._failure_keep_s if state == states.FAILURE else self.expires
-        if getattr(request, "chord", None):
-            keep_s = _longest(keep_s, self.chord_keep_s)
+        keep_s = self._keep_s(state, is_part=bool(getattr(request, "chord", None)))
         try:
             self._write(key, self.encode(meta), keep_s)
         except ResultTooLarge as error:
@@ -133,6 +133,10 @@ class ResultBackend(KeyValueStoreBackend):
             self._write(key, self.encode(brief), keep_s)
         return result
 
+    def _keep_s(self, state: str, *, is_part: bool) -> float | None:
+        keep_s: float | None = self._failure_keep_s if state == states.FAILURE else self.expires
+        return _longest(keep_s, self.chord_keep_s) if is_part else keep_s
+
     def read_ready(
         self, task_ids: Sequence[str], timeout_s: float, ready: Collection[str] = states.READY_STATES
     ) -> Metas:
@@ -145,6 +149,17 @@ class ResultBackend(KeyValueStoreBackend):
         values = self.store.get_many([self.get_key_for_task(each) for each in task_ids], WRITE_S)
         payloads = (_payload_of(each[FORGOTTEN] if _is_forgotten(each) else each) for each in values)
         return dict(self._filter_ready(zip(task_ids, payloads, strict=True), states.READY_STATES))
+
+    def renew_parts(self, task_ids: Sequence[str]) -> None:
+        """Stores the results of those tasks of a chord that have ended again, which restarts their time to live."""
+        map_concurrently(self._renew_part, [self.get_key_for_task(each) for each in task_ids])
+
+    def _renew_part(self, key: str) -> None:
+        value = self.store.get(key, WRITE_S)
+        if _is_forgotten(value):
+            self.store.set(key, value, self.chord_keep_s)
+        elif value is not None and (state := self.decode(task_of(value))["status"]) in states.READY_STATES:
+            self.store.set(key, value, self._keep_s(state, is_part=True))
 
     def wait_for(
         self,

@@ -4,9 +4,15 @@ Nothing is counted, because a task that runs twice would count twice. Each task 
 whether another one is missing. Reads are linearizable, so the last task finds none missing. Several may find that, and
 a claim chooses the one that sends the body. A chord has these values in the store:
 
-- `header` has the ids of the tasks, nested as their results will be. It becomes `ENDED` when the body was sent.
+- `header` has the ids of the tasks, nested as their results will be.
 - `missing` names a task that had not ended, whereas all later ones had. Most tasks need to check only that one.
 - `claim` names the task that is sending the body.
+- `ended` names the run whose body was sent. It is not part of the header, which a renewal could write back.
+- `fresh` exists until the next renewal is due, and `renewer` names the task that is renewing.
+
+A chord may last for any time, as long as its tasks end at most `result_chord_expires` apart. A stored value's expiry
+can't be changed, so a task *renews* the chord: it stores the header and all results again. To make that rare, they are
+kept for one renewal interval longer than the setting says.
 """
 
 from __future__ import annotations
@@ -28,11 +34,12 @@ from falconq_cluster.client.errors import BodyTooLarge
 
 log = logging.getLogger(__name__)
 
-ENDED = "ended"
 CLAIM_S = 60.0
 """The time for sending the body. If its sender dies, the redelivered task takes over after this long."""
 CLAIM_POLL_S = 0.5
 READ_COUNT_MAX = 256
+RENEWAL_S_MAX = 3600.0
+"""The renewal interval is the expiry, but at most this long, because the topic's retention must grow by as much."""
 
 Members = list["str | Members"]
 Metas = dict[str, dict[str, Any]]
@@ -44,9 +51,11 @@ class Backend(Protocol):
     app: Any
     store: Store
     chord_keep_s: float | None
+    chord_renewal_s: float
 
     def get_key_for_chord(self, group_id: str, key: str) -> str: ...
     def read_parts(self, task_ids: Sequence[str]) -> Metas: ...
+    def renew_parts(self, task_ids: Sequence[str]) -> None: ...
     def chord_error_from_stack(self, callback: Any, exc: Exception) -> object: ...
 
 
@@ -55,14 +64,17 @@ class Chord:
 
     def __init__(self, backend: Backend, group_id: str) -> None:
         self._backend, self._store, self._id = backend, backend.store, group_id
-        self._header, self._missing, self._claim = (
-            backend.get_key_for_chord(group_id, f".{name}") for name in ("header", "missing", "claim")
+        self._header, self._missing, self._claim, self._ended, self._fresh, self._renewer = (
+            backend.get_key_for_chord(group_id, f".{name}")
+            for name in ("header", "missing", "claim", "ended", "fresh", "renewer")
         )
 
     def begin(self, results: Any) -> None:
         """Stores the header, before any of its tasks is sent. A frozen chord may begin again, as another run."""
         members = _members_of(results)
         ids = list(_ids_in(members))
+        if self._backend.chord_keep_s:
+            self._store.set(self._fresh, "yes", self._backend.chord_renewal_s)
         try:
             self._set(self._header, {"run": uuid4().hex, "members": members})
         except BodyTooLarge as error:
@@ -72,26 +84,52 @@ class Chord:
 
     def is_open(self) -> bool:
         """Whether the group is the header of a chord whose body has not been sent."""
-        return self._store.get(self._header) not in (None, ENDED)
+        header = self._store.get(self._header)
+        return header is not None and self._store.get(self._ended) != header["run"]
 
     def note_end(self, task_id: str, body: Any) -> None:
         """Sends or fails the body if this task, whose result is stored, was the last one."""
         missing = self._store.get(self._missing, WRITE_S)
         if missing not in (None, task_id) and not self._backend.read_parts([missing]):
+            self._renew(task_id)
             return
         header = self._store.get(self._header, WRITE_S)
-        if header == ENDED:
+        run = "" if header is None else header["run"]
+        if self._has_ended(run):
             return
         body = maybe_signature(body, app=self._backend.app)
         if header is None:
-            if self._take_claim("", task_id):
+            if self._take_claim(run, task_id):
                 self._fail(body, f"The chord {self._id} has expired; raise result_chord_expires", None)
-                self._end()
+                self._end(run)
             return
         metas = self._read_all(list(_ids_in(header["members"])), missing)
-        if metas is not None and self._take_claim(header["run"], task_id):
+        if metas is None:
+            self._renew(task_id)
+        elif self._take_claim(run, task_id):
             self._send(body, header["members"], metas)
-            self._end()
+            self._end(run)
+
+    def _has_ended(self, run: str) -> bool:
+        """An empty `run` stands for a header that has expired, and matches any run."""
+        ended = self._store.get(self._ended, WRITE_S)
+        return ended is not None and run in ("", ended)
+
+    def _renew(self, task_id: str) -> None:
+        """Renews the chord if that is due. If the renewing task dies, another one takes over after its claim."""
+        keep_s, renewal_s = self._backend.chord_keep_s, self._backend.chord_renewal_s
+        if not keep_s or self._store.get(self._fresh, WRITE_S):
+            return
+        if not self._store.claim(self._renewer, task_id, min(CLAIM_S, renewal_s / 2)):
+            return
+        began = time.monotonic()
+        if (header := self._store.get(self._header, WRITE_S)) is None:
+            return
+        self._backend.renew_parts(list(_ids_in(header["members"])))
+        # These times count from the first result. A header that outlived a result would wait for it forever.
+        for name, value, lasts_s in ((self._header, header, keep_s), (self._fresh, "yes", renewal_s)):
+            if (left_s := began + lasts_s - time.monotonic()) > 0:
+                self._store.set(name, value, left_s)
 
     def _read_all(self, ids: list[str], missing: str | None) -> Metas | None:
         """Returns all results, or else notes a task that has none. Tasks mostly end in order, so it reads backwards."""
@@ -116,7 +154,7 @@ class Chord:
         claim = self._claim + run
         while True:
             is_taken = self._store.claim(claim, task_id, CLAIM_S)
-            if self._store.get(self._header, WRITE_S) == ENDED:
+            if self._has_ended(run):
                 return False
             if is_taken or self._store.get(claim, WRITE_S) not in (None, task_id):
                 return is_taken
@@ -140,9 +178,9 @@ class Chord:
             log.exception("The chord %s has failed.", self._id)
             self._backend.chord_error_from_stack(body, error)
 
-    def _end(self) -> None:
+    def _end(self, run: str) -> None:
         try:
-            self._set(self._header, ENDED)
+            self._set(self._ended, run)
         except ProblemError as error:  # Celery would report the task's end again, and the body would be sent twice.
             log.warning("The end of chord %s was not stored, so a repeated task would repeat it: %s", self._id, error)
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
@@ -57,15 +57,7 @@ class Store:
 
     def get_many(self, names: Sequence[str], timeout_s: float | None = None) -> list[Any]:
         """Returns the value of each name, as `get` does."""
-        get = partial(self.get, timeout_s=timeout_s)
-        if len(names) <= 1:
-            return list(map(get, names))
-        with ThreadPoolExecutor(READERS, "falconq-results") as threads:
-            try:
-                values = threads.map(get, names)
-            except RuntimeError:  # Once the main thread has ended, Python lets the other threads use no pool.
-                values = map(get, names)
-            return list(values)
+        return map_concurrently(partial(self.get, timeout_s=timeout_s), names)
 
     def set(self, name: str, value: object, keep_s: float | None) -> None:
         """Stores a JSON value on the disks of a majority. Without `keep_s`, it never expires."""
@@ -113,6 +105,18 @@ class Store:
                 log.warning("The topic %s drops results before result_expires. Raise its retention.ms.", self.topic)
         self._level = level = str(topic.settings["levels"][0])
         return level
+
+
+def map_concurrently(call: Callable[[str], Any], names: Sequence[str]) -> list[Any]:
+    """Returns the result of the call for each name, with `READERS` calls at a time."""
+    if len(names) <= 1:
+        return list(map(call, names))
+    with ThreadPoolExecutor(READERS, "falconq-results") as threads:
+        try:
+            values = threads.map(call, names)
+        except RuntimeError:  # Once the main thread has ended, Python lets the other threads use no pool.
+            values = map(call, names)
+        return list(values)
 
 
 def _key_of(name: str) -> str:

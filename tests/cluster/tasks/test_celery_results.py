@@ -27,7 +27,7 @@ from falconq_cluster.client import Client
 from falconq_cluster.client.errors import Forbidden
 from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
 
 ADMIN = "an-admin-token-for-these-tests"
 MakeApp = Callable[..., Any]
@@ -218,6 +218,35 @@ group = app.ResultSet([app.AsyncResult(name) for name in "ab"])
 threading.Thread(target=lambda: (threading.main_thread().join(), print(*group.get()))).start()
 """
     assert subprocess.check_output([sys.executable, "-c", program, backend.url], timeout=DEADLINE_SECONDS) == b"a b\n"
+
+
+def test_a_chord_that_makes_progress_outlives_its_expiry(make_app: MakeApp, client: Client, host: str) -> None:
+    app = make_app(result_expires=3)
+    ends, store = begin_chord(app, 60), app.backend.store
+    ends.pop(1)()
+    app.AsyncResult("1").forget()
+    ends.pop(1)()
+    store.set("as old as the first results", "here", app.backend.chord_keep_s)
+    while store.get("as old as the first results"):
+        ends.pop(0)()
+        store.set("pause", "here", 0.3)
+        wait_for("the pause is over", lambda: not store.get("pause"))
+    assert app.AsyncResult("1").state == states.PENDING
+    for end in [*ends, ends[-1]]:
+        end()
+    [body] = client.peek(f"{host}.celery").messages
+    assert body.message["headers"]["argsrepr"] == f"({list(range(60))},)"
+
+
+def test_a_renewal_that_overlaps_the_end_of_a_chord_does_not_reopen_it(
+    make_app: MakeApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = make_app()
+    first, last = begin_chord(app, 2)
+    app.backend.store.delete(app.backend.get_key_for_chord("group", ".fresh"))
+    monkeypatch.setattr(app.backend, "renew_parts", lambda _ids: last())
+    first()
+    assert not chords.Chord(app.backend, "group").is_open()
 
 
 def test_an_expired_chord_fails_its_body(make_app: MakeApp, client: Client) -> None:
