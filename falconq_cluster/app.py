@@ -65,6 +65,7 @@ from falconq_cluster.node.history import History
 from falconq_cluster.node.leaks import LeakCollector, ThisProcess
 from falconq_cluster.node.legacy import MakeTransport, convert_at_start, refusing_legacy_peers
 from falconq_cluster.node.member_report import Vitals
+from falconq_cluster.node.merge_watch import MergeWatch
 from falconq_cluster.node.metrics import NodeMetrics
 from falconq_cluster.node.nested_directories import check_start
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings
@@ -285,6 +286,8 @@ class _Process:
             log=self._history.log,
             interval_ms=self._settings.full_gc_interval_ms,
         )
+        merges = MergeWatch(lambda: self._node.store, self._background, self._clock, self._history.log)
+        merges.start()
         leaks.start()
         readiness.start()
         pauses.start()
@@ -293,6 +296,7 @@ class _Process:
         self._bulletins.start()
         self._sampler.start()
         await stop.wait()
+        merges.stop()
         leaks.stop()
         readiness.stop()
         pauses.stop()

@@ -73,7 +73,7 @@ def _copied(pod: Pod) -> Path:
     for path in store.iterdir():
         if path.suffix == TABLE:
             os.link(path, target / path.name)
-        elif path.name != "LOCK":
+        elif path.name not in ("LOCK", "held"):
             shutil.copy(path, target)
     return target
 

@@ -4,7 +4,7 @@
  * IO_LOG_FILE=FILE         each is appended to this file, as a struct record and its operands.
  *
  * An operation is logged after it is done and before it returns. So every logged sync has happened, and every sync that
- * the caller knows of is logged. An operation that the log can't express ends the process.
+ * the caller knows of is logged. An operation that the log can't express fails, or ends the process.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -240,6 +240,9 @@ int renameat(int from_directory, const char *from, int to_directory, const char 
 int link(const char *from, const char *to) {
     REAL(int, "link", const char *, const char *);
     char made[PATH_MAX];
-    if (ours(AT_FDCWD, to, made)) _exit(94);
+    if (ours(AT_FDCWD, to, made)) {
+        errno = EPERM; /* The model of a power loss knows no hard links, so this file system has none. */
+        return -1;
+    }
     return real(from, to);
 }

@@ -4,7 +4,8 @@ Rules:
 - Writes are not synced. `open` removes LevelDB's own `*.log` files, which may have holes after a power loss: the
   remaining tables are a prefix of the writes, and the Raft journal replays the rest (P1).
 - A data block is checked whenever it is read from disk. A table's index and filter are checked only when LevelDB opens
-  it, so later damage there gives wrong results until `check` finds it (P26).
+  it, so later damage there gives wrong results until `check` finds it (P26). That includes tables that have been merged
+  since, if `watch_merges` is called regularly.
 - LevelDB maps its tables into memory. If one shrinks or its disk fails while it is mapped, a read ends the process
   with SIGBUS. `open` finds a table that has lost its end.
 - `flush` moves all earlier writes into tables, and raises when it cannot tell that it did.
@@ -18,6 +19,7 @@ import errno
 import os
 import re
 import threading
+import time
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, takewhile
@@ -27,6 +29,7 @@ from weakref import WeakSet
 
 from falconq_cluster.errors import REPLACE_DATA, CorruptionError
 from falconq_cluster.storage.empty_ranges import EmptyRanges
+from falconq_cluster.storage.held import HeldTables
 from falconq_cluster.storage.library import plyvel
 from falconq_cluster.storage.store import StoreClosedError, StoreDamageError
 from falconq_cluster.storage.tables import STEP_BYTES, FileDamageError, check_manifest, check_table
@@ -60,6 +63,8 @@ _LOST_TABLE = tuple(
     f"{suffix}: {os.strerror(number)}" for suffix in TABLE_SUFFIXES for number in (errno.EINVAL, errno.ENOENT)
 )
 """How LevelDB's errors end for a read beyond the end of a table, and for a table that has vanished."""
+_QUIET_NS = 2 * 10**9
+"""File times are coarse, so only one that is this old is sure to differ after the next change."""
 _FLUSH_ATTEMPTS = 5
 """The log of a finished flush is visible until LevelDB unlinks it; another flush waits for that."""
 
@@ -210,6 +215,9 @@ class LevelStore(_LevelReader):
         """Held by every blocking call, so that a close waits for them."""
         self._is_compacting = False
         self._marker_numbers = count(2**64 - 1, -1)
+        self._held = HeldTables(path)
+        self._watched_ns: int | None = None
+        """The time of the directory's last change, if `watch_merges` has dealt with all changes up to it."""
 
     @classmethod
     def open(
@@ -244,7 +252,45 @@ class LevelStore(_LevelReader):
             block_size=block_bytes,
             compression="snappy" if is_compressed else None,
         )
-        return cls(path, open_database, on_trouble)
+        store = cls(path, open_database, on_trouble)
+        try:
+            store._release_all(store._tables())  # A crash may have come between a merge and its check.
+        except (CorruptionError, OSError):
+            store._database.close()
+            raise
+        return store
+
+    def watch_merges(self) -> None:
+        """Checks and frees the tables that have been merged, and holds the new ones.
+
+        It blocks, and belongs in the thread of `compact` and `close`.
+        Raises: StoreDamageError, which `on_trouble` gets too; OSError, for example without hard links.
+        """
+        if (
+            isinstance(self._source, _Retired)
+            or (changed_ns := Path(self._path).stat().st_mtime_ns) == self._watched_ns
+        ):
+            return
+        is_quiet = time.time_ns() - changed_ns > _QUIET_NS
+        self._release_merged()
+        with self._working:
+            self._check_open()
+            tables = self._tables()
+        self._held.add(tables)
+        self._watched_ns = changed_ns if is_quiet else None
+
+    def _release_merged(self) -> None:
+        for link, size in self._held.merged().items():
+            with self._reporting_trouble():
+                sum(_check_tables(self._path, {link: size}, reads_data=False))
+            link.unlink()
+
+    def _release_all(self, in_use: dict[Path, int]) -> None:
+        sum(self._check_merged(in_use))
+        self._held.clear()
+
+    def _check_merged(self, in_use: dict[Path, int]) -> Iterator[int]:
+        yield from _check_tables(self._path, self._held.merged(in_use), reads_data=False)
 
     def drop_history(self, bytes_min: int) -> None:
         """Opens LevelDB again if `LOG` and `MANIFEST` have grown by this much, and nothing uses it at this moment.
@@ -331,6 +377,7 @@ class LevelStore(_LevelReader):
         with _reporting_damage(self._path, name.decode().strip()):
             yield from check_manifest(manifest)
         yield from _check_tables(self._path, tables, reads_data=True)
+        yield from self._check_merged(tables)
         missing = {table for table in tables if not table.exists()}
         with self._working:
             self._check_open()
@@ -339,8 +386,15 @@ class LevelStore(_LevelReader):
                 raise StoreDamageError(self._path, f"{min(lost).name} is missing")
 
     def check_indexes(self) -> Iterator[int]:
+        with self._reporting_trouble():
+            tables = self._tables()
+            yield from _check_tables(self._path, tables, reads_data=False)
+            yield from self._check_merged(tables)
+
+    @contextmanager
+    def _reporting_trouble(self) -> Iterator[None]:
         try:
-            yield from _check_tables(self._path, self._tables(), reads_data=False)
+            yield
         except StoreDamageError as damage:
             self._on_trouble(damage)
             raise
@@ -368,6 +422,8 @@ class LevelStore(_LevelReader):
                 self._database.compact_range(start=start, stop=stop)
             finally:
                 self._is_compacting = False
+            with suppress(OSError):  # `watch_merges` tries again, and reports it.
+                self._release_merged()
 
     @property
     def level0_file_count(self) -> int:
@@ -400,7 +456,16 @@ class LevelStore(_LevelReader):
         super().retire()
 
     def close(self) -> None:
-        self._shut(self._flush)
+        in_use: dict[Path, int] = {}
+
+        def flush() -> None:
+            self._flush()
+            in_use.update(self._tables())
+
+        self._shut(flush)
+        if in_use:  # LevelDB is closed, so no merge can end after this check.
+            with suppress(StoreDamageError, OSError):  # The links stay, so the next `open` checks them again.
+                self._release_all(in_use)
 
     def discard(self) -> None:
         # Closing LevelDB waits for a table that is being written while plyvel holds the GIL, so that wait happens here.
@@ -461,7 +526,7 @@ def _listed_tables(path: str, database: Any) -> dict[Path, int]:
 def _check_tables(path: str, tables: dict[Path, int], *, reads_data: bool) -> Iterator[int]:
     """Yields the bytes of each step, and skips tables that are gone. Raises: StoreDamageError, OSError."""
     for table, size in tables.items():
-        with suppress(FileNotFoundError), _reporting_damage(path, table.name):
+        with suppress(FileNotFoundError), _reporting_damage(path, str(table.relative_to(path))):
             yield from check_table(table, size, reads_data=reads_data)
 
 

@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.storage.files import File, RealFile, RealFileSystem
+from falconq_cluster.storage.held import HELD
 from falconq_cluster.storage.leveldb import TABLE_SUFFIXES, LevelStore, refuse_unnamed_tables
 
 
@@ -47,6 +48,8 @@ def open_for_reading(path: str) -> Iterator[LevelStore]:
                 (Path(directory) / file.name).symlink_to(file)
             elif file.name == "CURRENT" or file.name.startswith("MANIFEST-"):
                 shutil.copyfile(file, Path(directory) / file.name)
+            elif file.name == HELD:
+                shutil.copytree(file, Path(directory) / HELD, copy_function=os.symlink)
         try:
             store = LevelStore.open(directory)
         except CorruptionError as error:

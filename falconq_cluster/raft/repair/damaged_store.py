@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from falconq_cluster.raft.repair.checkpoints import Checkpoint
 from falconq_cluster.raft.repair.notes import DamageNote, DamageNotes
 from falconq_cluster.storage.files import FileSystem
+from falconq_cluster.storage.held import HELD
 
 Step = Callable[[], None]
 
@@ -30,7 +31,7 @@ class DamagedStore:
     def measure(self, spare_bytes: Callable[[], int]) -> None:
         """Decides `has_room`, assuming that the snapshot will be as large as this store."""
         path, size = self.notes.store_path(self.generation), 0
-        for name in self.files.list_directory(path):
+        for name in sorted(set(self.files.list_directory(path)) - {HELD}):
             with closing(self.files.open_file(f"{path}/{name}")) as file:
                 size += file.size()
         self._fits = lambda: size <= max(0, spare_bytes())

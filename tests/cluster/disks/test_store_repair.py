@@ -14,12 +14,13 @@ import pytest
 
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
+from falconq_cluster.storage.held import HELD
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.operated_shards import invoke, sharded
 from tests.cluster.support.processes import Node
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.shard_load import SETTINGS, judged
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
 from tests.history import RELEASE_0_4_0
 from tests.table_damage import PARTS, flip_in, hide_all_keys, hide_all_rows
 
@@ -95,6 +96,26 @@ async def test_a_move_does_not_lose_the_rows_that_a_damaged_index_hides(tmp_path
         assert await asyncio.to_thread(source.wait) == 74
         assert "the index has a wrong checksum" in source.log_tail()
         assert "families_moved" not in shards.node("shard-1").log.read_text()
+
+
+@pytest.mark.rule("P26")
+async def test_a_member_whose_merge_has_lost_rows_is_repaired(make_cluster):
+    cluster = make_cluster()
+    cluster.start()
+    await cluster.wait_ready()
+    node = cluster["n3"]
+    await store_old_messages(cluster, node.name)
+    assert len(await cluster.read_all(node, "f0.old")) == MESSAGES  # LevelDB has opened the table now.
+    table = max(node.store.glob("*.ldb"), key=lambda path: path.stat().st_size)
+    await asyncio.to_thread(wait_for, "the table is held", (node.store / HELD / table.stem).exists)
+    hide_all_rows(table)
+    other = f"{cluster['n1'].url}/v1/topics/other"
+    for _ in range(3):
+        assert (await cluster.http.call("POST", f"{other}/messages", json={"message": "x" * 500_000})).status == 201
+    assert (await cluster.http.call("DELETE", other)).status < 300  # Each node compacts its store then.
+    await wait_repaired(cluster, node)
+    assert f"held/{table.stem}: the index has a wrong checksum" in node.log.read_text()
+    await cluster.compare_stores()
 
 
 async def test_a_member_under_repair_sends_clients_of_a_sharded_cluster_to_the_others(tmp_path, http):

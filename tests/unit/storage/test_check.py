@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from contextlib import closing
 from random import Random
 
 import pytest
 
+from falconq_cluster.errors import CorruptionError
 from falconq_cluster.storage.checksums import are_intact
 from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.storage.reading import open_for_reading
 from falconq_cluster.storage.store import StoreDamageError
-from tests.table_damage import PARTS, flip, flip_in
+from tests.table_damage import PARTS, flip, flip_in, hide_all_rows
 
 
 def fill(store: LevelStore, count: int, value_bytes: int = 100) -> None:
@@ -112,3 +115,76 @@ def test_a_copy_of_a_damaged_store_never_ends_as_if_it_were_whole(tmp_path, part
         with pytest.raises(StoreDamageError) as raised:
             list(store.snapshot().scan(b"", b"\xff"))
         assert troubles == [raised.value]
+
+
+def merge(store: LevelStore) -> None:
+    """Merges all tables as LevelDB does by itself, without the store's knowledge."""
+    store.write([(b"a", b"first"), (b"z", b"last")])
+    store._database.compact_range(start=b"", stop=b"\xff")
+
+
+def lose_rows_in_a_merge(store: LevelStore, path) -> None:
+    fill(store, 100)
+    store.watch_merges()
+    (table,) = path.glob("*.ldb")
+    hide_all_rows(table)
+    merge(store)
+    assert not table.exists()
+    assert list(store.scan_keys(b"a", b"\xff")) == [b"a", b"z"]
+
+
+@pytest.mark.rule("P26")
+@pytest.mark.parametrize(
+    "find",
+    [
+        LevelStore.watch_merges,
+        lambda store: sum(store.check()),
+        lambda store: store.compact(b"", b"\xff"),
+        lambda store: list(store.snapshot().scan(b"", b"\xff")),
+    ],
+    ids=("watch", "check", "compaction", "copy"),
+)
+def test_a_merge_that_has_lost_rows_is_damage(tmp_path, find):
+    with closing(LevelStore.open(str(tmp_path))) as store:
+        lose_rows_in_a_merge(store, tmp_path)
+        for _ in range(2):
+            with pytest.raises(StoreDamageError, match=r"held/\d+: the index"):
+                find(store)
+
+
+@pytest.mark.parametrize("end", [LevelStore.close, LevelStore.discard], ids=("stop", "crash"))
+def test_a_restart_does_not_hide_a_merge_that_has_lost_rows(tmp_path, end):
+    store = LevelStore.open(str(tmp_path))
+    lose_rows_in_a_merge(store, tmp_path)
+    end(store)
+    with pytest.raises(CorruptionError, match="held/"), open_for_reading(str(tmp_path)):
+        pass
+    for _ in range(2):
+        with pytest.raises(StoreDamageError, match="held/"):
+            LevelStore.open(str(tmp_path))
+
+
+def test_held_tables_take_no_space_after_their_check_or_a_stop_or_in_a_copy(tmp_path):
+    path = tmp_path / "store"
+    with closing(LevelStore.open(str(path))) as store:
+        fill(store, 100)
+        store.watch_merges()
+        merge(store)
+        copy = shutil.copytree(path, tmp_path / "copy")
+        store.watch_merges()
+        assert [link.stat().st_nlink for link in path.glob("held/*")] == [2]
+    with closing(LevelStore.open(str(copy))):
+        assert not [*path.glob("held"), *copy.glob("held")]
+
+
+def test_a_store_works_on_a_file_system_without_hard_links(tmp_path, monkeypatch):
+    def refuse(*_arguments):
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    monkeypatch.setattr(os, "link", refuse)
+    with closing(LevelStore.open(str(tmp_path))) as store:
+        fill(store, 100)
+        with pytest.raises(PermissionError):
+            store.watch_merges()
+        merge(store)
+        assert sum(store.check()) > 0

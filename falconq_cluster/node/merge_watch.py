@@ -1,0 +1,51 @@
+"""Lets the store hold its new tables, and check and free those that LevelDB has merged (P26)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from falconq_cluster.clock import Clock
+from falconq_cluster.raft.ports import DiskWorker, EventLog
+from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.storage.store import Store, StoreDamageError
+
+PAUSE_MS_MIN, PAUSE_MS_MAX = 1000, 10_000
+PAUSE_FACTOR = 20
+"""A round takes longer in a larger store, so the pause after it is this many times its CPU time."""
+
+
+class MergeWatch:
+    """Runs a round in the background after each pause, from `start` to `stop`."""
+
+    def __init__(self, store: Callable[[], Store], background: DiskWorker, clock: Clock, log: EventLog) -> None:
+        self._store = store
+        self._background = background
+        self._clock = clock
+        self._log = log
+        self._took_ms = 0
+        self._has_failed = self._is_stopped = False
+
+    def start(self) -> None:
+        self._clock.call_later(min(max(PAUSE_FACTOR * self._took_ms, PAUSE_MS_MIN), PAUSE_MS_MAX), self._begin)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+    def _begin(self) -> None:
+        if not self._is_stopped and isinstance(store := self._store(), LevelStore):
+            self._background.submit([lambda: self._run(store)], self._ended)
+        elif not self._is_stopped:
+            self.start()
+
+    def _run(self, store: LevelStore) -> None:
+        began = time.thread_time()
+        store.watch_merges()
+        self._took_ms = round(1000 * (time.thread_time() - began))
+
+    def _ended(self, error: BaseException | None) -> None:
+        """The store reports damage itself. Any other error leaves it usable, and is logged once until it passes."""
+        if error is not None and not self._has_failed and not isinstance(error, StoreDamageError):
+            self._log("store_merges_unchecked", reason=repr(error))
+        self._has_failed = error is not None
+        self.start()
