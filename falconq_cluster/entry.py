@@ -7,6 +7,7 @@ handler is installed, so that the signal is not lost while the interpreter start
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib
 import io
@@ -16,6 +17,9 @@ import sys
 
 from falconq_cluster import __version__, exit_codes, installation
 from falconq_cluster.config.platform import why_no_node
+
+COMMAND_GC_THRESHOLD = 100_000
+"""A command collects garbage after this many more objects were created than freed."""
 
 
 def main() -> None:
@@ -36,6 +40,9 @@ def main() -> None:
     else:
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(errors="backslashreplace")  # A pipe on Windows can't encode every character.
+        # The collector would spend a quarter of a short command on its modules: while they load, and again at the exit.
+        gc.set_threshold(COMMAND_GC_THRESHOLD)
+        atexit.register(gc.freeze)
         importlib.import_module("falconq_cluster.cli.main").app()
 
 

@@ -12,7 +12,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from tests.upstream.running import Suite, prepare, run_share
+from tests.upstream.running import Suite, compile_once, prepare, run_share
 
 KOMBU = Suite(
     name="kombu",
@@ -60,6 +60,7 @@ def main(arguments: list[str]) -> None:
         suites = [replace(suite, share_count=1, not_applicable={}) for suite in (CELERY, CELERY_WITH_REDIS)]
         arguments = ["-k", " or ".join(TIMED)]
     prepare(sys.executable)
+    compile_once(CELERY)
     wrong: list[str] = []
     with ThreadPoolExecutor(sum(suite.share_count for suite in suites)) as threads:
         shares = [

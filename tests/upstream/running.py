@@ -65,6 +65,21 @@ def prepare(python: str) -> None:
     shutil.copy(HERE / "kombu_transport.py", kombu / "test_falconq.py")
 
 
+def compile_once(suite: Suite) -> None:
+    """Collects the suite, because its shares start together, and each would compile the same modules."""
+    environment = _environment(TEST_BROKER="memory://", TEST_BACKEND="cache+memory://")
+    command = [PYTHON, "-m", "pytest", *_own_plugins(suite), "--collect-only", suite.tests]
+    subprocess.run(command, cwd=suite.tree, env=environment, capture_output=True, check=False, timeout=SHARE_SECONDS)
+
+
+def _environment(**more: str) -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | more
+
+
+def _own_plugins(suite: Suite) -> list[str]:
+    return ["-p", "celery.contrib.pytest"] if suite.name == "celery" else []
+
+
 def run_share(suite: Suite, number: int, arguments: Sequence[str]) -> list[tuple[str, str, str]]:
     """Returns the test, outcome and reason of each report, in order. It prints pytest's output after a failure."""
     log = BUILD / f"{suite.title}.{number}.log"
@@ -79,7 +94,7 @@ def run_share(suite: Suite, number: int, arguments: Sequence[str]) -> list[tuple
         log.open("wb") as file,
     ):
         address = node.url.replace("http", "falconq") + "//"
-        environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {
+        environment = _environment() | {
             "PATH": f"{PYTHON.parent}:{os.environ['PATH']}",
             "TEST_BROKER": address,
             "TEST_BACKEND": f"redis://127.0.0.1:{port}" if suite.has_redis else address,
@@ -90,7 +105,7 @@ def run_share(suite: Suite, number: int, arguments: Sequence[str]) -> list[tuple
             "OUTCOMES": str(outcomes),
             "NOT_APPLICABLE": json.dumps(suite.not_applicable),
         }
-        plugins = ["-p", "share", *(["-p", "celery.contrib.pytest"] if suite.name == "celery" else [])]
+        plugins = ["-p", "share", *_own_plugins(suite)]
         command = [str(PYTHON), "-m", "pytest", *plugins, "--tb=short", "--durations=5", suite.tests, *arguments]
         process = subprocess.Popen(
             command, cwd=suite.tree, env=environment, stdout=file, stderr=file, start_new_session=True

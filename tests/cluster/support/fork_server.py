@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import gc
 import json
 import os
 import signal
@@ -14,8 +15,11 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
+
+from falconq_cluster.errors import ConfigurationError
 
 SERVE = [sys.executable, "-m", "falconq_cluster", "serve"]
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
@@ -78,11 +82,26 @@ def _await_fork() -> list:
     sys.exit()
 
 
+def _prepare_command() -> None:
+    """Builds the parser of `serve` and reads settings once, which would be half of each forked node's start."""
+    import typer.main  # noqa: PLC0415 (only the server needs these)
+
+    from falconq_cluster.cli.commands import serve  # noqa: PLC0415
+
+    serve.application = cache(serve.application)
+    typer.main.get_command = cache(typer.main.get_command)
+    typer.main.get_command(serve.application())
+    with suppress(ConfigurationError):  # The result is dropped; only the libraries' caches matter.
+        serve.load_settings()
+    gc.freeze()
+
+
 def main() -> None:
     from falconq_cluster import entry  # noqa: PLC0415 (only the server needs it)
 
     tests = os.getppid()
     entry.import_node()
+    _prepare_command()
     arguments, environment, log, directory = _await_fork()
     deadline = time.monotonic() + 60
     while os.getppid() != tests:
