@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from falconq_cluster.clock import Clock
@@ -12,7 +11,7 @@ from falconq_cluster.storage.store import Store, StoreDamageError
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 1000, 10_000
 PAUSE_FACTOR = 20
-"""A round takes longer in a larger store, so the pause after it is this many times its CPU time."""
+"""A round takes longer in a larger store, so the pause after it is this many times as long."""
 
 
 class MergeWatch:
@@ -39,9 +38,9 @@ class MergeWatch:
             self.start()
 
     def _run(self, store: LevelStore) -> None:
-        began = time.thread_time()
+        began = self._clock.monotonic_ms()
         store.watch_merges()
-        self._took_ms = round(1000 * (time.thread_time() - began))
+        self._took_ms = self._clock.monotonic_ms() - began
 
     def _ended(self, error: BaseException | None) -> None:
         """The store reports damage itself. Any other error leaves it usable, and is logged once until it passes."""

@@ -19,7 +19,6 @@ import errno
 import os
 import re
 import threading
-import time
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, takewhile
@@ -63,8 +62,6 @@ _LOST_TABLE = tuple(
     f"{suffix}: {os.strerror(number)}" for suffix in TABLE_SUFFIXES for number in (errno.EINVAL, errno.ENOENT)
 )
 """How LevelDB's errors end for a read beyond the end of a table, and for a table that has vanished."""
-_QUIET_NS = 2 * 10**9
-"""File times are coarse, so only one that is this old is sure to differ after the next change."""
 _FLUSH_ATTEMPTS = 5
 """The log of a finished flush is visible until LevelDB unlinks it; another flush waits for that."""
 
@@ -216,8 +213,8 @@ class LevelStore(_LevelReader):
         self._is_compacting = False
         self._marker_numbers = count(2**64 - 1, -1)
         self._held = HeldTables(path)
-        self._watched_ns: int | None = None
-        """The time of the directory's last change, if `watch_merges` has dealt with all changes up to it."""
+        self._watched_ns = (0, 0)
+        """The directory's time at the last two rounds of `watch_merges`. It is coarse, so one could miss a change."""
 
     @classmethod
     def open(
@@ -266,18 +263,17 @@ class LevelStore(_LevelReader):
         It blocks, and belongs in the thread of `compact` and `close`.
         Raises: StoreDamageError, which `on_trouble` gets too; OSError, for example without hard links.
         """
-        if (
-            isinstance(self._source, _Retired)
-            or (changed_ns := Path(self._path).stat().st_mtime_ns) == self._watched_ns
-        ):
+        if isinstance(self._source, _Retired):
             return
-        is_quiet = time.time_ns() - changed_ns > _QUIET_NS
+        changed_ns = Path(self._path).stat().st_mtime_ns
+        if self._watched_ns == (changed_ns, changed_ns):
+            return
         self._release_merged()
         with self._working:
             self._check_open()
             tables = self._tables()
         self._held.add(tables)
-        self._watched_ns = changed_ns if is_quiet else None
+        self._watched_ns = (self._watched_ns[1], changed_ns)
 
     def _release_merged(self) -> None:
         for link, size in self._held.merged().items():
