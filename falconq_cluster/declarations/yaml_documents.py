@@ -140,13 +140,13 @@ def _as_json(text: str, where: str, warn: Warn) -> str | None:
     if text in _BOOLEANS:
         return text.lower()
     if _DOUBTFUL.fullmatch(text):
-        raise ValueError(f"{where} could be text or a number; put it in quotes, or write the number with digits alone")
-    if _NOT_FINITE.fullmatch(text):
-        raise ValueError(f"{where} is a number that JSON can't hold; put it in quotes to send it as text")
-    if found := _NUMBER.fullmatch(text):
+        warn(f"{where} is sent as text; write a number with digits alone, or put it in quotes")
+    elif _NOT_FINITE.fullmatch(text):
+        warn(f"{where} is sent as text, because JSON has no such number; put it in quotes")
+    elif found := _NUMBER.fullmatch(text):
         sign, whole, fraction, exponent = found.groups()
         return f"{sign or ''}{whole or 0}{'' if fraction is None else f'.{fraction or 0}'}{exponent or ''}"
-    if _OLD_BOOLEAN.fullmatch(text):
+    elif _OLD_BOOLEAN.fullmatch(text):
         warn(f"{where} is sent as text; write true or false for a boolean, or put it in quotes")
     elif text in _OF_PROGRAMS:
         warn(f"{where} is sent as text; write null for no value, or put it in quotes")

@@ -45,6 +45,7 @@ def test_a_message_has_the_types_of_yaml_1_2(typed, sent):
         ("NO", '"NO"'),
         ("None", '"None"'),
         ("NaN", '"NaN"'),
+        *((typed, f'"{typed}"') for typed in ("+4930123", "0x1F", "0o17", ".inf", "-.Inf", ".NaN")),
         ("off", '"off"'),
         ("1_000", '"1_000"'),
         ("{days:30}", '{"days:30":null}'),
@@ -55,9 +56,7 @@ def test_what_may_have_been_meant_otherwise_is_sent_with_a_warning(typed, sent):
     assert (found, warning.startswith("1.yaml: line 6: ")) == (sent, True)
 
 
-@pytest.mark.parametrize(
-    "typed", ["+4930123", "0x1F", "0o17", ".inf", "-.Inf", ".NaN", "!!int 012", "!!binary aGk=", r'"\ud83d"']
-)
+@pytest.mark.parametrize("typed", ["!!int 0x1F", "!!float .inf", "!!int 012", "!!binary aGk=", r'"\ud83d"'])
 def test_a_doubtful_value_is_refused_with_its_line(typed):
     with pytest.raises(ValueError, match=r"1\.yaml: line 6"):
         message(f"[{typed}]")
