@@ -10,7 +10,7 @@ from falconq_cluster.cli.commands.topics import PAGE, Settings, of_topics
 from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, OptionalTopic, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text
-from falconq_cluster.cli.only_names import consumer_of
+from falconq_cluster.cli.only_names import consumer_of, require_name
 from falconq_cluster.cli.options import AsJson, Yes
 from falconq_cluster.cli.output import EXIT_USAGE, confirm, counted, echo, print_json, show, stop, warn
 from falconq_cluster.cli.responses import with_verb
@@ -199,6 +199,7 @@ def delete_consumer(
     Examples:
         falconq consumer delete orders billing --yes
     """
+    require_name(consumer, "consumer", yes=yes)
     with connection.client() as client:
         consumer = consumer_of(client, topic, consumer)
         confirm(f"Delete consumer {topic}/{consumer} and its position?", yes=yes)

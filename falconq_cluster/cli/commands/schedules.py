@@ -13,7 +13,7 @@ from falconq_cluster.cli.commands.topics import of_topics
 from falconq_cluster.cli.connection import Connection, OptionalTopic, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.message_input import read_argument
-from falconq_cluster.cli.only_names import schedule_of
+from falconq_cluster.cli.only_names import require_name, schedule_of
 from falconq_cluster.cli.options import AsJson, Yes, duration_option, to_ms
 from falconq_cluster.cli.output import confirm, print_json, show
 from falconq_cluster.cli.responses import as_stored, with_verb
@@ -196,6 +196,7 @@ def delete_schedule(
     Examples:
         falconq schedule delete reports nightly --yes
     """
+    require_name(name, "schedule", yes=yes)
     with connection.client() as client:
         name = schedule_of(client, topic, name)
         confirm(f"Delete schedule {topic}/{name}?", yes=yes)

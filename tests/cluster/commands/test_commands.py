@@ -353,7 +353,7 @@ def test_a_consumer_that_nacks_everything_is_shown_with_its_status_rate_and_erro
     shown = rows("consumer show payments charge")
     assert re.fullmatch(r"failed 12 in all, [\d.]+/s over the last 30 s", shown[3])
     errors = [re.fullmatch(r"\S+ (.*) \d+\.\d+", row)[1] for row in shown[-2:]]  # Each row ends with a job's id.
-    assert errors == [r"1 card\ndeclined", f"11 {error}"]
+    assert errors == [r"card\ndeclined", error]
     assert json.loads(falconq("consumer show payments charge --json").stdout)["failureRate"] > 0
     assert rows("consumer list payments")[1].startswith("charge 0 0 8 failing ")
     frame = rows("top --once")
@@ -425,8 +425,9 @@ def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):
         assert "using consumer c" in falconq(f"consumer {verb} sole").stderr
     assert "moved consumer sole/c" in falconq("consumer seek sole latest").stdout
     assert "Delete consumer sole/c and" in falconq("consumer delete sole", stdin="n\n", code=1).stderr
+    assert "with --yes, name the consumer" in falconq("consumer delete sole --yes", code=2).stderr
     falconq("consumer set sole 1.0")
-    for line in ("consumer delete sole --yes", f"job cancel sole {first}", "consumer seek sole latest"):
+    for line in ("consumer delete sole", f"job cancel sole {first}", "consumer seek sole latest"):
         assert "name one of 1.0, c" in falconq(line, code=2).stderr
     assert falconq(f"job cancel sole 1.0 {first}").stdout.startswith("cancelled 1 job")
 
@@ -441,5 +442,6 @@ def test_lists_without_a_topic_cover_the_cluster_and_an_only_schedule_needs_no_n
         assert {"listed-a", "listed-b"} <= {each["topic"] for each in json.loads(falconq(f"{kind} list --json").stdout)}
     for verb in ("show", "run", "pause", "resume"):
         assert "using schedule s" in falconq(f"schedule {verb} listed-a").stderr
-    assert falconq("schedule delete listed-a --yes").stdout == "deleted schedule listed-a/s\n"
+    assert "with --yes, name the schedule" in falconq("schedule delete listed-a --yes", code=2).stderr
+    assert falconq("schedule delete listed-a", stdin="y\n").stdout.endswith("deleted schedule listed-a/s\n")
     assert "using shard shard-0" in falconq("shard families").stderr
