@@ -138,6 +138,8 @@ OUTCOME_ROOM_VERSION = 11
 """Outcomes and histories count toward all limits of bytes and can be deleted, and tombstones soon become gaps."""
 UNIQUE_JOBS_VERSION = 11
 """A publish with a unique key keeps or replaces the job of that key which still waits."""
+LARGE_MOVES_VERSION = 11
+"""The leases of a large family are extended while they are copied, and are loaded by several entries."""
 READ_LETTERS_VERSION = 11
 """A dead letter can be redriven or deleted although a consumer of its topic has received it."""
 DEFAULT_PRIORITY_VERSION = 11

@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import struct
 from enum import IntEnum
+from functools import cache
 from operator import ne
 from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerConfig, Ordering, Rate
@@ -211,9 +212,12 @@ class StagedRow(Row, frozen=True):
 
 
 class ImportsRow(Row, frozen=True):
+    written_count: ClassVar[int] = 2
     id_shift: int = 0
     """This is added to the log index in ids and numbers, so that new ones are above those of other logs (P14)."""
     staging: Staging | None = None
+    grace_ms: DurationMs = 0
+    """The copy in progress adds this to the running leases, in advance of its pause."""
 
 
 class RedriveRow(Row, frozen=True):
@@ -803,10 +807,19 @@ def encode_row(row: Row) -> bytes:
 
 def _without_defaults(row: Row) -> tuple[object, ...]:
     """Returns the fields as an array, without the optional ones at the end that have their defaults."""
-    values, least = msgspec.structs.astuple(row), row.written_count
-    # A loop in Python would make each new field a cost for every lease.
-    is_set = bytes(map(ne, values[least:], row.__struct_defaults__[least - len(values) :]))
-    return values[: least + is_set.rfind(1) + 1]
+    values, least = astuple(row), row.written_count
+    first, rest = _optional_defaults(type(row))
+    if values[least + 1 :] == rest:  # Fast path: a lease sets only the first one.
+        return values[: least + (values[least] != first)]
+    # A loop in Python would make each new field a cost for every retry.
+    return values[: least + bytes(map(ne, values[least + 1 :], rest)).rfind(1) + 2]
+
+
+@cache
+def _optional_defaults(kind: type[Row]) -> tuple[object, tuple[object, ...]]:
+    """Returns the default of the first optional field, and those of the others."""
+    first, *rest = kind.__struct_defaults__[kind.written_count - len(kind.__struct_fields__) :]
+    return first, tuple(rest)
 
 
 _key_row_decoder = msgspec.msgpack.Decoder(KeyRow)

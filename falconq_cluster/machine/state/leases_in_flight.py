@@ -106,14 +106,14 @@ class InFlightCount:
     __slots__ = ("_whole", "value")
 
     def __init__(self, whole: InFlightCount | None = None) -> None:
-        """`whole` is a total that includes this count."""
+        """`whole` is the total that includes this count, and is part of no other."""
         self._whole = whole
         self.value = 0
 
     def add(self, count: int) -> None:
         self.value += count
         if self._whole is not None:
-            self._whole.add(count)
+            self._whole.value += count
 
 
 class InFlight:
@@ -318,15 +318,21 @@ class InFlight:
 
     def put(self, partition: int, offset: int, row: InFlightRow) -> None:
         """Add the message, or replace its row. Like `drop` and `take`, it is not for members of runs."""
-        self._remove(partition, offset)
-        self._add_offset(partition, row.level, offset)
-        held = self._held[partition, offset] = InFlightMessage(partition, offset, row, self._leases)
-        self._count(row, 1)
+        position, counts = (partition, offset), self.counts
+        if position in self._held:
+            self._remove(position)
+        held = self._held[position] = InFlightMessage(partition, offset, row, self._leases)
+        self._total.add(1)
+        counts[row.priority] = counts.get(row.priority, 0) + 1
+        offsets = self._offsets.setdefault((partition, row.level), [])
+        heappush(offsets, offset)
+        if len(offsets) > 3 * len(self._held) // 2 + _SLACK:
+            self._rebuild_offsets(partition, row.level)
         if row.number:
-            self._numbered[row.number] = (partition, offset)
+            self._numbered[row.number] = position
         if row.nonce:
             self._leases.add(row.until_ms)
-            self._by_nonce.setdefault(row.nonce, {})[partition, offset] = None
+            self._by_nonce.setdefault(row.nonce, {})[position] = None
         if not row.is_blocked:
             self._enter(held)
             self._watch_idle(held)
@@ -352,26 +358,23 @@ class InFlight:
         self.runs.remove(run, offset, count)
         self._count_implied(run.lease, -count if run.members else 1 - count)
         if had_first:
-            self._remove(run.partition, offset)
+            self._remove((run.partition, offset))
             if run.members:
                 self.put(run.partition, run.first_offset, run.lease)
-
-    def _count(self, row: InFlightRow, count: int) -> None:
-        self._total.add(count)
-        self.counts[row.priority] = self.counts.get(row.priority, 0) + count
 
     def _count_implied(self, lease: InFlightRow, count: int) -> None:
         """Count more implied members, or fewer."""
         if count:
             self._implied_count += count
-            self._count(lease, count)
+            self._total.add(count)
+            self.counts[lease.priority] += count
             change = Timeline.add if count > 0 else Timeline.remove
             change(self._leases, lease.until_ms, abs(count))
             change(self._returns[lease.priority], lease.until_ms + lease.backoff_ms, abs(count))
 
     def drop(self, partition: int, offset: int) -> None:
         """Remove the message, if it is in flight."""
-        row = self._remove(partition, offset)
+        row = self._remove((partition, offset))
         if row is not None and row.order_key:
             self.free_key(partition, offset, row)
 
@@ -387,7 +390,7 @@ class InFlight:
     def take(self, held: InFlightMessage) -> None:
         """Remove the message for redelivery. It keeps its ordering key."""
         position, order_key = (held.partition, held.offset), held.row.order_key
-        self._remove(*position)
+        self._remove(position)
         if order_key:
             self.claim(order_key, position)
 
@@ -398,6 +401,11 @@ class InFlight:
         else:
             self.order_keys_before_v8.claim(order_key, position)
             self._see_order_key(order_key)
+
+    def count_in(self, total: InFlightCount) -> None:
+        """Lets another total count these messages, which no total of the state has counted so far."""
+        self._total = total
+        total.add(len(self))
 
     def forget(self) -> None:
         """Drop everything, since the consumer is deleted or moved."""
@@ -445,21 +453,24 @@ class InFlight:
         held = self._first(self._dying)
         return held is not None and (held.phase is Phase.DEAD or held.row.until_ms <= now_ms)
 
-    def _remove(self, partition: int, offset: int) -> InFlightRow | None:
-        held = self._held.pop((partition, offset), None)
+    def _remove(self, position: tuple[int, int]) -> InFlightRow | None:
+        held = self._held.pop(position, None)
         if held is None:
             return None
-        self._count(held.row, -1)
-        self._numbered.pop(held.row.number, None)
-        if held.row.nonce:
-            self._leases.remove(held.row.until_ms)
-            positions = self._by_nonce[held.row.nonce]
-            del positions[partition, offset]
+        row = held.row
+        self._total.add(-1)
+        self.counts[row.priority] -= 1
+        if row.number:
+            self._numbered.pop(row.number, None)
+        if nonce := row.nonce:
+            self._leases.remove(row.until_ms)
+            positions = self._by_nonce[nonce]
+            del positions[position]
             if not positions:
-                del self._by_nonce[held.row.nonce]
-        if not held.is_held_back:
-            self._leave(held)
-        return held.row
+                del self._by_nonce[nonce]
+        if not (held.is_held_back or held.may_die):
+            self._returns[row.priority].remove(held.ready_ms)
+        return row
 
     def _see_order_key(self, order_key: bytes) -> None:
         """Makes the next blocked message of the key ready, and blocks the one that it replaces."""
@@ -484,7 +495,7 @@ class InFlight:
         if held.is_held_back != is_held_back and not held.may_die:
             held.is_held_back = is_held_back
             if is_held_back:
-                self._leave(held)
+                self._returns[held.row.priority].remove(held.ready_ms)  # Its heap entry is now stale.
             else:
                 self._enter(held)
 
@@ -493,22 +504,17 @@ class InFlight:
         heap = self._heap(held)
         heappush(heap, held.entry)
         if len(heap) > 7 * len(self._held) // 4 + _SLACK:
-            heap[:] = [other.entry for other in self._held.values() if self._is_in(other, heap)]
-            heapify(heap)
+            self._rebuild(heap)
         if not held.may_die:
-            self._timeline(held).add(held.ready_ms)
+            returns = self._returns.get(held.row.priority)
+            if returns is None:
+                returns = self._returns[held.row.priority] = Timeline()
+                returns.advance(self._leases.now_ms)
+            returns.add(held.ready_ms)
 
-    def _leave(self, held: InFlightMessage) -> None:
-        """Stop counting it by time; its heap entry is now stale."""
-        if not held.may_die:
-            self._timeline(held).remove(held.ready_ms)
-
-    def _timeline(self, held: InFlightMessage) -> Timeline:
-        returns = self._returns.get(held.row.priority)
-        if returns is None:
-            returns = self._returns[held.row.priority] = Timeline()
-            returns.advance(self._leases.now_ms)
-        return returns
+    def _rebuild(self, heap: list[_Entry]) -> None:
+        heap[:] = [held.entry for held in self._held.values() if self._is_in(held, heap)]
+        heapify(heap)
 
     def _heap(self, held: InFlightMessage) -> list[_Entry]:
         return self._dying if held.may_die else self._queues.setdefault((held.row.priority, held.row.is_released), [])
@@ -516,13 +522,12 @@ class InFlight:
     def _is_in(self, held: InFlightMessage, heap: list[_Entry]) -> bool:
         return not held.is_held_back and self._heap(held) is heap
 
-    def _add_offset(self, partition: int, level: int, offset: int) -> None:
-        offsets = self._offsets.setdefault((partition, level), [])
-        heappush(offsets, offset)
-        if len(offsets) > 3 * len(self._held) // 2 + _SLACK:
-            there = (h.offset for h in self._held.values() if (h.partition, h.row.level) == (partition, level))
-            offsets[:] = [*there, offset]
-            heapify(offsets)
+    def _rebuild_offsets(self, partition: int, level: int) -> None:
+        offsets = self._offsets[partition, level]
+        offsets[:] = [
+            held.offset for held in self._held.values() if (held.partition, held.row.level) == (partition, level)
+        ]
+        heapify(offsets)
 
     def _first(self, heap: list[_Entry]) -> InFlightMessage | None:
         """The first live entry's message."""

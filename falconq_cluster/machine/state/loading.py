@@ -20,8 +20,6 @@ from falconq_cluster.machine.format.rows import (
     DirectoryRow,
     GenerationsRow,
     ImportsRow,
-    InFlightRow,
-    LeaseRunRow,
     OriginRow,
     PartitionRow,
     PauseRow,
@@ -33,7 +31,7 @@ from falconq_cluster.machine.format.rows import (
 )
 from falconq_cluster.machine.state.attempts import Attempt
 from falconq_cluster.machine.state.directory import Directory
-from falconq_cluster.machine.state.lease_runs import LeaseRun
+from falconq_cluster.machine.state.lease_loading import LEASE_TABLES, read_leases
 from falconq_cluster.machine.state.levels import read_cursors
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState, add_consumer, add_topic
 from falconq_cluster.storage.store import Reader
@@ -76,7 +74,15 @@ def read_state(reader: Reader) -> State:
 def read_topics(reader: Reader, state: State, rows: Mapping[str, TopicRow]) -> list[TopicState]:
     """Adds topics with consecutive numbers, whose other rows are stored. The caller counts their delayed messages."""
     topics = {row.number: add_topic(state, name, row) for name, row in rows.items()}
-    _read_topics(state, topics, lambda prefix: reader.scan(*keys.topic_range(prefix, min(topics), max(topics))))
+    first, last, preloaded = min(topics), max(topics), state.preloaded
+    is_preloaded = preloaded is not None and preloaded.topic == first
+    if preloaded is not None and is_preloaded:
+        preloaded.read(reader)
+
+    def scan(table: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return reader.scan(*keys.topic_range(table, first + (is_preloaded and table in LEASE_TABLES), last))
+
+    _read_topics(state, topics, scan)
     return list(topics.values())
 
 
@@ -165,12 +171,11 @@ def _read_consumers(scan: _Scan, topics: dict[int, TopicState], state: State) ->
         if (topic_number, consumer_number) in unlinked:
             continue
         consumers[topic_number, consumer_number].attempts.add(Attempt(number, decode_row(value, AttemptRow)))
-    for key, value in scan(keys.LEASE):
-        topic_number, consumer_number, partition, offset = keys.read_lease_key(key)
-        if (topic_number, consumer_number) not in unlinked:
-            consumers[topic_number, consumer_number].in_flight.put(partition, offset, decode_row(value, InFlightRow))
-    for key, value in scan(keys.LEASE_RUN):
-        topic_number, consumer_number, partition, base = keys.read_lease_key(key)
-        if (topic_number, consumer_number) not in unlinked:
-            run = LeaseRun.of_row(partition, base, decode_row(value, LeaseRunRow))
-            consumers[topic_number, consumer_number].in_flight.put_run(run)
+    if (preloaded := state.preloaded) is not None and preloaded.topic == min(topics):
+        for number, in_flight in preloaded.by_consumer.items():
+            if (preloaded.topic, number) not in unlinked:
+                consumers[preloaded.topic, number].in_flight = in_flight
+                in_flight.count_in(topics[preloaded.topic].held_count)
+        state.preloaded = None
+    for table in LEASE_TABLES:
+        read_leases(scan(table), lambda *owner: None if owner in unlinked else consumers[owner].in_flight)

@@ -35,6 +35,7 @@ from falconq_cluster.machine.state.attempts import AttemptCount, Attempts
 from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.directory import Directory
 from falconq_cluster.machine.state.expiries import Search
+from falconq_cluster.machine.state.lease_loading import PreloadedLeases
 from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
 from falconq_cluster.machine.state.names import Named
@@ -257,6 +258,8 @@ class State:
     topics: Named[TopicState] = field(default_factory=Named)
     directory: Directory = field(default_factory=Directory)
     arrivals: Named[ArrivalRow] = field(default_factory=Named)
+    preloaded: PreloadedLeases | None = field(default=None, compare=False)
+    """The leases of the next staged topic, if it has many."""
     pauses: dict[str, PauseRow] = field(default_factory=dict)
     """Both are by family."""
     imports: ImportsRow = field(default_factory=ImportsRow)

@@ -9,6 +9,7 @@ Rules:
 - A shard has one copy in progress. Its pages apply once and in order, and any failure starts it again.
 - Only a copy that was completed under the directory's present fence becomes topics.
 - No entry loads or discards more than a bounded number of topics, unless the source is before cluster version 10.
+- No entry extends or loads all leases of a large family (`pauses.py`).
 - New ids and numbers are above all imported ones, and log time is not behind the source's.
 """
 
@@ -47,16 +48,19 @@ from falconq_cluster.machine.format.rows import (
 from falconq_cluster.machine.operations.clock import SHIFTING, adopt_jumps, note_future_stamp
 from falconq_cluster.machine.operations.delayed.purges_before_v10 import has_foreign_mark, repair_delayed
 from falconq_cluster.machine.operations.homes import topics_of
-from falconq_cluster.machine.operations.imports.pauses import follow_fence, pause
+from falconq_cluster.machine.operations.imports.pauses import follow_fence, grace_ms_of, pause, with_grace
 from falconq_cluster.machine.operations.imports.translation import translated_pair, translated_topic
 from falconq_cluster.machine.operations.topics import delete_topic
+from falconq_cluster.machine.state.lease_loading import PreloadedLeases
 from falconq_cluster.machine.state.loading import read_topics
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import FAMILY_MOVES_VERSION, RECORDED_MOVES_VERSION
+from falconq_cluster.machine.versions import FAMILY_MOVES_VERSION, LARGE_MOVES_VERSION, RECORDED_MOVES_VERSION
 
 LOADED_ROWS_MAX = 800
 """An entry stops loading topics once it has read about this many rows, which takes 20 ms."""
+PRELOADED_ROWS_MAX = 2_000
+"""A topic with more rows than this has its leases read by entries of their own, which take about 15 ms each."""
 DISCARDED_MAX = 200
 """An entry hands this many topics of an abandoned copy to the erasure."""
 _SEEKS_AS_ROWS = 40
@@ -144,7 +148,8 @@ def _forget(tx: Transaction, families: Collection[str]) -> Done:
 
 
 def _set_staging(tx: Transaction, staging: Staging | None) -> None:
-    tx.state.imports = replace(tx.state.imports, staging=staging)
+    tx.state.imports = replace(tx.state.imports, staging=staging, grace_ms=tx.state.imports.grace_ms if staging else 0)
+    tx.state.preloaded = None
     tx.put(keys.IMPORTS, tx.state.imports)
 
 
@@ -176,7 +181,11 @@ def _erase(tx: Transaction, deletions: Iterable[DeletionRow]) -> None:
 
 def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
     tx.log_time_ms = max(tx.log_time_ms, operation.log_time_ms)
-    numbers = dict(staging.numbers)
+    if not staging.page_count and tx.state.cluster.version >= LARGE_MOVES_VERSION:
+        # The first page describes the topics before it has any other row, unless there are more than it can hold.
+        topics = (_topics.decode(value) for key, value in operation.rows if key.startswith(keys.STAGED) and value)
+        tx.state.imports = replace(tx.state.imports, grace_ms=grace_ms_of(sum(each.rows_count for each in topics)))
+    numbers, grace_ms = dict(staging.numbers), tx.state.imports.grace_ms
     for key, value in operation.rows:
         if key == keys.CLOCK:
             adopt_jumps(tx, decode_row(value or b"", ClockRow))
@@ -194,7 +203,8 @@ def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
         if key.startswith(keys.BATCH) and keys.read_batch_key(key).stamp_ms > tx.log_time_ms:
             note_future_stamp(tx)
         if waiting is None:
-            tx.changes.append(translated_pair(key, value, number, staging.shift_ms))
+            extended = with_grace(key, value, operation.elapsed_ms, grace_ms) if grace_ms and value else value
+            tx.changes.append(translated_pair(key, extended, number, staging.shift_ms))
         else:
             tx.delete(keys.parked_key(waiting := waiting._replace(topic=number)))
             _add_due_key(tx, waiting, value)
@@ -222,13 +232,15 @@ def _finish(tx: Transaction, staging: Staging, operation: FinishImport) -> Done 
     tx.log_time_ms = max(tx.log_time_ms, operation.log_time_ms)
     tx.id_index = max(tx.id_index, operation.id_index + 1)
     state.imports = replace(state.imports, id_shift=tx.id_index - tx.index)
-    is_staged = bool(state.staged)
+    if state.cluster.version >= LARGE_MOVES_VERSION:
+        tx.put(keys.IMPORTS, state.imports)  # A member may restart before the entry that loads the last topic.
+    is_staged, shift_ms = bool(state.staged), staging.shift_ms + state.imports.grace_ms
     if is_staged:
         _load_staged(tx, staging)
     for fence, since_ms in zip(operation.fences, operation.paused_ms, strict=True):
         for left_over in () if is_staged else list(topics_of(state, fence.family)):
             delete_topic(tx, DeleteTopic(NO_DEADLINE, left_over, ANY_VERSION))
-        pause(tx, fence.family, since_ms + staging.shift_ms, 0 if state.staged else fence.position)
+        pause(tx, fence.family, since_ms + shift_ms, 0 if state.staged else fence.position)
     if not is_staged:
         numbers, kept = dict(staging.numbers), set()
         for moved in operation.topics:
@@ -244,12 +256,15 @@ def _load_staged(tx: Transaction, staging: Staging) -> None:
     """Loads the next staged topics, and ends the copy after the last one."""
     state, rows_left = tx.state, LOADED_ROWS_MAX
     while state.staged and rows_left > 0:
+        if _is_large(state, next(iter(state.staged))):
+            _preload(tx, next(iter(state.staged)))
+            return
         # Topics with consecutive numbers share their seeks, each of which costs as much as several rows.
         run: dict[int, MovedTopic] = {}
         rows_left -= _SEEKS_AS_ROWS
         while state.staged and (rows_left > 0 or not run):
             of_source = next(iter(state.staged))
-            if run and state.staged[of_source].number - 1 not in run:
+            if run and (state.staged[of_source].number - 1 not in run or _is_large(state, of_source)):
                 break
             row = _unstage(tx, of_source)
             if row.topic is None:
@@ -261,6 +276,23 @@ def _load_staged(tx: Transaction, staging: Staging) -> None:
             _load(tx, run, staging.shift_ms)
     if not state.staged:
         _discard(tx)
+
+
+def _is_large(state: State, of_source: int) -> bool:
+    topic = state.staged[of_source].topic
+    return state.cluster.version >= LARGE_MOVES_VERSION and topic is not None and topic.rows_count > PRELOADED_ROWS_MAX
+
+
+def _preload(tx: Transaction, of_source: int) -> None:
+    """Reads the next leases of a staged topic, and records that fewer rows are left."""
+    state, row = tx.state, tx.state.staged[of_source]
+    assert row.topic is not None
+    if state.preloaded is None or state.preloaded.topic != row.number:
+        state.preloaded = PreloadedLeases(row.number)
+    state.preloaded.read(tx.reader, PRELOADED_ROWS_MAX)
+    left = replace(row.topic, rows_count=row.topic.rows_count - PRELOADED_ROWS_MAX)
+    state.staged[of_source] = StagedRow(row.number, left)
+    tx.put(keys.staged_key(of_source), state.staged[of_source])
 
 
 def _load(tx: Transaction, run: Mapping[int, MovedTopic], shift_ms: int) -> None:

@@ -2,6 +2,9 @@
 
 The pause begins when the family's home learns of the fence, and travels with the family. Wherever the family serves
 next, the leases that were running get the whole pause added.
+
+That takes one entry, which would be too long for a large family. So its copy adds a *grace* to each running lease as it
+arrives, and its pause counts as beginning that much later. Only a pause that outlasts the grace leaves work to do.
 """
 
 from __future__ import annotations
@@ -12,12 +15,37 @@ from falconq_cluster.machine.commands.directory import NOWHERE, Home
 from falconq_cluster.machine.delivery.consumers import add_in_flight
 from falconq_cluster.machine.events import InFlightChanged
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import PauseRow
+from falconq_cluster.machine.format.rows import AttemptRow, InFlightRow, LeaseRunRow, PauseRow, decode_row, encode_row
 from falconq_cluster.machine.operations.homes import topics_of
 from falconq_cluster.machine.state.attempts import Attempt
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import LARGE_MOVES_VERSION
+
+LARGE_ROWS_MIN = 1_500
+"""A family with this many leases, topics, consumers and schedules is large."""
+GRACE_MS = 5_000
+
+
+def grace_ms_of(rows_count: int) -> int:
+    return GRACE_MS if rows_count >= LARGE_ROWS_MIN else 0
+
+
+def with_grace(key: bytes, value: bytes, now_ms: int, grace_ms: int) -> bytes:
+    """Extends a copied row if it has a lease that runs at this elapsed time of the source."""
+
+    def extended(lease: InFlightRow) -> InFlightRow:
+        return replace(lease, until_ms=lease.until_ms + grace_ms) if lease.nonce and lease.until_ms > now_ms else lease
+
+    if key.startswith(keys.LEASE):
+        return encode_row(extended(decode_row(value, InFlightRow)))
+    if key.startswith(keys.LEASE_RUN):
+        run = decode_row(value, LeaseRunRow)
+        return encode_row(replace(run, lease=extended(run.lease)))
+    if key.startswith(keys.ATTEMPT) and (attempt := decode_row(value, AttemptRow)).leased_until_ms > now_ms:
+        return encode_row(replace(attempt, leased_until_ms=attempt.leased_until_ms + grace_ms))
+    return value
 
 
 def follow_fence(tx: Transaction, home: Home) -> None:
@@ -30,7 +58,8 @@ def follow_fence(tx: Transaction, home: Home) -> None:
     elif known is not None:
         del state.pauses[home.family]
         tx.delete(keys.PAUSE + home.family.encode())
-        for name in topics_of(state, home.family) if is_own else ():
+        is_covered = tx.elapsed_ms <= known.since_ms and state.cluster.version >= LARGE_MOVES_VERSION
+        for name in topics_of(state, home.family) if is_own and not is_covered else ():
             for consumer in state.topics[name].consumers.values():
                 if len(consumer.in_flight) or len(consumer.attempts):
                     _resume(tx, state.topics[name], consumer, known.since_ms)

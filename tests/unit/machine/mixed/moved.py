@@ -126,6 +126,7 @@ class MovedRun(Run):
         with (
             patch.object(export, "PAGE_ROWS_MAX", self.workload.pick(5, 40, 800)),
             patch.object(imports, "LOADED_ROWS_MAX", self.workload.pick(1, 60, 800)),
+            patch.object(imports, "PRELOADED_ROWS_MAX", (8, 2_000)[self.seed % 2]),
             patch.object(imports, "DISCARDED_MAX", self.workload.pick(1, 200)),
             patch.object(sqs_messages, "message_id", in_any_shard),
         ):

@@ -15,8 +15,9 @@ from falconq_cluster.machine.commands.topics import EraseDeleted, PurgeWithDelay
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import encode_row
-from falconq_cluster.machine.operations.imports import imports
+from falconq_cluster.machine.operations.imports import imports, pauses
 from falconq_cluster.machine.operations.imports.imports import has_imported
+from falconq_cluster.machine.state.leases_in_flight import InFlight
 from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.machine.views import export
 from falconq_cluster.shards.directory import changes
@@ -58,6 +59,75 @@ def test_a_lease_has_as_much_time_left_after_the_pause_as_before(end, deliveries
     assert ack(pair.home, 0)
     pair.wait(1)
     assert not ack(pair.home, 1)
+
+
+def with_many_leases(count):
+    """Returns a pair whose family has so many single leases of a second, then one run of two, and begins its move."""
+    pair = ShardPair(["t"])
+    pair.home.result(SetTopic(0, "t", 0, False, TopicSettings(in_flight_max=10_000)))
+    pair.home.result(AppendMany(0, "t", [Part(0, 0, count + 2, pack_record(b"1") * (count + 2))], may_create=True))
+    for size in [1] * count + [2]:
+        lease(pair.home, size)
+    pair.begin()
+    return pair
+
+
+@pytest.fixture
+def small_limits(monkeypatch):
+    monkeypatch.setattr(pauses, "LARGE_ROWS_MIN", 30)
+    monkeypatch.setattr(imports, "PRELOADED_ROWS_MAX", 10)
+
+
+@pytest.mark.rule("P22")
+@pytest.mark.usefixtures("small_limits")
+@pytest.mark.parametrize("pause_ms", [0, pauses.GRACE_MS, 60_000])
+def test_the_leases_of_a_large_family_get_the_grace_or_the_longer_pause(pause_ms):
+    pair = with_many_leases(40)
+    pair.copy_page()
+    pair.wait(400)
+    pair.fence()
+    pair.finish_copy()
+    pair.wait(pause_ms)
+    with patch.object(pauses, "_resume", wraps=pauses._resume) as resume:
+        pair.switch()
+    assert resume.called == (pause_ms > pauses.GRACE_MS)
+    pair.wait(599 + max(pauses.GRACE_MS - pause_ms, 0))
+    assert (ack(pair.home, 0), ack(pair.home, 40)) == (True, True)
+    pair.wait(1)
+    assert (ack(pair.home, 1), ack(pair.home, 41)) == (False, False)
+
+
+@pytest.mark.usefixtures("small_limits")
+def test_the_grace_does_not_bring_back_a_lease_that_had_ended_before_the_copy():
+    pair = with_many_leases(40)
+    pair.wait(1000)
+    pair.fence()
+    pair.finish_copy()
+    pair.switch()
+    assert not ack(pair.home, 0)
+
+
+@pytest.mark.usefixtures("small_limits")
+def test_no_entry_loads_all_leases_of_a_topic_and_a_restart_in_between_changes_nothing():
+    def loaded(restart_at):
+        pair, counts = with_many_leases(95), []
+        pair.fence()
+        while (finish := pair.copy_page()) is None:
+            pass
+        while pair.other.machine.state.staged:
+            assert pair.other.machine.state.held_count.value == 0
+            with patch.object(InFlight, "put", autospec=True, side_effect=InFlight.put) as put:
+                pair.other.command(finish)
+            counts.append(put.call_count)
+            if len(counts) == restart_at:
+                pair.other.reload()
+        pair.switch()
+        assert (pair.home.machine.state.held_count.value, problems_of(pair.home)) == (97, [])
+        return counts, pair.home.machine.digest
+
+    counts, digest = loaded(None)
+    assert max(counts) <= 11
+    assert loaded(4)[1] == digest
 
 
 def test_a_message_that_becomes_due_during_the_copy_is_released_once():
@@ -158,6 +228,22 @@ def test_no_page_or_entry_of_a_move_grows_with_the_number_of_topics(monkeypatch)
     seeks, *others = largest_steps(150)
     assert seeks <= 31
     assert others == list(largest_steps(50)[1:])
+
+
+def test_a_member_that_restarts_between_two_entries_of_the_loading_writes_the_same_bytes(monkeypatch):
+    def digest(*, restarts):
+        pair = tenants(30)
+        pair.begin()
+        pair.fence()
+        finish = pair.copy_page()
+        while pair.other.machine.state.staged:
+            pair.other.command(finish)
+            if restarts:
+                pair.other.reload()
+        return pair.other.machine.digest
+
+    monkeypatch.setattr(imports, "LOADED_ROWS_MAX", 50)
+    assert digest(restarts=True) == digest(restarts=False)
 
 
 def test_an_abandoned_copy_is_erased_a_few_topics_at_a_time(monkeypatch):
