@@ -178,7 +178,8 @@ class Machine:
     def __init__(self, reader: Reader, limits: MachineLimits, state: State, meta: MetaRow) -> None:
         self._reader = reader
         self._limits = limits
-        self._state = state
+        self.state = state
+        """For reading only; holds until the next `apply`."""
         self._meta = meta
         self._version = state.cluster.version
         """The cluster version after the last complete entry."""
@@ -200,7 +201,7 @@ class Machine:
     @property
     def id_index(self) -> int:
         """No message id or number was issued with a higher `Transaction.id_index`."""
-        return self._meta.applied_index + self._state.imports.id_shift
+        return self._meta.applied_index + self.state.imports.id_shift
 
     @property
     def applied_term(self) -> int:
@@ -215,7 +216,7 @@ class Machine:
     @property
     def stamp_ms(self) -> int:
         """The highest stamp so far. It is above log time by all steps back (P11)."""
-        return self._meta.log_time_ms + self._state.clock.offset_ms
+        return self._meta.log_time_ms + self.state.clock.offset_ms
 
     @property
     def elapsed_ms(self) -> int:
@@ -235,27 +236,27 @@ class Machine:
     @property
     def is_digest_comparable(self) -> bool:
         """Whether every member with the same data has the same hash, whatever its release (machine/rolling_hash.py)."""
-        return self._version != KEY_QUEUES_VERSION or not self._state.is_hash_ambiguous
+        return self._version != KEY_QUEUES_VERSION or not self.state.is_hash_ambiguous
 
     @property
     def cluster(self) -> ClusterRow:
         """The record of the cluster: another object after each change."""
-        return self._state.cluster
+        return self.state.cluster
 
     @property
     def cluster_id(self) -> str:
         """Empty while the cluster is forming (P5)."""
-        return self._state.cluster.cluster_id
+        return self.state.cluster.cluster_id
 
     @property
     def members(self) -> dict[str, str]:
         """Disk ids of the members by name, "" for a vacancy; empty while forming."""
-        return self._state.cluster.members
+        return self.state.cluster.members
 
     @property
     def record_index(self) -> int:
         """Log index of the entry that last changed `members`; 0 while forming."""
-        return self._state.cluster.record_index
+        return self.state.cluster.record_index
 
     @property
     def limits(self) -> MachineLimits:
@@ -266,18 +267,13 @@ class Machine:
         """The store as the last entry left it."""
         return self._reader
 
-    @property
-    def state(self) -> State:
-        """For reading only; holds until the next `apply`."""
-        return self._state
-
     def origin(self, node: str) -> OriginRow | None:
         """How far the node's commands are applied; None before its first epoch."""
-        return self._state.origins.get(node)
+        return self.state.origins.get(node)
 
     def apply(self, index: int, term: int, entry: bytes) -> Applied:
         """Take the next entry of the log. Raises: CommandError (not readable), ValueError (not the next index)."""
-        if index != self.applied_index + 1:
+        if index != self._meta.applied_index + 1:
             message = f"entry {index} can't be applied after {self.applied_index}"
             raise ValueError(message)
         if entry == NO_OP:
@@ -297,31 +293,31 @@ class Machine:
             index_appended(tx)
         if tx.timer_counts:
             help_forgetting(tx)
-        if self._state.dedupe.next_ms <= tx.elapsed_ms:
+        if self.state.dedupe.next_ms <= tx.elapsed_ms:
             drop_over(tx, DROPPED_PER_COMMAND_MAX)
         return self._finish(tx, term, header, results)
 
     def _tx(self, index: int, stamp_ms: int, elapsed_ms: int) -> Transaction:
-        log_time_ms = max(stamp_ms - self._state.clock.offset_ms, self.log_time_ms)
-        elapsed_ms = max(elapsed_ms, self.elapsed_ms)
-        return Transaction(self._state, self._reader, self._limits, index, log_time_ms, elapsed_ms)
+        log_time_ms = max(stamp_ms - self.state.clock.offset_ms, self._meta.log_time_ms)
+        elapsed_ms = max(elapsed_ms, self._meta.elapsed_ms)
+        return Transaction(self.state, self._reader, self._limits, index, log_time_ms, elapsed_ms)
 
     def _is_next(self, tx: Transaction, command: Command) -> bool:
         if not command.origin:
             return True
-        origin = self._state.origins.get(command.origin)
+        origin = self.state.origins.get(command.origin)
         if origin is None or origin.epoch != command.epoch or origin.last_sequence + 1 != command.sequence:
             return False
-        origin = self._state.origins[command.origin] = OriginRow(origin.epoch, command.sequence, origin.nonce)
+        origin = self.state.origins[command.origin] = OriginRow(origin.epoch, command.sequence, origin.nonce)
         tx.put(keys.origin_key(command.origin), origin)
         return True
 
     def _finish(self, tx: Transaction, term: int, header: Header | None, results: list[Result] | None) -> Applied:
         tx.finish()
-        previous = self.digest
-        if self._version < SORTED_CHANGES_VERSION <= self.cluster.version:
+        previous, version = self._meta.digest, self.state.cluster.version
+        if self._version < SORTED_CHANGES_VERSION <= version:
             previous = hash_of_positions(self._reader)
-        self._version = self.cluster.version
+        self._version = version
         self._meta = MetaRow(tx.index, term, tx.log_time_ms, hash_of_entry(previous, tx), tx.elapsed_ms)
         tx.changes.append((keys.META, encode_row(self._meta)))
         return Applied(

@@ -30,12 +30,15 @@ def hash_of_entry(previous: bytes, tx: Transaction) -> bytes:
     """Returns the hash over the previous one and the entry's index, times, keys and values."""
     parts = [previous, _HEAD.pack(tx.index, tx.log_time_ms, tx.elapsed_ms)]
     has_checksums = tx.state.cluster.version >= CHECKSUM_VERSION
+    pack = _LENGTHS.pack
     for key, value in tx.changes:
         # Lengths of values are stored plus one, so a deletion differs from an empty value.
-        parts += (_LENGTHS.pack(len(key), 0 if value is None else len(value) + 1), key)
-        if value:
-            is_large = has_checksums and len(value) > _HASHED_BYTES_MAX
-            parts.append(crc32(value).to_bytes(4) if is_large else value)
+        if value is None:
+            parts += (pack(len(key), 0), key)
+        elif (size := len(value)) > _HASHED_BYTES_MAX and has_checksums:
+            parts += (pack(len(key), size + 1), key, crc32(value).to_bytes(4))
+        else:
+            parts += (pack(len(key), size + 1), key, value)
     return blake2b(b"".join(parts), digest_size=DIGEST_BYTES).digest()
 
 

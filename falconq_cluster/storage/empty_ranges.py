@@ -33,12 +33,16 @@ class EmptyRanges:
             self._ranges[first] = [*others, (low, high)][-RANGES_MAX:]
 
     def note_writes(self, changes: Iterable[Change]) -> None:
+        known = self._ranges
         for key, value in changes:
-            ranges = self._ranges.get(key[0]) if value is not None and key else None
-            for low, high in ranges or ():
-                if low <= key < high:
-                    self._ranges[key[0]] = [each for each in ranges or () if not each[0] <= key < each[1]]
-                    break
+            if value is not None and key and (ranges := known.get(key[0])):
+                for low, high in ranges:
+                    if low <= key < high:
+                        self._forget(key)
+                        break
+
+    def _forget(self, key: bytes) -> None:
+        self._ranges[key[0]] = [each for each in self._ranges[key[0]] if not each[0] <= key < each[1]]
 
     def clear(self) -> None:
         self._ranges.clear()

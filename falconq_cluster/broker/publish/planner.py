@@ -38,7 +38,7 @@ from falconq_cluster.machine.commands.append import (
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.operations.dedupe import digest_of
+from falconq_cluster.machine.operations.dedupe import digest_of, digest_of_batch
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.topics import Views
 
@@ -326,8 +326,8 @@ class Plan:
             levels |= dict.fromkeys(run.indexes, run.level)
         dedupe_id = None
         if batch.idempotency_key is not None:
-            compared = zip(map(levels.__getitem__, range(len(levels))), batch.records, strict=True)
-            dedupe_id = DedupeId(batch.idempotency_key, digest=digest_of(*compared))
+            digest = digest_of_batch(map(levels.__getitem__, range(len(levels))), batch.records)
+            dedupe_id = DedupeId(batch.idempotency_key, digest=digest)
         is_routed = sum(each.partition is not None for each in batch.options.values()) < len(levels)
         operation = AppendMany(
             not_after_ms=NO_DEADLINE,

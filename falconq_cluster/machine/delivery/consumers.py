@@ -100,11 +100,12 @@ def used(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
 
 def leave_run(tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int]) -> bool:
     """If the message is a member of a lease run, remove it from those in flight; returns whether it was."""
-    run = consumer.in_flight.runs.find(*position)
-    if run is not None:
-        consumer.in_flight.drop_from_run(run, position[1], 1)
-        tx.run_changed(topic, consumer, run)
-    return run is not None
+    run = consumer.in_flight.runs.find(position[0], position[1])
+    if run is None:
+        return False
+    consumer.in_flight.drop_from_run(run, position[1], 1)
+    tx.run_changed(topic, consumer, run)
+    return True
 
 
 def add_in_flight(
@@ -112,20 +113,28 @@ def add_in_flight(
 ) -> None:
     """Store the message at (partition, offset) as in flight, or replace its row."""
     leave_run(tx, topic, consumer, position)
-    consumer.in_flight.put(*position, row)
-    tx.put(keys.lease_key(topic.number, consumer.number, *position), row)
+    put_in_flight(tx, topic, consumer, position[0], position[1], row)
+
+
+def put_in_flight(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: int, offset: int, row: InFlightRow
+) -> None:
+    """The same for a message that is in no lease run."""
+    consumer.in_flight.put(partition, offset, row)
+    tx.put(keys.lease_key(topic.number, consumer.number, partition, offset), row)
 
 
 def drop_in_flight(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> None:
     """Remove the message from those in flight, which may make room for another one or free its ordering key."""
-    if not leave_run(tx, topic, consumer, (held.partition, held.offset)):
-        consumer.in_flight.drop(held.partition, held.offset)
-        tx.delete(keys.lease_key(topic.number, consumer.number, held.partition, held.offset))
-        if held.row.order_key:
-            wake_key(tx, topic, consumer, held.row.order_key)
-        if held.row.has_progress:
-            drop_progress(tx.key_store.rows, topic, consumer, (held.partition, held.offset))
-    topic.note_settled(held.partition, held.row.level, held.row.batch_offset, held.offset + 1, tx.elapsed_ms)
+    partition, offset, row = held.partition, held.offset, held.row
+    if not leave_run(tx, topic, consumer, (partition, offset)):
+        consumer.in_flight.drop(partition, offset)
+        tx.delete(keys.lease_key(topic.number, consumer.number, partition, offset))
+        if row.order_key:
+            wake_key(tx, topic, consumer, row.order_key)
+        if row.has_progress:
+            drop_progress(tx.key_store.rows, topic, consumer, (partition, offset))
+    topic.note_settled(partition, row.level, row.batch_offset, offset + 1, tx.elapsed_ms)
     changed = InFlightChanged(topic.name, consumer.name)
     if not tx.events or tx.events[-1] != changed:  # one event for many messages in a row
         tx.events.append(changed)
@@ -135,12 +144,13 @@ def acknowledge(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, result: bytes = b""
 ) -> None:
     """Ends the flight of a message that its worker has handled."""
-    partition, offset, row = held.partition, held.offset, held.row
-    # A stream may acknowledge a message that was purged meanwhile, and callers were already told of that outcome.
-    if topic.outcomes.message_count and not topic.partitions[partition].levels[row.level].is_trimmed(offset):
-        note_acked(tx, topic, consumer.name, (partition, offset, 1), max(row.try_count, 1), (result,))
-        progress = progress_of(tx.key_store.rows, topic, consumer, (partition, offset), row)
-        note_success(tx, topic, consumer.name, (partition, offset, 1), progress, row.error)
+    if topic.outcomes.message_count:
+        partition, offset, row = held.partition, held.offset, held.row
+        # A stream may acknowledge a message that was purged meanwhile, and callers were already told of that outcome.
+        if not topic.partitions[partition].levels[row.level].is_trimmed(offset):
+            note_acked(tx, topic, consumer.name, (partition, offset, 1), max(row.try_count, 1), (result,))
+            progress = progress_of(tx.key_store.rows, topic, consumer, (partition, offset), row)
+            note_success(tx, topic, consumer.name, (partition, offset, 1), progress, row.error)
     drop_in_flight(tx, topic, consumer, held)
 
 

@@ -68,6 +68,8 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
 def pack_record(message: bytes, key: str | None = None, headers: bytes | None = None) -> bytes:
     """One packed record. Raises: RecordError when the key is longer than the format allows."""
+    if key is None and headers is None:
+        return LENGTHS.pack(len(message), NO_KEY, NO_HEADERS) + message
     packed_key = b"" if key is None else key.encode()
     key_length = NO_KEY if key is None else len(packed_key)
     headers_length = NO_HEADERS if headers is None else len(headers)

@@ -22,13 +22,13 @@ FIRST_RECEIVE_MS = PREFIX + "first-receive"
 SYSTEM_HEADERS = frozenset((MESSAGE_ID, SENT_MS, SENDER, DEDUPLICATION_ID, TRACE, RECEIVES, FIRST_RECEIVE_MS))
 
 _DIGITS_MAX = 18
-_VARIANTS = "89ab"
+_VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
 
 def message_id(seed: str, native_id: str) -> str:
     """Returns the UUID of the message with this native id, in the queue with this seed."""
     text = blake2b(f"{seed} {native_id}".encode(), digest_size=16).hexdigest()
-    return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{_VARIANTS[int(text[16], 16) & 3]}{text[17:20]}-{text[20:]}"
+    return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{_VARIANTS[text[16]]}{text[17:20]}-{text[20:]}"
 
 
 def number_in(headers: Mapping[str, str], name: str, default: int) -> int:

@@ -12,9 +12,10 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import struct
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
-from itertools import compress
+from itertools import chain, compress
 
 import msgspec
 
@@ -52,6 +53,7 @@ _places_decoder: msgspec.msgpack.Decoder[list[BatchPosition] | Uniqueness] = msg
     list[BatchPosition] | Uniqueness
 )
 _EMPTY_HASH = blake2b(digest_size=DIGEST_BYTES)
+_level_bytes = struct.Struct("<q").pack
 
 
 def first_result(
@@ -168,8 +170,14 @@ def digest_of(*messages: tuple[int, bytes]) -> bytes:
     """Digest of (level, records) pairs, by which a repeat is told from another append with the same key."""
     hashed = _EMPTY_HASH.copy()
     for level, records in messages:
-        hashed.update(level.to_bytes(8, "little", signed=True) + records)
+        hashed.update(_level_bytes(level) + records)
     return hashed.digest()
+
+
+def digest_of_batch(levels: Iterable[int], records: Iterable[bytes]) -> bytes:
+    """Returns `digest_of` their pairs, without a step in Python for each."""
+    parts = chain.from_iterable(zip(map(_level_bytes, levels), records, strict=True))
+    return blake2b(b"".join(parts), digest_size=DIGEST_BYTES).digest()
 
 
 def drop_over(tx: Transaction, count: int) -> None:

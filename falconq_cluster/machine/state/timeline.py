@@ -45,8 +45,9 @@ class Timeline:
             self.past_count -= count
             return
         self.to_come_count -= count
-        self._counts[at_ms] -= count
-        if not self._counts[at_ms]:
+        if left := self._counts[at_ms] - count:
+            self._counts[at_ms] = left
+        else:
             del self._counts[at_ms]
 
     def advance(self, now_ms: int) -> bool:

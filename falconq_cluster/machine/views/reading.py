@@ -143,7 +143,7 @@ class Reading:
                 known, position = batch.base, BATCH_HEADER_BYTES
             part = Range(wanted.partition, wanted.level, batch.base, offset, min(end, batch.end) - offset)
             start = skip_records(value, position, offset - known)
-            stop = skip_records(value, start, part.count)
+            stop = len(value) if batch.end <= end else skip_records(value, start, part.count)
             found.append(_slice_of(value, part, value[start:stop]))
             offset += part.count
             if offset < batch.end:

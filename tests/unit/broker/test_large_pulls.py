@@ -173,7 +173,7 @@ async def test_messages_that_come_back_in_any_order_are_read_in_one_go(monkeypat
     again = await pulled()
     assert sorted(delivery.message for delivery in again) == sorted(message.encode() for message in MESSAGES)
     assert [delivery.message for delivery in again] != [message.encode() for message in MESSAGES]
-    assert sum(passed) == len(MESSAGES)
+    assert sum(passed) == len(MESSAGES) - 1  # The last record ends where its batch does.
 
 
 async def test_the_pulls_of_one_entry_share_a_scan_and_those_of_the_next_have_another():

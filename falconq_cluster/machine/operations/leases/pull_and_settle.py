@@ -45,6 +45,7 @@ from falconq_cluster.machine.delivery.consumers import (
     in_flight_max_of,
     lease_ms_of,
     leave_run,
+    put_in_flight,
     refusal_of_pulled,
     retry_of,
     used,
@@ -194,6 +195,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     ack_counts = _successive_ack_counts(operation.items) if isinstance(operation, SettleWithDetails) else None
     acked_to, cancelled = 0, []
     workers = operation.workers if isinstance(operation, SettleJobs) and topic.outcomes.message_count else None
+    in_flight, leased, ack = consumer.in_flight, Phase.LEASED, SettleKind.ACK  # Members of an enum are slow to look up.
     for position, item in enumerate(operation.items):
         if ack_counts and position >= acked_to and (count := ack_counts[position]) > 1:
             leases, results = LeaseRange(item.partition, item.offset, count, item.nonce), details[position:]
@@ -202,8 +204,8 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
             acked_to = position + acknowledge_members(tx, topic, consumer, leases, results)
         if position < acked_to:
             continue
-        held = consumer.in_flight.get(item.partition, item.offset)
-        if held is None or held.phase is not Phase.LEASED or held.row.nonce != item.nonce:
+        held = in_flight.get(item.partition, item.offset)
+        if held is None or held.phase is not leased or held.row.nonce != item.nonce:
             failed.append((position, "lease_lost", _LOST))
             continue
         if drop_if_trimmed(tx, topic, consumer, held):
@@ -211,7 +213,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
             continue
         if workers:
             note_worker(tx, topic, consumer.name, (item.partition, item.offset, 1), item.nonce, workers)
-        if item.kind is SettleKind.ACK and not item.reason and item.priority == -1:  # Fast path: a plain ack.
+        if item.kind is ack and not item.reason and item.priority == -1:  # Fast path: a plain ack.
             acknowledge(tx, topic, consumer, held, details[position])
             continue
         mistake = _mistake(item, topic)
@@ -348,6 +350,7 @@ class _Leasing:
         self._is_queue = topic.is_queue(consumer.name)
         self._is_timed = self._is_queue or tx.follows_jobs
         self._retry = retry_of(topic, consumer)
+        self._is_first_last, self._first_received = self._is_last(1), self._received(0)
         self._first_range_ms = self._retry.range_ms(1)
         """Turns give each message a range of its own, so what they share is computed once."""
 
@@ -369,56 +372,68 @@ class _Leasing:
         ]
 
     def deliver(self, found: Range, nonce: bytes) -> LeasedRange:
-        before = self._taken.returned.get((found.partition, found.offset))  # A redelivered message has an old row.
-        if before is None and not self._until_ms:
+        partition, offset = position = found.partition, found.offset
+        if (before := self._taken.returned.get(position)) is not None:
+            return self._redeliver(found, self._again(before, nonce))
+        if not self._until_ms:
             return LeasedRange(found, 1, 1)
-        row = self._fresh(found, nonce) if before is None else self._again(before, nonce)
-        retry, delivery_count, first_ms = self._retry, row.failed_count + 1, row.first_ms if self._is_queue else 0
-        range_ms = retry.range_ms(delivery_count) if row.failed_count else self._first_range_ms
-        if found.count > 1 and self._may_share(row):
-            backoff_ms = retry.wait_within(range_ms, delivery_count, found.partition, found.offset)
-            run = LeaseRun(found.partition, found.offset, replace(row, backoff_ms=backoff_ms), (1 << found.count) - 1)
+        batch = self._taken.batches[position]
+        # Keywords would double the cost of this row.
+        row = InFlightRow(
+            found.level,
+            found.batch_offset,
+            -(-batch.size // batch.record_count),
+            found.level,  # priority
+            0,  # failed_count
+            1,  # acquired_count
+            nonce,
+            self._until_ms,
+            self._retry.wait_within(self._first_range_ms, 1, partition, offset),
+            self._is_first_last,
+            "",  # reason
+            self._number,
+            self._taken.order_keys.get(position, b""),
+            False,  # is_blocked
+            batch.expires_ms,
+            None,  # stream_before
+            self._first_received,
+        )
+        if found.count == 1:
+            put_in_flight(self._tx, self._topic, self._consumer, partition, offset, row)
+            self._number += self._number > 0
+        elif self._may_share(row):
+            run = LeaseRun(partition, offset, row, (1 << found.count) - 1)
             self._consumer.in_flight.put_run(run)
             self._tx.run_changed(self._topic, self._consumer, run)
-            return LeasedRange(found, 1, 1, first_ms)
+        else:
+            self._lease_singly(found, row)
+        return LeasedRange(found, 1, 1, row.first_ms if self._is_queue else 0)
+
+    def _redeliver(self, found: Range, row: InFlightRow) -> LeasedRange:
+        if self._until_ms:
+            self._lease_singly(found, row)
+        else:
+            position = found.partition, found.offset
+            self._tx.delete(_key(self._topic, self._consumer, position))
+            if row.has_progress:
+                drop_progress(self._tx.key_store.rows, self._topic, self._consumer, position)
+            if row.order_key:
+                self._consumer.in_flight.free_key(*position, row)
+                wake_key(self._tx, self._topic, self._consumer, row.order_key)
+        return LeasedRange(found, row.failed_count + 1, row.acquired_count, row.first_ms if self._is_queue else 0)
+
+    def _lease_singly(self, found: Range, row: InFlightRow) -> None:
+        retry, delivery_count = self._retry, row.failed_count + 1
+        range_ms = retry.range_ms(delivery_count) if row.failed_count else self._first_range_ms
         for offset in range(found.offset, found.offset + found.count):
-            position = (found.partition, offset)
-            if self._until_ms:
-                backoff_ms = retry.wait_within(range_ms, delivery_count, *position)
-                own = replace(row, backoff_ms=backoff_ms, number=self._number)
-                add_in_flight(self._tx, self._topic, self._consumer, position, own)
-                self._number += 1 if self._number else 0
-            else:
-                self._tx.delete(_key(self._topic, self._consumer, position))
-                if row.has_progress:
-                    drop_progress(self._tx.key_store.rows, self._topic, self._consumer, position)
-                if row.order_key:
-                    self._consumer.in_flight.free_key(*position, row)
-                    wake_key(self._tx, self._topic, self._consumer, row.order_key)
-        return LeasedRange(found, row.failed_count + 1, row.acquired_count, first_ms)
+            backoff_ms = retry.wait_within(range_ms, delivery_count, found.partition, offset)
+            own = replace(row, backoff_ms=backoff_ms, number=self._number)
+            add_in_flight(self._tx, self._topic, self._consumer, (found.partition, offset), own)
+            self._number += self._number > 0
 
     def _may_share(self, row: InFlightRow) -> bool:
         """Whether new messages may form a lease run. Redeliveries and messages with an order come one to a range."""
         return not self._number and not row.is_last and self._tx.state.cluster.version >= LEASE_RUNS_VERSION
-
-    def _fresh(self, found: Range, nonce: bytes) -> InFlightRow:
-        position = (found.partition, found.offset)
-        batch = self._taken.batches[position]
-        return InFlightRow(
-            level=found.level,
-            batch_offset=found.batch_offset,
-            size_bytes=-(-batch.size // batch.record_count),
-            priority=found.level,
-            failed_count=0,
-            acquired_count=1,
-            nonce=nonce,
-            until_ms=self._until_ms,
-            backoff_ms=0,
-            is_last=self._is_last(1),
-            order_key=self._taken.order_keys.get(position, b""),
-            expires_ms=batch.expires_ms,
-            received=self._received(0),
-        )
 
     def _again(self, before: InFlightRow, nonce: bytes) -> InFlightRow:
         # A lease that expired is a failed delivery.
