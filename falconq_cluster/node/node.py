@@ -14,6 +14,8 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter
 
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.limits import BrokerLimits
@@ -153,7 +155,7 @@ class Node:
         """Why the group does not serve as a shard, although its Raft may work."""
         self.engine = BrokerEngine(
             raft=self.raft,
-            state=self.state,
+            state=partial(attrgetter("machine", "store"), self.replica),  # Every request calls this.
             clock=parts.clock,
             limits=settings.broker,
             random_bytes=parts.rng.randbytes,
@@ -223,7 +225,7 @@ class Node:
     def _make_core(self, disk_id: str) -> Core:
         settings, parts, times = self.settings, self._parts, self.settings.times
         clock = parts.clock
-        own_record = AppliedRecord(lambda: self.replica.cluster).read
+        own_record = AppliedRecord(self.replica).read
         membership = Membership(
             node_id=settings.node_id,
             configuration=Configuration(

@@ -18,6 +18,8 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
+from falconq_cluster.raft.aliases import alias, writable_alias
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
@@ -66,6 +68,7 @@ class Member(Node):
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
+        self.name = name
         self._hash = zlib.crc32(name.encode())
 
     def __hash__(self) -> int:
@@ -96,8 +99,8 @@ class _Outlet(Transport):
         super().__init__(None, None, [])
         self._send = send
 
-    def send(self, node: Node, message: Message) -> None:
-        self._send(node.id, message)
+    def send(self, node: Member, message: Message) -> None:
+        self._send(node.name, message)
 
 
 class RaftLibrary(SyncObj):
@@ -109,6 +112,11 @@ class RaftLibrary(SyncObj):
     _SyncObj__raftLastApplied: int
     _SyncObj__raftState: int
     _SyncObj__otherNodes: set[Member]
+
+    term: int = alias("_SyncObj__raftCurrentTerm")
+    commit_index: int = writable_alias("_SyncObj__raftCommitIndex")
+    last_applied: int = writable_alias("_SyncObj__raftLastApplied")
+    leads = False
 
     def __init__(
         self,
@@ -155,6 +163,10 @@ class RaftLibrary(SyncObj):
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802  # commands enter the journal at the driver's step
         return
+
+    def _SyncObj__setState(self, newState: int) -> None:  # noqa: N802, N803  # every change of the role passes here
+        self.leads = newState == LEADER
+        super()._SyncObj__setState(newState)
 
     # Log access that reads no unneeded commands: the library's own reads the first entry each time.
 
@@ -252,14 +264,6 @@ class RaftLibrary(SyncObj):
     # State.
 
     @property
-    def term(self) -> int:
-        return self._SyncObj__raftCurrentTerm
-
-    @property
-    def leads(self) -> bool:
-        return self._SyncObj__raftState == LEADER
-
-    @property
     def is_candidate(self) -> bool:
         return self._SyncObj__raftState == CANDIDATE
 
@@ -270,29 +274,13 @@ class RaftLibrary(SyncObj):
 
     @property
     def leader(self) -> str | None:
-        leader = self._SyncObj__raftLeader
-        return None if leader is None else str(leader.id)
+        leader: Member | None = self._SyncObj__raftLeader
+        return None if leader is None else leader.name
 
     @property
     def no_op_index(self) -> int:
         """Index of the no-op of the last term that this node led; 0 when it never led."""
         return int(self._SyncObj__noopIDx or 0)
-
-    @property
-    def commit_index(self) -> int:
-        return self._SyncObj__raftCommitIndex
-
-    @commit_index.setter
-    def commit_index(self, index: int) -> None:
-        self._SyncObj__raftCommitIndex = index
-
-    @property
-    def last_applied(self) -> int:
-        return self._SyncObj__raftLastApplied
-
-    @last_applied.setter
-    def last_applied(self, index: int) -> None:
-        self._SyncObj__raftLastApplied = index
 
     def next_index(self, peer: str) -> int:
         """The next entry that would be sent to the peer."""

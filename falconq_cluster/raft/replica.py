@@ -69,6 +69,8 @@ class Replica:
         except CorruptionError:
             self.store.discard()
             raise
+        self.cluster: ClusterRow = self.machine.cluster if damaged is None else damaged.checkpoint.cluster
+        """The record of the members: the applied one, or under repair the checkpoint's."""
         require_readable(self.cluster.version, reads_version)
         self.flushed_index = self.machine.applied_index
         """Everything up to here survives a power loss."""
@@ -81,11 +83,6 @@ class Replica:
         return self._path(self._generation)
 
     @property
-    def cluster(self) -> ClusterRow:
-        """The record of the members: the applied one, or under repair the checkpoint's."""
-        return self.machine.cluster if self.damaged is None else self.damaged.checkpoint.cluster
-
-    @property
     def base_index(self) -> int:
         """The applied index, or under repair the checkpoint's. `cluster` is as of this entry."""
         return self.machine.applied_index if self.damaged is None else self.damaged.checkpoint.index
@@ -93,6 +90,7 @@ class Replica:
     def apply(self, index: int, term: int, entry: bytes) -> Applied:
         """Apply one committed entry and write its changes."""
         applied = self.machine.apply(index, term, entry)
+        self.cluster = self.machine.cluster
         self.store.write(applied.changes)
         self._remember_digest()
         return applied
@@ -158,10 +156,12 @@ class Replica:
         """Use the incoming store from now on; returns blocking work that removes the old one."""
         old_store, old_path = self.store, self._path(self._generation)
         old_store.retire()
+        # Freeing a large state at once would stop the loop, in whichever thread it happens.
+        old_topics = list(self.machine.state.topics.values())
         self._generation += 1
         self.damaged = None
         self.store = store
-        self.machine = machine
+        self.machine, self.cluster = machine, machine.cluster
         self.flushed_index = machine.applied_index
         self._digests.clear()
         self._remember_digest()
@@ -169,6 +169,8 @@ class Replica:
         def remove_old() -> None:
             old_store.discard()
             self._files.remove_tree(old_path)
+            while old_topics:
+                old_topics.pop()
 
         return remove_old
 

@@ -16,6 +16,7 @@ from typing import overload
 
 from pysyncobj.journal import Journal as JournalInterface
 
+from falconq_cluster.raft.aliases import alias
 from falconq_cluster.raft.journal import segments as fmt
 from falconq_cluster.raft.journal.recovery import Recovered, Recovery, check_segment, corruption, recover
 from falconq_cluster.raft.journal.segments import JournalWriter, Step, segment_path
@@ -42,6 +43,12 @@ class SyncJob:
 
 class Journal(JournalInterface):
     """The log from `first_index` to `last_index`; positions in PySyncObj's methods count from its first entry."""
+
+    first_index: int = alias("_table.first_index")
+    last_index: int = alias("_table.last_index")
+    """Both are 0 while the log is empty."""
+    synced_index: int = alias("_synced_index")
+    """The last index that is durable on this disk."""
 
     def __init__(self, files: FileSystem, directory: str, writer: JournalWriter, recovery: Recovery) -> None:
         self.recovered: Recovered = recovery.recovered
@@ -97,23 +104,8 @@ class Journal(JournalInterface):
         return cls(files, directory, writer, recovery)
 
     @property
-    def first_index(self) -> int:
-        """0 while the log is empty."""
-        return self._table.first_index
-
-    @property
-    def last_index(self) -> int:
-        """0 while the log is empty."""
-        return self._table.last_index
-
-    @property
     def last_term(self) -> int:
         return self._table.term_if_held(self._table.last_index) or 0
-
-    @property
-    def synced_index(self) -> int:
-        """The last index that is durable on this disk."""
-        return self._synced_index
 
     @property
     def is_dirty(self) -> bool:

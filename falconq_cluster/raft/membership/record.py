@@ -8,12 +8,13 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
 from falconq_cluster.machine.format.rows import ClusterRow, MemberChanges
 from falconq_cluster.raft.frames import Hello, Status
+from falconq_cluster.raft.replica import Replica
 
 LEGACY_ORIGIN = "legacy-"
 """The origin of data that was converted from a build before 0.1.0 is this prefix and the id of its cluster."""
@@ -59,13 +60,13 @@ class MembersRecord(msgspec.Struct, frozen=True):
 class AppliedRecord:
     """This node's own record; the same object until another one is applied."""
 
-    def __init__(self, row: Callable[[], ClusterRow]) -> None:
-        self._row = row
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
         self._read: ClusterRow | None = None
         self._record = MembersRecord("")
 
     def read(self) -> MembersRecord:
-        row = self._row()
+        row = self._replica.cluster
         if row is not self._read:
             self._read = row
             self._record = MembersRecord(row.cluster_id, row.members, row.record_index, row.retired, row.changes)
