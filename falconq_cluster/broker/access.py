@@ -27,7 +27,7 @@ class AccessTokens(AsyncEngine):
 
     def tokens(self) -> Mapping[str, Token]:
         """Returns all tokens by name. The result is the same object until a token is created or revoked."""
-        rows = self._engine.views().tokens
+        rows = self._engine.machine.state.tokens
         if rows is not self._rows:
             self._tokens = {
                 name: Token(

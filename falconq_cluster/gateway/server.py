@@ -340,10 +340,11 @@ class Gateway:
     def _serve(self, connection: LaneConnection, head: Head, body: bytes) -> Begun:
         request = LaneRequest(connection, head, body, self._clock.monotonic_ns(), self._limits.request_timeout_ms)
         self._pipeline.enter(connection)
-        begun = self._pipeline.begin_publish(
-            request, head, body, partial(self._work.run, PUBLISHED, self._published, connection, request)
-        )
-        return begun or asyncio.create_task(self._respond(connection, request))
+        begun = None
+        if head.operation.publishes:
+            done = partial(self._work.run, PUBLISHED, self._published, connection, request)
+            begun = self._pipeline.begin_publish(request, head, body, done)
+        return begun or asyncio.get_running_loop().create_task(self._respond(connection, request))
 
     def _published(self, connection: LaneConnection, request: Request, response: Response | None) -> None:
         """Writes the response to a publish that has no task. Without a response, a task routes it again."""

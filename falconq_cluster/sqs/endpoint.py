@@ -15,6 +15,8 @@ from typing import Any
 from urllib.parse import urlsplit
 from uuid import uuid4
 
+from multidict import istr
+
 from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role
@@ -54,6 +56,7 @@ RECEIVE = "ReceiveMessage"
 LIMITED_RECEIVE_MS = 1000
 """A receive that a limit keeps empty takes at least this long, so that a worker's loop does not spin."""
 
+_CONTENT_TYPE, _TARGET, _TRACE_ID = map(istr, ("Content-Type", json_protocol.TARGET, "X-Amzn-Trace-Id"))
 _HOST = re.compile(r"[A-Za-z0-9_.:\[\]-]{1,300}")
 _QUEUE_PATH = re.compile(r"/[0-9]{12}/[^/]+/?")
 _PREFIX = re.compile(r"(?:/[A-Za-z0-9_.~%-]{1,100}){1,10}")
@@ -269,8 +272,8 @@ class SqsExchange(Exchange):
     def __init__(self, endpoint: SqsEndpoint, inner: Request) -> None:
         super().__init__(inner)
         self._endpoint, headers = endpoint, self.all_headers
-        is_form = headers.get("Content-Type", "").lower().startswith(query_protocol.FORM_TYPE)
-        self._target = None if is_form else headers.get(json_protocol.TARGET)
+        is_form = headers.get(_CONTENT_TYPE, "").lower().startswith(query_protocol.FORM_TYPE)
+        self._target = None if is_form else headers.get(_TARGET)
         """It is None for a request of the Query protocol, even if its client sends the header."""
         self.queue_name = ""
         self.index: int | None = None
@@ -298,7 +301,7 @@ class SqsExchange(Exchange):
 
     @property
     def trace_header(self) -> str | None:
-        return self.all_headers.get("X-Amzn-Trace-Id")
+        return self.all_headers.get(_TRACE_ID)
 
     def url_of(self, queue: str) -> str:
         settings, host = self._endpoint.settings, self.all_headers.get("Host", "")
@@ -316,9 +319,10 @@ class SqsExchange(Exchange):
         return path if _PREFIX.fullmatch(path) else ""
 
     async def identify(self) -> None:
-        endpoint, path, signer = self._endpoint, self.raw_path, None if self.hop is None else self.hop.signer
+        endpoint, signer = self._endpoint, None if self.hop is None else self.hop.signer
         try:
-            claim = await self._claim() if signer is None and endpoint.access.is_on else None
+            is_unread = signer is None and not self._inner.has_whole_body
+            claim = await self._claim() if is_unread and endpoint.access.is_on else None
             body = await self.body()
             if len(body) > BODY_UNIT:
                 # The work on the body follows in this loop iteration, for the whole of which the units stay taken.
@@ -328,9 +332,9 @@ class SqsExchange(Exchange):
             if needs_key and signer is not None:
                 self.caller = await endpoint.holder(signer)
             elif needs_key:
-                self.caller = await endpoint.signer(claim or await self._claim(), path, body)
+                self.caller = await endpoint.signer(claim or await self._claim(), self.raw_path, body)
                 self.signer = endpoint.digest_of(self.caller)
-            self._decode(path, body)
+            self._decode(body)
         except FalconQError as error:
             if error.code.code in REFUSALS:
                 endpoint.access.refusals.add(self, error, "" if self.caller is ANYONE else self.caller.name)
@@ -344,11 +348,11 @@ class SqsExchange(Exchange):
         await self._endpoint.check_key(claim)
         return claim
 
-    def _decode(self, path: str, body: bytes) -> None:
+    def _decode(self, body: bytes) -> None:
         if self._target is None and (_JSON_START.match(body) or not (body or self.query)):
             # This is not a form, although curl calls every body one. A signature always covers these parts, so
             # changing the content type can't turn a signed JSON request into a form with another action.
-            self._target = self.all_headers.get(json_protocol.TARGET)
+            self._target = self.all_headers.get(_TARGET)
         if self._target is not None:
             name = self._target.removeprefix(TARGET_PREFIX)
             action = self._choose(name if name != self._target else "", errors.UNKNOWN_OPERATION)
@@ -358,10 +362,10 @@ class SqsExchange(Exchange):
             if "Action" not in form:
                 raise AwsError(errors.MISSING_ACTION, "this is an SQS endpoint, and the request names no action")
             action = self._choose(form["Action"], errors.INVALID_ACTION)
-            if action.name in ("CreateQueue", "ListQueues") and _QUEUE_PATH.fullmatch(path):
+            if action.name in ("CreateQueue", "ListQueues") and _QUEUE_PATH.fullmatch(self.raw_path):
                 raise _unknown_action(action.name, errors.INVALID_ACTION)
             self._parameters = query_protocol.read_parameters(form, action.parameters, action.name, requests.VOCABULARY)
-        self.queue_name = requests.queue_name_of(self._parameters, path)
+        self.queue_name = requests.queue_name_of(self._parameters, lambda: self.raw_path)
         self.topic = topic_of(self.queue_name)
         self.variables = {"topic": self.topic} if self.topic else NO_VARIABLES
 
@@ -369,7 +373,7 @@ class SqsExchange(Exchange):
         action = self._endpoint.actions.get(name)
         if action is None:
             raise _unknown_action(self._target or name, unknown)
-        self._action, self.route, self.operation = action, action.route, action.route.operation(self.method)
+        self._action, self.route, self.operation = action, action.route, action.route.operations[self.method]
         self.role = action.role
         return action
 

@@ -37,9 +37,15 @@ Attributes = dict[str, tuple[str, str | bytes]]
 """The type and the value of each attribute."""
 
 
+_EMPTY_MD5 = md5(usedforsecurity=False)
+_IS_ALLOWED = bytes(NOT_XML.match(chr(number)) is None for number in range(256))
+
+
 def digest(data: bytes) -> str:
     """Returns the MD5 with which SDKs detect damage in transit."""
-    return md5(data, usedforsecurity=False).hexdigest()
+    hashed = _EMPTY_MD5.copy()
+    hashed.update(data)
+    return hashed.hexdigest()
 
 
 def digest_of(attributes: Attributes) -> str:
@@ -146,7 +152,14 @@ def _stored_value(data_type: str, text: str) -> tuple[str, str | bytes]:
 
 def as_xml_text(text: str) -> str:
     """Replaces the characters that a native publisher may send, but SQS does not allow."""
-    return text if text.isprintable() else NOT_XML.sub("\ufffd", text)
+    return text if is_xml_text(text) else NOT_XML.sub("\ufffd", text)
+
+
+def is_xml_text(text: str) -> bool:
+    """Whether SQS allows all of its characters. The pattern is the slowest way to find that out."""
+    if text.isascii():
+        return 0 not in text.encode().translate(_IS_ALLOWED)
+    return text.isprintable() or NOT_XML.search(text) is None
 
 
 def as_result(attributes: Attributes) -> dict[str, object]:

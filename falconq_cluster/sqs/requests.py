@@ -5,6 +5,7 @@ Every member has a default, so that the handler can report a missing one with Am
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from urllib.parse import unquote
 
 import msgspec
@@ -168,16 +169,16 @@ class CancelMessageMoveTask(Parameters, frozen=True):
     task_handle: str | None = None
 
 
-def queue_name_of(request: Parameters, path: str) -> str:
+def queue_name_of(request: Parameters, path: Callable[[], str]) -> str:
     """Returns the valid name of the queue that a request is about, or "" for ListQueues. Raises: AwsError.
 
     Only the last segment of a URL counts, so bare names and the URLs of other hosts and accounts work too.
     """
     if isinstance(request, OfQueue):
-        segment = (request.queue_url or path).rstrip("/").rpartition("/")[2]
+        segment = (request.queue_url or path()).rstrip("/").rpartition("/")[2]
         if len(segment) > ESCAPED_NAME_CHARS_MAX:
             raise no_such_queue()
-        name, parameter = unquote(segment), "QueueUrl"
+        name, parameter = unquote(segment) if "%" in segment else segment, "QueueUrl"
     elif isinstance(request, GetQueueUrl):
         name, parameter = request.queue_name or "", "QueueName"
     elif isinstance(request, ListMessageMoveTasks | StartMessageMoveTask):

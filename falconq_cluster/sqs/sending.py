@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 
 import msgspec
+from multidict import istr
 
 from falconq_cluster.auth.caller import ANYONE
 from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, missing
@@ -40,6 +41,7 @@ _NO_DEDUPLICATION_ID = (
 )
 _IDENTIFIER = re.compile(r"[!-~]{1,128}")
 _POSITION = re.compile(r"[0-9]{1,2}")
+_TRACEPARENT = istr("traceparent")
 _encode = msgspec.json.Encoder().encode
 
 
@@ -92,7 +94,7 @@ class Sending:
             return list(batch.errors.values())
         context.queue = queue
         # Receivers see the trace context as two more attributes, and may send all attributes on.
-        if "traceparent" in context.all_headers and all(map(_has_room_for_trace, entries)):
+        if _TRACEPARENT in context.all_headers and all(map(_has_room_for_trace, entries)):
             batch.traceparent = read_traceparent(context.all_headers.getall("traceparent"))
             batch.tracestate = read_tracestate(context.all_headers.getall("tracestate", ()))
         if not queue.is_fifo and not queue.row.has_groups and any(batch.partition_keys):
@@ -152,7 +154,7 @@ class _Draft:
         context, queue, text = self._call, self.queue, entry.message_body
         if not text:
             raise missing("MessageBody")
-        if not text.isprintable() and NOT_XML.search(text):  # The first check is much faster, and usually enough.
+        if not attributes.is_xml_text(text):
             raise AwsError(INVALID_CONTENTS, f"Invalid characters found. Valid unicode characters are {_CHARACTERS}")
         body, most = text.encode(), int(queue.row.config.attributes["MaximumMessageSize"])
         size = _size_of(entry) if entry.message_attributes else len(body)
@@ -175,7 +177,8 @@ class _Draft:
             headers[stored.TRACE] = trace
         if context.caller is not ANYONE:
             headers[stored.SENDER] = context.caller.name
-        check_identifier("MessageGroupId", entry.message_group_id)
+        if entry.message_group_id is not None:
+            check_identifier("MessageGroupId", entry.message_group_id)
         options = self._fifo_options(entry, body, headers) if queue.is_fifo else self._standard_options(entry)
         if options is not None and (options.delay_ms or options.due_ms):
             headers[stored.SENT_MS] = str(self._queues.now_ms())  # The record's own time will be that of its release.

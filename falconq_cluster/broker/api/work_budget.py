@@ -37,6 +37,8 @@ class WorkBudget:
         self.now_ns = clock.monotonic_ns
         self._clock = clock
         self._ns_max = ms_max * 1_000_000
+        self._carried_ns_max = self._ns_max // 8
+        """Less time is carried over to the next iteration, which spares a quiet node a callback for each request."""
         self._spent_ns = 0
         self.is_spent = False
         """Whether work must wait. It is true whenever a piece waits, except while the waiting ones run."""
@@ -58,11 +60,11 @@ class WorkBudget:
 
     def spend(self, began_ns: int) -> None:
         """Counts the time since this reading of `now_ns`."""
-        self._spent_ns += self.now_ns() - began_ns
-        # A little time is carried over to the next iteration, which spares a quiet node a callback for each request.
-        if self._spent_ns * 8 >= self._ns_max:
-            self.is_spent = self._spent_ns >= self._ns_max
-            self._renew_soon()
+        self._spent_ns = spent_ns = self._spent_ns + (self.now_ns() - began_ns)
+        if spent_ns >= self._carried_ns_max:
+            self.is_spent = spent_ns >= self._ns_max
+            if not self._is_renewal_due:
+                self._renew_soon()
 
     def defer(self, kind: str, piece: Callable[[], object]) -> None:
         """Calls `piece` in a later iteration, after the earlier pieces of its kind. `kind` is one of a fixed set."""

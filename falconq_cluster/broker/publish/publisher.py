@@ -47,7 +47,10 @@ class Publisher:
         """
         self._outbox.check_wait()
         pending = PendingPublish(batch, deadline_ms, done, wrap)
-        keys = None if account is None or account.token_quota is None else account.token_quota.keys
+        if account is None or (account.usage is None and account.token_quota is None):
+            self._coalescer.add(pending)  # Fast path: without a token there is nothing to charge.
+            return pending
+        keys = None if account.token_quota is None else account.token_quota.keys
         if keys is not None and (names := set(batch.dedupe_keys())):
             pending.release = keys.try_reserve(batch.topic, names)
             if pending.release is None:

@@ -173,7 +173,9 @@ class Access:
         """
         if not request.is_authorized and request.role != Role.EVERYBODY:
             caller = request.caller if request.is_signed else self.caller(request.all_headers)
-            if caller is None or not (caller.may(request.role, request.topic) or _has_limited_role(caller, request)):
+            if caller is not ANYONE and (
+                caller is None or not (caller.may(request.role, request.topic) or _has_limited_role(caller, request))
+            ):
                 return False
             self._count(request, caller)
         return True
@@ -184,7 +186,7 @@ class Access:
 
     def _count(self, request: Request, caller: Caller) -> None:
         request.caller = caller
-        if request.hop is None:
+        if caller.usage is not None and request.hop is None:
             self.usages.begin(request.connection, caller.usage)
         request.is_authorized = True
 

@@ -38,6 +38,7 @@ class LaneRequest(Request):
     """A request that the lane has parsed."""
 
     __slots__ = ("_body", "_head")
+    has_whole_body = True
 
     def __init__(self, connection: ClientConnection, head: Head, body: bytes, started_ns: int, timeout_ms: int) -> None:
         super().__init__(

@@ -16,12 +16,16 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from aiohttp.hdrs import HOST, ORIGIN
+from multidict import istr
+
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.declarations import RESPONSE_HEADERS, HttpOperation
 from falconq_cluster.gateway.http.routing import Route
 
 ANY = "*"
+_FETCH_SITE = istr("Sec-Fetch-Site")
 SAFE_METHODS = ("GET", "HEAD")
 """For these methods, browsers send `Origin` only if a script wants to read the response (Fetch, section 3.2.5)."""
 OWN_SITES = ("same-origin", "none")
@@ -76,7 +80,7 @@ class Origins:
     def check(self, method: str, operation: HttpOperation, headers: Mapping[str, str]) -> None:
         """Returns if the request may be served. Raises: foreign_page, unknown_host."""
         get = headers.get
-        origin, site, host = get("Origin"), get("Sec-Fetch-Site"), get("Host")
+        origin, site, host = get(ORIGIN), get(_FETCH_SITE), get(HOST)
         is_known = host is None or self._known.get(host) or self._knows(host)
         if origin is None and site is None and is_known and not (method in SAFE_METHODS and operation.changes):
             return  # Fast path: most requests come from programs.

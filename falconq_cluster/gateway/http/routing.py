@@ -11,11 +11,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import takewhile
 from typing import ClassVar
 from urllib.parse import unquote
 
-from multidict import MultiMapping
+from multidict import MultiMapping, istr
 
 from falconq_cluster.auth.caller import ANYONE
 from falconq_cluster.auth.roles import Role
@@ -30,6 +31,8 @@ from falconq_cluster.gateway.parsing.query import Query
 NO_VARIABLES: Mapping[str, str] = {}
 _CHANGES = ("PUT", "PATCH", "DELETE")
 _NAMES = frozenset(name for name, variable in VARIABLES.items() if isinstance(variable, Name))
+_header_key = cache(istr)
+"""A lookup with such a key need not convert it to lower case. Only declared names get here."""
 
 
 class Request(ABC):
@@ -56,6 +59,8 @@ class Request(ABC):
     )
     is_signed: ClassVar[bool] = False
     """Whether its operation, topic and caller are known only after `identify`, in place of its path and token."""
+    has_whole_body: ClassVar[bool] = False
+    """Whether its body has always arrived by the time that it exists."""
     parameters: Query
     """The parsed query, which `handle` sets."""
 
@@ -71,7 +76,7 @@ class Request(ABC):
         timeout_ms: int,
     ) -> None:
         self.connection, self.method, self.route = connection, method, route
-        self.operation = operation = route.operation(method)
+        self.operation = operation = route.operations[method]
         self.role = operation.role
         """The role that the caller needs for the topic."""
         self.variables = variables
@@ -124,12 +129,12 @@ class Request(ABC):
     def header(self, name: str) -> str | None:
         """Returns the first value of a declared header, or None if it is absent."""
         assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
-        return self.all_headers.get(name)
+        return self.all_headers.get(_header_key(name))
 
     def headers(self, name: str) -> Sequence[str]:
         """Returns all values of a declared header."""
         assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
-        return self.all_headers.getall(name, ())
+        return self.all_headers.getall(_header_key(name), ())
 
     def prefixed_headers(self) -> Sequence[tuple[str, str]]:
         """Returns the lower-case name and the value of each header with the declared prefix."""
@@ -206,6 +211,8 @@ class Route:
     """The operation of each method, or one operation for all methods. HEAD uses that of GET."""
     body_bytes_max: int = 0
     """0 means the node's general limit."""
+    operations: dict[str, HttpOperation] = field(init=False, compare=False)
+    """The operation of each of its methods."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.describes, HttpOperation):
@@ -213,6 +220,7 @@ class Route:
             assert not missing, (
                 f"{self.pattern} says nothing of {missing}: add an HttpOperation of gateway/declarations.py"
             )
+        object.__setattr__(self, "operations", {method: self.operation(method) for method in self.methods})
 
     def operation(self, method: str) -> HttpOperation:
         """The operation of the method."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractContextManager, aclosing
+from functools import cache
 from http import HTTPStatus
 from typing import cast
 
@@ -138,17 +139,22 @@ def framing_doubt(request: web.BaseRequest) -> str | None:
     return None
 
 
+@cache
+def _status_line(status: int) -> str:
+    return f"HTTP/1.1 {status} {PHRASES[status]}\r\n"
+
+
 def encode_response(response: Response, head: str, data: bytes = b"", *, is_head: bool = False) -> tuple[bytes, ...]:
     """Returns the bytes of the response, in two parts if it is large. `head` holds header lines."""
-    if response.status in WITHOUT_BODY:
-        content = ""
-    else:
-        content = f"Content-Type: {response.content_type}\r\nContent-Length: {len(response.body)}\r\n"
-    status, date = response.status, rfc822_formatted_time()
-    start = f"HTTP/1.1 {status} {PHRASES[status]}\r\n{content}{head}Date: {date}\r\n\r\n".encode("latin-1")
+    status, body = response.status, response.body
+    content = (
+        "" if status in WITHOUT_BODY else f"Content-Type: {response.content_type}\r\nContent-Length: {len(body)}\r\n"
+    )
+    start = f"{_status_line(status)}{content}{head}Date: {rfc822_formatted_time()}\r\n\r\n".encode("latin-1")
     if is_head:
         return (start,)
-    body = response.body + data
+    if data:
+        body += data
     return (start + body,) if len(body) < APART_BYTES else (start, body)
 
 

@@ -60,7 +60,7 @@ def depth_exceeds(data: bytes, depth_max: int) -> bool:
     """Whether valid JSON nests deeper than `depth_max`; runs at C speed, because every body passes here."""
     # Searching for a byte by its number is many times faster than counting it.
     array_count = data.count(b"[") if _ARRAY_START in data else 0
-    object_count = data.count(b"{") if _OBJECT_START in data else 0
+    object_count = data.count(b"{") if data.rfind(_OBJECT_START) > 0 else 1
     return array_count + object_count > depth_max and _Depth(depth_max).exceeds(data)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal
 
 import msgspec
+from msgspec.structs import astuple
 
 from falconq_cluster.broker.api.publish import Options, Producer, PublishBatch, Unique
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
@@ -140,6 +141,8 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
     ] = None
 
 
+_FIRST_OPTION = PublishBody.__struct_fields__.index("producer")
+_NO_OPTIONS = astuple(PublishBody(msgspec.Raw()))[_FIRST_OPTION:]
 _FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)
 _INTEGER_FIELDS = frozenset(
     ("priority", "partitionID", "delayMs", "ttlMs", "expectedLastOffset", "keepOutcomeMs", "replaceWithinMs")
@@ -193,7 +196,9 @@ def read_message(
 ) -> None:
     """Validates one message in JSON and adds it to the batch. `key` is the message's own idempotency key."""
     body = read_publish(data, depth_max=depth_max)
-    options = read_options(body, batch, key=key, allows_two_partitions=allows_two_partitions)
+    options = None
+    if key or body.partition is not None or astuple(body)[_FIRST_OPTION:] != _NO_OPTIONS:
+        options = read_options(body, batch, key=key, allows_two_partitions=allows_two_partitions)
     headers = bytes(body.headers) if body.headers else None
     if headers == b"null":
         headers = None

@@ -8,13 +8,15 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import count
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.message import JOB_STATUS
-from falconq_cluster.broker.api.publish import Published, PublishedRange
+from falconq_cluster.broker.api.publish import Published, PublishedRange, PublishResult
 from falconq_cluster.broker.api.response import NO_HEADERS, Response
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.rendering.shapes import COMMITTED, BatchResultsAnswer, Problem, PublishAnswer, RangeAnswer
@@ -24,6 +26,8 @@ from falconq_cluster.times import rfc3339
 REPLAYED = {"Idempotency-Replayed": "true"}
 
 _encoder = msgspec.json.Encoder()
+_NUMBER = msgspec.Raw(b"\0")
+"""This marks a number's place in a template. JSON has no zero byte of its own."""
 
 
 def encode(response: object) -> bytes:
@@ -37,6 +41,7 @@ _UNIQUE: dict[Uniqueness | None, Literal["created", "kept", "replaced"] | msgspe
     Uniqueness.KEPT: "kept",
     Uniqueness.REPLACED: "replaced",
 }
+_CREATED = (None, Uniqueness.CREATED)
 
 
 def published_response(published: Published) -> Response:
@@ -50,14 +55,30 @@ def created_response(published: Published) -> Response:
     headers = dict(REPLAYED) if published.duplicate else {}
     if published.id is not None:
         headers["Location"] = f"/v1/topics/{published.topic}/messages/{published.id}"
-    status = 200 if published.duplicate or published.uniqueness not in (None, Uniqueness.CREATED) else 201
-    body = encode(_published(published))
+    status = 200 if published.duplicate or published.uniqueness not in _CREATED else 201
+    body = _encoder.encode(_published(published)) + b"\n"
     return Response(body, status=status, index=published.index, headers=headers, about=published)
 
 
-def encode_results(results: Sequence[Published | FalconQError]) -> bytes:
-    """Part of a batch's response: a JSON array with a publish result or a problem per message."""
-    return _encoder.encode([_problem(each) if isinstance(each, FalconQError) else _published(each) for each in results])
+def result_texts(result: PublishResult) -> Iterator[Iterable[tuple[int, bytes]]]:
+    """Yields, for each range and each error of a batch, the indexes of its messages with their JSON objects."""
+    for stored in result.ranges:
+        yield zip(stored.indexes, _range_texts(stored), strict=False)
+    for index, error in result.errors.items():
+        yield [(index, _encoder.encode(_problem(error)))]
+
+
+def _range_texts(stored: PublishedRange) -> Iterable[bytes]:
+    """Fills a template, because the results of a range differ only in their offsets and ids."""
+    first = _published(stored.first)
+    if len(stored.indexes) == 1:
+        return [_encoder.encode(first)]
+    assert first.id is not None
+    head, _, number = first.id.partition(".")
+    shown = replace(first, offset=None if first.offset is None else _NUMBER, id=msgspec.Raw(f'"{head}.\0"'))
+    template = _encoder.encode(shown).replace(b"%", b"%%").replace(b"\0", b"%d")
+    numbers = count(int(number))
+    return map(template.__mod__, numbers if first.offset is None else zip(count(first.offset), numbers))
 
 
 def encode_ranges(ranges: Sequence[PublishedRange]) -> bytes:
@@ -69,9 +90,9 @@ def encode_ranges(ranges: Sequence[PublishedRange]) -> bytes:
     return encode(BatchResultsAnswer(count=sum(each.count for each in shown), ranges=shown))
 
 
-def join_results(pieces: Sequence[bytes]) -> bytes:
-    """Joins the arrays of `encode_results` into a `BatchResultsAnswer`."""
-    return b'{"results":[' + b",".join(piece[1:-1] for piece in pieces) + b"]}\n"
+def join_results(texts: Mapping[int, bytes]) -> bytes:
+    """Joins all of `result_texts` into a `BatchResultsAnswer`."""
+    return b'{"results":[%b]}\n' % b",".join(map(texts.__getitem__, range(len(texts))))
 
 
 def _published(published: Published) -> PublishAnswer:

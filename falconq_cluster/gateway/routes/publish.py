@@ -11,7 +11,9 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 import msgspec
+from aiohttp.hdrs import CONTENT_TYPE
 from msgspec.structs import replace
+from multidict import istr
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import Options, PublishBatch, Published, PublishResult
@@ -258,6 +260,9 @@ class PublishRoutes(ReplayRoutes):
             read_binary(batch, attributes, body, depth_max, timing)
 
 
+_KEY, _TRACEPARENT, _TRACESTATE = (istr(each.name) for each in (IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE))
+
+
 class LanePublishes:
     """Starts the JSON publishes of the lane with a callback, which saves a task and a future for each."""
 
@@ -270,14 +275,14 @@ class LanePublishes:
     ) -> Begun | None:
         """Returns None if the request is unusual. Raises: FalconQError if it is refused, and nothing was done."""
         topic, headers = request.topic, request.all_headers
-        if len(data) > SLICE_BYTES or not _is_json_publish(topic, headers.get("Content-Type")):
+        if len(data) > SLICE_BYTES or not _is_json_publish(topic, headers.get(CONTENT_TYPE)):
             return None
         batch = PublishBatch(topic)
-        key = read_idempotency_key(headers.getall("Idempotency-Key")) if "Idempotency-Key" in headers else None
-        if "traceparent" in headers:
-            batch.traceparent = read_traceparent(headers.getall("traceparent"))
-        if "tracestate" in headers:
-            batch.tracestate = read_tracestate(headers.getall("tracestate"))
+        key = read_idempotency_key(headers.getall(_KEY)) if _KEY in headers else None
+        if _TRACEPARENT in headers:
+            batch.traceparent = read_traceparent(headers.getall(_TRACEPARENT))
+        if _TRACESTATE in headers:
+            batch.tracestate = read_tracestate(headers.getall(_TRACESTATE))
         read_message(batch, data, self._depth_max, key=key)
         return self._service.begin_publish(batch, account=request.caller, deadline_ms=request.deadline_ms, done=done)
 

@@ -84,8 +84,8 @@ MESSAGES_PER_UNIT, KEYED_MESSAGES_PER_UNIT = 10, 3
 """This many batched messages cost one unit, as a single publish or a message with options does."""
 BYTES_PER_UNIT = 131_072
 """This much of a body is decoded in about 1 ms, which is one unit of the load gate."""
-RESULTS_PER_ITERATION = 500
-"""This many results are encoded in 0.5 ms."""
+RANGES_PER_ITERATION = 200
+"""The results of this many short ranges are encoded in 0.5 ms."""
 ENCODE_MS = 60_000
 """Stored messages get their response even after the deadline. The load gate never takes this long."""
 
@@ -228,17 +228,15 @@ class BatchRoutes(Routes):
             and not any(each.duplicate or each.due_ms or each.uniqueness for each in firsts)
         ):
             return Response(answers.encode_ranges(result.ranges), index=index, headers=MINIMAL, about=about)
-        results = result.each()
-        for failed, error in result.errors.items():
-            results[failed] = error_of_event(error, batch.key_of(failed))
-        pieces: list[bytes] = []
+        errors = {failed: error_of_event(error, batch.key_of(failed)) for failed, error in result.errors.items()}
+        texts: dict[int, bytes] = {}
         async with self._gate.passed(1, deadline_ms=request.deadline_ms + ENCODE_MS):
-            for start in range(0, len(results), RESULTS_PER_ITERATION):
-                if start:
+            for number, part in enumerate(answers.result_texts(PublishResult(result.ranges, errors)), 1):
+                texts.update(part)
+                if number % RANGES_PER_ITERATION == 0:
                     await asyncio.sleep(0)
-                pieces.append(answers.encode_results(results[start : start + RESULTS_PER_ITERATION]))
         headers = answers.REPLAYED if batch.is_atomic and firsts[0].duplicate else {}
-        return Response(answers.join_results(pieces), index=index, headers=headers, about=about)
+        return Response(answers.join_results(texts), index=index, headers=headers, about=about)
 
 
 def _read_key(request: Request, *, is_atomic: bool) -> str | None:

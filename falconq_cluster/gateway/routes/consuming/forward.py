@@ -5,6 +5,7 @@ The leases are the idempotency key of the request, so a retry publishes nothing 
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Annotated
 
 import msgspec
@@ -93,5 +94,5 @@ class ForwardRoutes(Routes):
         forward = ForwardRequest(topic=topic, consumer=consumer, lease_ids=body.ack, results=batch)
         result = await self._service.forward(forward, account=request.caller, deadline_ms=request.deadline_ms)
         first = result.ranges[0].first
-        shown = answers.join_results([answers.encode_results(result.each())])
+        shown = answers.join_results(dict(chain.from_iterable(answers.result_texts(result))))
         return Response(shown, index=first.index, headers=answers.REPLAYED if first.duplicate else {}, about=forward)
