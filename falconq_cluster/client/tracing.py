@@ -14,6 +14,7 @@ from falconq_cluster.client.answers import Message
 
 try:
     from opentelemetry import trace
+    from opentelemetry.context import get_current
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError:  # OpenTelemetry is optional.
     HAS_TRACES = False
@@ -27,7 +28,7 @@ Handle = Callable[[Any], Any]
 def trace_headers() -> Mapping[str, str]:
     """Returns the headers that identify the current span, or none if there is no span."""
     found: dict[str, str] = {}
-    if HAS_TRACES and (span := trace.get_current_span()) is not trace.INVALID_SPAN and span.get_span_context().is_valid:
+    if HAS_TRACES and get_current() and trace.get_current_span().get_span_context().is_valid:
         TraceContextTextMapPropagator().inject(found)
     return found
 

@@ -326,7 +326,7 @@ def _send_with_key(client: Client, topic: str, news: Iterable[NewMessage | None]
     collected, numbers = Collected(), count()
 
     def send_batch() -> None:
-        batch = [each.new for each in collected.take()]
+        batch = [new for new, _ in collected.take()]
         try:
             results: list[Any] = client.publish_batch(topic, batch, idempotency_key=f"{key}/{next(numbers)}")
         except FalconQError as error:

@@ -7,7 +7,7 @@ Rules:
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, Literal, TypedDict
@@ -30,7 +30,6 @@ from falconq_cluster.client.calls.building import (
 )
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
-from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
 from falconq_cluster.client.values import Duration, Key, Moment, key_text, milliseconds, rfc3339
 
@@ -40,7 +39,6 @@ COMPACT = {"Content-Type": "application/vnd.falconq.records"}
 _BINARY_RECORD = struct.Struct("<IHIx")
 """The lengths of a record's message, key and headers, and the zero byte that begins a binary message."""
 _NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
-_KEY_AS_SENT = (str, type(None))
 
 
 class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -110,7 +108,7 @@ def encode_message(new: NewMessage) -> bytes:
         new = replace(new, headers=headers)
     elif (message := checked(new.message, is_message=True)) is not new.message:
         new = replace(new, message=message)
-    if not isinstance(new.partition_key, _KEY_AS_SENT):
+    if new.partition_key is not None and not isinstance(new.partition_key, str):
         new = replace(new, partition_key=key_text(new.partition_key))
     if not (new.delay_ms is None and new.ttl_ms is None and new.due_at is None and new.expires_at is None):
         delay_ms, ttl_ms = milliseconds(new.delay_ms), milliseconds(new.ttl_ms)
@@ -124,9 +122,8 @@ def encode_message(new: NewMessage) -> bytes:
     return encode_json(new)
 
 
-def in_current_trace(new: NewMessage) -> NewMessage:
-    """Puts the current span into the headers of a message that is sent later, outside that span."""
-    trace = trace_headers()
+def in_trace(new: NewMessage, trace: Mapping[str, str]) -> NewMessage:
+    """Puts the `trace_headers` of a span into a message that is sent later, outside that span."""
     return replace(new, headers={**trace, **(new.headers or {})}) if trace else new
 
 

@@ -15,22 +15,22 @@ import logging
 import os
 from asyncio import CancelledError
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import accumulate, chain
+from operator import attrgetter, itemgetter
 from types import CoroutineType
-
-import msgspec
 
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import (
     NewMessage,
     encode_message,
-    in_current_trace,
+    in_trace,
     publish_lines,
     publish_unique_lines,
 )
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ProblemError, UnknownOutcome
+from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.values import key_text
 
 log = logging.getLogger("falconq.client")
@@ -43,11 +43,11 @@ OnDelivery = Callable[[NewMessage, ProblemError | None], None]
 Failures = dict[int, ProblemError]
 
 
-class Waiting(msgspec.Struct, frozen=True):
-    """A message that has not been reported yet, with its encoded line."""
-
-    new: NewMessage
-    line: bytes
+Waiting = tuple[NewMessage, bytes]
+"""A message that has not been reported yet, with its encoded line."""
+Report = Callable[[Iterable[Waiting], ProblemError | None], None]
+"""Takes messages that have the same result."""
+_NEW, _LINE, _UNIQUE_KEY = itemgetter(0), itemgetter(1), attrgetter("unique_key")
 
 
 class Collected:
@@ -63,16 +63,17 @@ class Collected:
 
     def add(self, new: NewMessage) -> None:
         """Raises: TypeError or ValueError if JSON cannot carry the message."""
-        new = in_current_trace(new)
+        if trace := trace_headers():
+            new = in_trace(new, trace)
         # A `msgspec.Raw` may have line breaks between its tokens, and they would end the line.
         line = encode_message(new).replace(b"\n", b" ")
-        self._waiting.append(Waiting(new, line))
-        self.byte_count += len(line)
-        self.fills_a_batch = len(self._waiting) >= COUNT_MAX or self.byte_count >= BYTES_MAX
+        self._waiting.append((new, line))
+        self.byte_count = byte_count = self.byte_count + len(line)
+        self.fills_a_batch = byte_count >= BYTES_MAX or len(self._waiting) >= COUNT_MAX
 
     def take(self) -> list[Waiting]:
         """Removes and returns the next batch, which has at least one message."""
-        totals = list(accumulate([len(each.line) for each in self._waiting[:COUNT_MAX]]))
+        totals = list(accumulate(map(len, map(_LINE, self._waiting[:COUNT_MAX]))))
         count = max(bisect_right(totals, BYTES_MAX), 1)
         batch = self._waiting[:count]
         del self._waiting[:count]
@@ -82,7 +83,7 @@ class Collected:
 
 
 def deliver(
-    topic: str, batch: Sequence[Waiting], report: OnDelivery, *, exactly_once: bool
+    topic: str, batch: Sequence[Waiting], report: Report, *, exactly_once: bool
 ) -> Generator[Call[Failures], Failures | ProblemError, None]:
     """Yields calls and receives their results, until every message has been reported.
 
@@ -91,24 +92,24 @@ def deliver(
     todo = _requests(batch)
     while todo:
         part = todo.pop(0)
-        lines = [each.line for each in part]
+        lines = list(map(_LINE, part))
         stored: set[int] = set()
         result: Failures | ProblemError
         try:
-            if part[0].new.unique_key is None:
+            if part[0][0].unique_key is None:
                 result = yield publish_lines(topic, b"\n".join(lines), key=new_key() if exactly_once else None)
             else:
                 result = yield publish_unique_lines(topic, lines, stored)
         except BadRequest as error:
             result = error
         except GeneratorExit:
-            for each in chain(part, *todo):
-                report(each.new, UnknownOutcome("the producer was interrupted while it sent the message"))
+            interrupted = UnknownOutcome("the producer was interrupted while it sent the message")
+            report(chain(part, *todo), interrupted)
             raise
         if isinstance(result, ProblemError):
             refused = result.details.get("place")
             if isinstance(refused, int) and refused < len(part):
-                report(part.pop(refused).new, result)
+                report([part.pop(refused)], result)
                 todo[:0] = [part] if part else []
                 continue
             if isinstance(result, BodyTooLarge) and len(part) > 1:
@@ -118,18 +119,20 @@ def deliver(
             result = dict.fromkeys(range(len(part)), result)
         for index in stored:
             result.pop(index, None)
-        for index, each in enumerate(part):
-            report(each.new, result.get(index))
+        if not result:
+            report(part, None)
+        for index, each in enumerate(part) if result else ():
+            report([each], result.get(index))
 
 
 def _requests(batch: Sequence[Waiting]) -> list[list[Waiting]]:
     """Divides a batch, in its order, into parts that have either no unique keys or only distinct ones."""
-    if not [each for each in batch if each.new.unique_key is not None]:
+    if list(map(_UNIQUE_KEY, map(_NEW, batch))).count(None) == len(batch):
         return [list(batch)]
     parts: list[list[Waiting]] = []
     keys: set[str | None] = set()
     for each in batch:
-        key = key_text(each.new.unique_key)
+        key = key_text(each[0].unique_key)
         if not parts or (key is None) != (None in keys) or (key is not None and key in keys):
             parts.append([])
             keys.clear()
@@ -152,23 +155,24 @@ class Reports:
         self._failed_count = 0
         self._first: ProblemError | None = None
 
-    def __call__(self, new: NewMessage, error: ProblemError | None) -> None:
-        self.unreported_count -= 1
-        if self._on_delivery is not None:
-            try:
-                result: object = self._on_delivery(new, error)
-            except (Exception, CancelledError):
-                # The other messages must still be reported. Nothing is awaited here, so this task was not cancelled.
-                log.exception("a delivery callback failed")
-                return
-            if not isinstance(result, CoroutineType) or inspect.getcoroutinestate(result) != inspect.CORO_CREATED:
-                return
-            result.close()
-            self._on_delivery = None
-            log.error("on_delivery returned a coroutine, which never runs. Errors are raised by flush() instead.")
-        if error is not None:
-            self._failed_count += 1
-            self._first = self._first or error
+    def __call__(self, messages: Iterable[Waiting], error: ProblemError | None) -> None:
+        for new, _ in messages:
+            self.unreported_count -= 1
+            if self._on_delivery is not None:
+                try:
+                    result: object = self._on_delivery(new, error)
+                except (Exception, CancelledError):
+                    # The others must still be reported. Nothing is awaited here, so this task was not cancelled.
+                    log.exception("a delivery callback failed")
+                    continue
+                if type(result) is not CoroutineType or inspect.getcoroutinestate(result) != inspect.CORO_CREATED:
+                    continue
+                result.close()
+                self._on_delivery = None
+                log.error("on_delivery returned a coroutine, which never runs. Errors are raised by flush() instead.")
+            if error is not None:
+                self._failed_count += 1
+                self._first = self._first or error
 
     @property
     def is_finished(self) -> bool:

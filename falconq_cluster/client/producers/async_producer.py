@@ -71,13 +71,14 @@ class AsyncProducer:
 
     async def publish(self, message: Any, **beside: Unpack[Beside]) -> None:
         """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
-        while self._collected.byte_count + self._sent_bytes >= self._bytes_max:
+        collected = self._collected
+        while collected.byte_count + self._sent_bytes >= self._bytes_max:
             await self._next_batch()
         is_value = not isinstance(message, NewMessage)
-        self._collected.add(NewMessage(message, **beside) if is_value else new_message(message, **beside))
+        collected.add(NewMessage(message, **beside) if is_value else new_message(message, **beside))
         self._published_count += 1
         self._reports.unreported_count += 1
-        if self._collected.fills_a_batch:
+        if collected.fills_a_batch:
             self._is_urgent.set()
         if self._sending is None:
             self._sending = asyncio.create_task(self._send())

@@ -9,13 +9,17 @@ import struct
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import Any
+from itertools import repeat
+from typing import TypeVar
 
 import msgspec
 
 from falconq_cluster.client.answers import Batch, Lease, Message
 from falconq_cluster.client.reading import reader
 from falconq_cluster.client.workers.job import Job, OnProgress
+
+T = TypeVar("T")
+Headers = dict[str, str] | None
 
 _GROUP, _RECORD = struct.Struct("<IIIQQIQIQ16sB"), struct.Struct("<IHI")
 _NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
@@ -48,36 +52,54 @@ def _read_group(
     )
     position += _GROUP.size + name_size
     priority, nonce, end = body[position - name_size : position].decode(), secret.hex(), position + size
-    timestamp, expires_at, unpack = _time(time_ms), _time(expires_ms), _RECORD.unpack_from
-    id_start, lease_start, lease_end = f"{index}.", f"{partition}.", f".{nonce}"
-    for number, offset in enumerate(range(first, first + count), first_id):
-        message_size, key_size, headers_size = unpack(body, position)
-        start = position + _RECORD.size
-        position = start + message_size
-        raw = body[start:position]
-        key = headers = None
-        if key_size != _NO_KEY:
-            key = body[position : (position := position + key_size)].decode()
-        if headers_size != _NO_HEADERS:
-            headers = _decode_headers(body[position : (position := position + headers_size)])
-        if not raw[0]:  # A binary message is shown in base64.
-            raw = b'"%b"' % b64encode(raw[1:])
-            headers = {"contentType": "application/octet-stream", **(headers or {}), "encoding": "base64"}
-        try:
-            value: Any = _decode_value(raw)
-        except msgspec.ValidationError:
-            value = _read_value(raw)  # It is slower, but reads any number.
-        lease = Lease(f"{lease_start}{offset}{lease_end}", expires_at)
-        job: Job = Job(
-            f"{id_start}{number}", value, priority, offset, partition, timestamp, headers, key, deliveries, lease
-        )
+    if end > len(body):
+        raise ValueError("the response ends within a group")
+    raws, keys, headers = _read_records(body, position, end)
+    if len(raws) != count:
+        raise ValueError("the records of a group do not have its length")
+    try:
+        values = list(map(_decode_value, raws))
+    except msgspec.ValidationError:
+        values = list(map(_read_value, raws))  # It is slower, but reads any number.
+    # The jobs are built column by column, which takes no step in Python for each field.
+    offsets, id_start, lease_start, lease_end = range(first, first + count), f"{index}.", f"{partition}.", f".{nonce}"
+    ids = [f"{id_start}{number}" for number in range(first_id, first_id + count)]
+    leases = map(Lease, [f"{lease_start}{offset}{lease_end}" for offset in offsets], repeat(_time(expires_ms)))
+    place = repeat(priority), offsets, repeat(partition), repeat(_time(time_ms))
+    group: list[Job] = list(map(Job, ids, values, *place, headers, keys, repeat(deliveries), leases))
+    for job, raw in zip(group, raws, strict=True):
         state = job.__dict__
         state["raw"], state["on_progress"] = raw, on_progress
-        jobs.append(job)
-    if not position == end <= len(body):
-        raise ValueError("the records of a group do not have its length")
+    jobs += group
     ranges.append((partition, first, first + count - 1, nonce))
-    return position
+    return int(end)
+
+
+def _read_records(body: bytes, position: int, end: int) -> tuple[list[bytes], list[str | None], list[Headers]]:
+    """Returns three columns: the JSON of each record's message, its key and its headers."""
+    raws: list[bytes] = []
+    keys: dict[int, str] = {}
+    headers: dict[int, Headers] = {}
+    unpack, size = _RECORD.unpack_from, _RECORD.size
+    while position < end:
+        message_size, key_size, headers_size = unpack(body, position)
+        start = position + size
+        raw = body[start : (position := start + message_size)]
+        if key_size != _NO_KEY:
+            keys[len(raws)] = body[position : (position := position + key_size)].decode()
+        if headers_size != _NO_HEADERS:
+            headers[len(raws)] = _decode_headers(body[position : (position := position + headers_size)])
+        if not raw[0]:  # A binary message is shown in base64.
+            raw, own = b'"%b"' % b64encode(raw[1:]), headers.get(len(raws)) or {}
+            headers[len(raws)] = {"contentType": "application/octet-stream", **own, "encoding": "base64"}
+        raws.append(raw)
+    if position != end:
+        raise ValueError("the records of a group do not have its length")
+    return raws, _column(keys, len(raws)), _column(headers, len(raws))
+
+
+def _column(values: dict[int, T], count: int) -> list[T | None]:
+    return list(map(values.get, range(count))) if values else [None] * count
 
 
 def _lease_ids(ranges: list[tuple[int, int, int, str]]) -> list[str]:

@@ -16,7 +16,7 @@ import contextvars
 import logging
 import math
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -150,6 +150,10 @@ class Engine:
         self._forwards: set[asyncio.Task[None]] = set()
         self._requested_count = 0
         """The number of messages that the pulls in progress may return."""
+        self._recent: deque[tuple[Sequence[str], Sequence[str]]] = deque(maxlen=self._pull_count + 1)
+        """The lease ids of the last pulls, singly and as ranges."""
+        self._has_backlog = False
+        """Whether the last pull got all that it asked for."""
         self._has_outcomes = asyncio.Event()
         self._has_moved = asyncio.Event()
         """This is set when a handler ends or leases are settled."""
@@ -280,6 +284,9 @@ class Engine:
             finally:
                 self._requested_count -= count
             self._is_connected = True
+            had_backlog, self._has_backlog = self._has_backlog, len(last.jobs) == count
+            if had_backlog and not last.jobs:
+                self._gather()  # No further pull is about to take the acks along.
             if suspect is not None:
                 await self._run_alone(suspect)
             elif last.jobs:
@@ -317,10 +324,12 @@ class Engine:
         ack: Sequence[str] = ()
         if self._is_spread:
             pass
-        elif last.leases and (done := leases.take_acks(source, [job.lease.id for job in last.jobs])):
+        elif last.leases and (done := leases.take_acks(source, last.lease_ids)):
             ack = last.leases
         elif is_ahead:
-            ack = as_ranges(done := leases.take_acks(source))
+            done = leases.take_acks(source)
+            # Most often these are the jobs of one recent pull, whose ranges the node has named.
+            ack = next((ranges for ids, ranges in self._recent if ids == done), ()) or as_ranges(done)
         if not done:
             wait_ms = self._options.wait_ms
             if self._is_draining:
@@ -350,8 +359,10 @@ class Engine:
         if lease_ms < self.lease_time.ms:  # These leases are shorter than the next, so they are extended at once.
             sent_at = -math.inf
             self._has_outcomes.set()
+        if pulled.jobs:
+            self._recent.append((pulled.lease_ids, pulled.leases))
         for source, jobs in self._by_source(pulled.jobs).items():
-            lease_ids = [job.lease.id for job in jobs]
+            lease_ids = [job.lease.id for job in jobs] if self._is_spread else pulled.lease_ids
             host.received(self, source, jobs, lease_ids)
             self._leases[source].hold(source, lease_ids, since=sent_at)
         if host.pull_ended(pull_id):
@@ -397,12 +408,13 @@ class Engine:
         """Wakes the pulls and the settlement when all handlers have ended, or after `GATHER_S`.
 
         While the worker leases ahead, it wakes a pull as soon as there is room, and leaves the acks to it.
+        It does so even when all have ended, if there is a backlog: the next pull is then about to be sent.
         """
-        if not self._unfinished:
-            self.wake()
-            return
         count, ahead_count = self._room()
-        if ahead_count and not self.runner.is_stopped:
+        is_ahead = ahead_count > 0 and not self.runner.is_stopped
+        if not self._unfinished and not (is_ahead and self._has_backlog):
+            self.wake()
+        elif is_ahead:
             self._has_outcomes.set()
             if count:
                 self._has_moved.set()

@@ -10,9 +10,10 @@ from msgspec.structs import astuple, force_setattr, replace
 
 from falconq_cluster.client.answers import Lease, Message
 from falconq_cluster.client.calls.building import listed
-from falconq_cluster.client.calls.messages import NewMessage, encode_message, in_current_trace, new_message
+from falconq_cluster.client.calls.messages import NewMessage, encode_message, in_trace, new_message
 from falconq_cluster.client.calls.queues import Completion, Progress
 from falconq_cluster.client.results import PROGRESS_BYTES_MAX, check_storable
+from falconq_cluster.client.tracing import trace_headers
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -74,7 +75,7 @@ class Job(Message, Generic[Body], frozen=True):
             return replace(new, priority=self.priority) if keep_priority and new.priority is None else new
 
         # Encoding them now raises in the handler, and keeps later changes of the values out.
-        encoded = [encode_message(in_current_trace(kept(new_message(each)))) for each in given]
+        encoded = [encode_message(in_trace(kept(new_message(each)), trace_headers())) for each in given]
         if given:
             vars(self)["forwarded"] = Forward(to, before.messages + given)
             vars(self).setdefault("encoded", []).extend(encoded)

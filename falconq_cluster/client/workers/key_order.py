@@ -38,13 +38,15 @@ class KeyOrder:
         self._leased_until: dict[str, float] = {}
         """For each waiting message, the monotonic time until which its lease is known to last."""
 
-    def admit(self, messages: Sequence[Job]) -> tuple[list[Job], list[Job]]:
+    def admit(self, messages: Sequence[Job]) -> tuple[Sequence[Job], list[Job]]:
         """Takes the messages of one pull, and returns those to handle now and those to release."""
+        if not messages or (messages[0].ordering is None and messages[0].topic is None):
+            return messages, []  # Fast path: they all have one consumer, and that has no order.
         ready: list[Job] = []
         outdated: list[Job] = []
         pulled: set[OrderingKey] = set()
         for message in messages:
-            key = None if message.ordering is None else ordering_key(message)
+            key = ordering_key(message)
             if key is None:
                 ready.append(message)
                 continue

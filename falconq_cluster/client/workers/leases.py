@@ -19,6 +19,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from itertools import compress, repeat
 from typing import NamedTuple
 
 from falconq_cluster.client.answers import FailedLease, Message, Settled
@@ -173,7 +174,7 @@ class Leases:
     def acknowledge(self, source: Source, lease_ids: Sequence[str]) -> None:
         """Works like `finish` without an error for each of these leases of one source."""
         with self._lock:
-            if held := [lease_id for lease_id in lease_ids if self._held.pop(lease_id, None) is not None]:
+            if held := list(compress(lease_ids, map(self._held.pop, lease_ids, repeat(None)))):
                 self._outcomes[source].ack += held
                 self._add_unsettled(len(held))
             if len(held) < len(lease_ids):

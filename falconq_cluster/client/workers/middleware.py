@@ -30,6 +30,8 @@ Around = Callable[[Job, Handle], Any]
 
 log = logging.getLogger("falconq.client")
 
+_PLAIN = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict))
+
 
 class Handling:
     """What a worker does with each job: it decodes the message, and calls the middleware and the handler."""
@@ -109,6 +111,8 @@ class _Chain:
                 result = self._handler(message)
             else:
                 result = self._middleware[layer](message, partial(self.handle, results=results, layer=layer + 1))
+            if type(result) in _PLAIN and not (layer or results or (self._takes_results and message.keeps_outcome)):
+                return None  # Fast path: there is nothing to check or to keep.
             if result is not None:
                 _add_result(results, result)
         except BaseException:

@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -49,6 +49,8 @@ class Pulled(NamedTuple):
     is_rate_limited: bool = False
     """Whether it is empty because a rate keeps messages back."""
     size: int = 0
+    lease_ids: Sequence[str] = ()
+    """The id of each job's own lease."""
 
 
 class Pulls:
@@ -108,11 +110,16 @@ class Pulls:
             if not reply.is_success:
                 self._on_no_room()
                 raise problem_of(msgspec.json.decode(reply.body), status=reply.status)
-            is_compact = reply.headers.get("content-type") == COMPACT["Content-Type"]
-            batch = read_compact(reply.body, self._on_progress) if is_compact else call.read(reply)
-            jobs = [each if type(each) is Job else job_of(each, self._on_progress) for each in batch.deliveries]
+            if reply.headers.get("content-type") == COMPACT["Content-Type"]:
+                batch = read_compact(reply.body, self._on_progress)
+                jobs = cast("list[Job]", batch.deliveries)
+            else:
+                batch = call.read(reply)
+                jobs = [job_of(each, self._on_progress) for each in batch.deliveries]
             is_limited = RATE_LIMITED in (reply.headers.get("falconq-reason"), *batch.reasons.values())
-            return Pulled(jobs, batch.leases, bool(batch.failed), is_limited, len(reply.body))
+            return Pulled(
+                jobs, batch.leases, bool(batch.failed), is_limited, len(reply.body), [job.lease.id for job in jobs]
+            )
 
         return replace(call, read=read, result_codes=NO_ROOM, on_part=self._heard)  # type: ignore[arg-type,return-value]
 

@@ -69,6 +69,8 @@ class Runner(ABC):
     def __init__(self, duty: Duty) -> None:
         self._handle, self._conclude, self._on_ended = duty.handle, duty.conclude, duty.on_ended
         self._host, self._count = duty.host, duty.count
+        self._is_supervised = duty.host.is_supervised
+        """Only a supervised host records the start and the end of each call."""
         self._context, self._process_id = contextvars.copy_context(), os.getpid()
         self.waiting: deque[Work] = deque()
         self.running: dict[int, Running] = {}
@@ -177,7 +179,7 @@ class Runner(ABC):
         A cancelled job always waits for its work, so that the next job of its key does not run beside that.
         """
         key, failed_at = id(work), time.monotonic()
-        can_be_ended = isinstance(error, Failed) and self._has_time_limit and self._host.is_supervised
+        can_be_ended = isinstance(error, Failed) and self._has_time_limit and self._is_supervised
         if error is not None and (can_be_ended or any(job.is_cancelled for job in jobs_of(work))):
             self.held[key] = error
             try:
@@ -195,7 +197,8 @@ class Runner(ABC):
         """Reports the result of a call, unless it was abandoned. Returns whether it did."""
         is_wanted = self.running.pop(id(work), None) is not None
         if is_wanted:
-            self._host.ended(work, error)
+            if self._is_supervised:
+                self._host.ended(work, error)
             self._ended.append((work, error))
         else:
             self.lost.discard(id(work))
@@ -253,37 +256,41 @@ class Threads(Runner):
 
     def _serve(self) -> None:
         thread_id = threading.get_ident()
+        context: contextvars.Context | None
         while self._calls.get():
             self._is_thread_called = False
-            while not self.is_stopped:
+            while True:  # With a condition here, Python 3.11 would not specialise this loop, which is entered once.
+                if self.is_stopped:
+                    break
                 try:
                     work = self.waiting.popleft()
                 except IndexError:
                     break
                 now = time.monotonic()
-                self._host.started(work, now)
+                if self._is_supervised:
+                    self._host.started(work, now)
                 own: Offloads = {}
                 self.running[id(work)] = work, now, thread_id, own
-                error = self._context.copy().run(self._outcome_of, work, own)
-                if (own or error is not None) and self._has_time_limit:
+                context, error = self._context.copy(), None
+                try:
+                    if self._has_time_limit:
+                        context.run(offloads.current.set, own)
+                    if not self._is_thread_called:
+                        self._call()
+                    context.run(self._handle, work)
+                except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
+                    error = context.run(self._failure, work, raised)
+                else:
+                    if type(work) is list or "failure" in work.__dict__:
+                        error = context.run(self._conclude, work, None)
+                if self._has_time_limit and (own or error is not None):
                     for pause_s in self._waits_for_offloads(work, error, own):
                         time.sleep(pause_s)
                 if not self._end(work, error):
                     return
-                del work
+            work = error = context = None  # An idle thread must not keep its last job alive.
             self._idle.append(None)
         self._calls.put(False)
-
-    def _outcome_of(self, work: Work, own: Offloads) -> BaseException | None:
-        try:
-            if self._has_time_limit:
-                offloads.current.set(own)
-            if not self._is_thread_called:
-                self._call()
-            self._handle(work)
-        except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
-            return self._failure(work, raised)
-        return self._conclude(work, None) if type(work) is list or "failure" in work.__dict__ else None
 
 
 class Tasks(Runner):
@@ -383,7 +390,8 @@ class Tasks(Runner):
             offloads.current.set(own := {})
         else:
             offloads.caller.set(now)
-        self._host.started(work, now)
+        if self._is_supervised:
+            self._host.started(work, now)
         self.running[id(work)] = work, now, task, own
         error: BaseException | None = None
         try:

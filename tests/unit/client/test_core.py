@@ -58,7 +58,9 @@ def collected(*values: object) -> Collected:
 def test_a_message_that_is_refused_is_reported_alone_and_the_others_are_delivered() -> None:
     reported: list[tuple[object, ProblemError | None]] = []
     batch = collected("a", "b", "c").take()
-    steps = deliver("t", batch, lambda new, error: reported.append((new.message, error)), exactly_once=True)
+    steps = deliver(
+        "t", batch, Reports("t", lambda new, error: reported.append((new.message, error))), exactly_once=True
+    )
     first = next(steps)
     refusal = UnknownPriority("no such level", details={"place": 1})
     second = steps.send(refusal)
@@ -73,7 +75,9 @@ def test_a_message_that_is_refused_is_reported_alone_and_the_others_are_delivere
 def test_a_batch_that_is_too_large_is_halved_in_its_order_and_other_errors_are_those_of_all() -> None:
     reported: list[tuple[object, bool]] = []
     batch = collected(*range(4)).take()
-    steps = deliver("t", batch, lambda new, error: reported.append((new.message, error is None)), exactly_once=True)
+    steps = deliver(
+        "t", batch, Reports("t", lambda new, error: reported.append((new.message, error is None))), exactly_once=True
+    )
     next(steps)
     steps.send(BodyTooLarge("too large"))
     steps.send({})
@@ -101,7 +105,9 @@ def test_a_unique_message_is_retried_after_a_passing_error_and_its_neighbor_coun
     batch, reported = Collected(), []
     for key in "ab":
         batch.add(NewMessage(key, unique_key=key))
-    steps = deliver("t", batch.take(), lambda new, error: reported.append((new.message, error)), exactly_once=False)
+    steps = deliver(
+        "t", batch.take(), Reports("t", lambda new, error: reported.append((new.message, error))), exactly_once=False
+    )
     call = next(steps)
     assert "Idempotency-Key" in call.headers
     results = [{"topic": "t"}, {"code": "no_leader", "status": 503, "retryable": True}]
@@ -122,8 +128,8 @@ def test_a_batch_has_an_end_and_one_message_always_fits() -> None:
 
 def test_a_failure_that_nobody_is_told_is_raised_once() -> None:
     reports = Reports("t", None)
-    reports(NewMessage(1), NoLeader("none"))
-    reports(NewMessage(2), None)
+    reports(collected(1).take(), NoLeader("none"))
+    reports(collected(2).take(), None)
     with pytest.raises(NoLeader, match="1 message was not delivered"):
         reports.check()
     reports.check()

@@ -56,7 +56,7 @@ def test_each_message_of_a_producer_names_its_own_span_and_their_common_request_
     collected = Collected()
     collected.add(NewMessage(1))
     collected.add(NewMessage(2, headers={"traceparent": "own", "a": "b"}))
-    lines = [json.loads(each.line)["headers"] for each in collected.take()]
+    lines = [json.loads(line)["headers"] for _, line in collected.take()]
     assert lines == [{"traceparent": NAMED}, {"traceparent": "own", "a": "b"}]
     script = Script()
     script.play(publish_lines("t", b"{}", key="k"), [reply()])
