@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,7 +26,9 @@ READS_CPU_S, WRITES_CPU_S = 0.5, 2.0
 """Further requests of the same kind would only repeat the steps of the first ones."""
 PATIENCE_S = 30
 REQUEST_MS = 120_000
-"""The only limit that is not the default. It lets a run finish on a busy machine."""
+"""This limit lets a run finish on a busy machine."""
+FULL_GC_INTERVAL_MS = 86_400_000
+"""A full garbage collection is the one pause that is long by design, and a leader with followers hands over first."""
 EVENT_STREAM = "text/event-stream"
 STEPS = "steps.jsonl"
 OTHER_SHARD = "shard-1"
@@ -55,7 +58,7 @@ class Period:
     note: str = ""
 
 
-class _Process(Node):
+class MeteredProcess(Node):
     def command(self) -> list[str]:
         arguments = super().command()
         steps = str(self.directory / STEPS)
@@ -68,11 +71,13 @@ class MeasuredNode:
     def __init__(self, directory: Path, session: aiohttp.ClientSession) -> None:
         http, sqs, shard, other_http, other_shard = free_ports(5)
         addresses: dict[str, object] = {"sqs_address": f"127.0.0.1:{sqs}", "shard_address": f"127.0.0.1:{shard}"}
-        self.process = _Process("n1", directory, http, 0, settings=addresses)
+        self.process = MeteredProcess("n1", directory, http, 0, settings=addresses)
         joining = {"shard": OTHER_SHARD, "shard_address": f"127.0.0.1:{other_shard}", "directory": f"127.0.0.1:{shard}"}
-        self.other = _Process("n2", directory, other_http, 0, settings=dict(joining))
+        self.other = MeteredProcess("n2", directory, other_http, 0, settings=dict(joining))
+        self.secret = secrets.token_hex(16)
         for process in (self.process, self.other):
-            process.settings["request_timeout_ms"] = REQUEST_MS
+            process.settings["cluster_secret"] = self.secret
+            process.settings |= {"request_timeout_ms": REQUEST_MS, "full_gc_interval_ms": FULL_GC_INTERVAL_MS}
         self.url, self.sqs_url = self.process.url, f"http://127.0.0.1:{sqs}"
         self.token = ""
         self.periods: list[Period] = []
@@ -82,15 +87,15 @@ class MeasuredNode:
         self._read_bytes = 0
 
     async def start(self) -> None:
-        async def is_ready() -> bool:
-            assert self.process.is_running, self.process.log_tail()
-            try:
-                return (await self.send(Request("GET", f"{self.url}/readyz"))).status == 200
-            except aiohttp.ClientError:
-                return False
-
         self.process.start(PYTHONPATH=str(ROOT))
-        await until("the node is ready", is_ready, timeout=600)
+        await until("the node is ready", lambda: self.is_ready(self.process), timeout=600)
+
+    async def is_ready(self, process: Node) -> bool:
+        assert process.is_running, process.log_tail()
+        try:
+            return (await self.send(Request("GET", f"{process.url}/readyz"))).status == 200
+        except aiohttp.ClientError:
+            return False
 
     def start_other(self) -> None:
         self.other.start(PYTHONPATH=str(ROOT))

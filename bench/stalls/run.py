@@ -24,6 +24,7 @@ from bench.stalls import calls
 from bench.stalls.calls import SQS, Call, Client
 from bench.stalls.meter import RECORDED_MS_MIN
 from bench.stalls.node import OTHER_SHARD, MeasuredNode, Period, Request, Response
+from bench.stalls.snapshots import install_snapshots
 from bench.stalls.states import CONSUMER, STATES, Topic
 from falconq_cluster.sqs.endpoint import SqsEndpoint
 
@@ -65,6 +66,8 @@ class Run:
         await self._call_each(calls.OF_QUEUES, queues)
         await self._call_each(calls.OF_TOPICS, options.states)
         await self._idle("the end of the short leases")
+        if re.search(options.only, "snapshots"):
+            await install_snapshots(node)
         await self._restart()
         node.start_other()
         await node.wait_for("/v1/shards", "pending")
