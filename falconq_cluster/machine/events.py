@@ -38,6 +38,8 @@ class Erased(msgspec.Struct, frozen=True, gc=False):
     """Size of their packed records."""
     hole_count: int = 0
     """Keys that it deleted between live ones. Scans step over each of them until the store is compacted."""
+    keeps_up: bool = False
+    """Whether it has only trimmed settled messages, and has used less than half of what one command may."""
 
 
 class TopicPurged(msgspec.Struct, frozen=True, gc=False):

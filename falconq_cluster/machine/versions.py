@@ -140,6 +140,8 @@ UNIQUE_JOBS_VERSION = 11
 """A publish with a unique key keeps or replaces the job of that key which still waits."""
 LARGE_MOVES_VERSION = 11
 """The leases of a large family are extended while they are copied, and are loaded by several entries."""
+SHORT_REJECTS_VERSION = 11
+"""Once a dead message has found no room in the entry, its operation leaves all further ones to later entries."""
 READ_LETTERS_VERSION = 11
 """A dead letter can be redriven or deleted although a consumer of its topic has received it."""
 DEFAULT_PRIORITY_VERSION = 11

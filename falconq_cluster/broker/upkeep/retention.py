@@ -3,6 +3,8 @@
 Rules:
 - At most one of them is outstanding in a term, and the next one waits `trim_interval_ms`, so that trimming millions of
   messages leaves the log to clients (P12).
+- A busy work queue always has newly settled messages. While commands keep up with them and room is not needed, its next
+  scan waits `REST_MS`, because each command costs all members a sync.
 - Nothing kept here decides anything: the next leader finds what is left in the machine's state.
 - A topic that grows too large is proposed at once, or scanned at once if settled messages may make room. For age and
   settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one loop iteration.
@@ -23,7 +25,7 @@ from falconq_cluster.machine.commands.topics import RetentionScan as Found
 from falconq_cluster.machine.events import Event, TopicChanged, TopicOverfull, TopicPurged
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.gaps import Budget
-from falconq_cluster.machine.operations.retention import is_far_over_size, is_over, makes_gaps
+from falconq_cluster.machine.operations.retention import is_far_over_size, is_over, makes_gaps, needs_room
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
 from falconq_cluster.raft.ports import RaftView
 
@@ -31,6 +33,7 @@ TOPICS_MAX = 200
 """Topics that are scanned in one loop iteration, or named by one command."""
 LOOKS_MAX = 4_000
 """Cost of the scans in one loop iteration, as RetentionScanner counts it: about 2 ms."""
+REST_MS = 100
 ITEMS_MAX = 500
 """Once its scans name this many positions, a command takes no more scans: it can't trim and erase more at a time."""
 
@@ -60,6 +63,7 @@ class RetentionSweep:
         self._timer: Timer | None = None
         self._scan_timer: Timer | None = None
         self._sweep_timer: Timer | None = None
+        self._rest_timer: Timer | None = None
         self._over: dict[str, None] = {}
         """Topics that may exceed their age or size; each is checked again before it is proposed."""
         self._found: dict[str, tuple[Found, list[LevelGaps]]] = {}
@@ -72,6 +76,8 @@ class RetentionSweep:
         """The topics that the outstanding command names. They may have more to remove than one command can."""
         self._changed: dict[str, None] = {}
         """Recently changed topics; they are scanned before the round goes on."""
+        self._resting: dict[str, None] = {}
+        """Topics that join those when `_rest_timer` ends."""
         self._round: deque[str] = deque()
         """Topics left in this round."""
         self._is_round_busy = False
@@ -164,11 +170,15 @@ class RetentionSweep:
         topic = state.topics.get(name)
         return topic is not None and is_over(state, topic, self._raft.log_time_ms(), self._raft.elapsed_ms())
 
-    def applied(self) -> None:
+    def applied(self, *, keeps_up: bool) -> None:
         """Allows the next command, a little later."""
-        self._term = 0
-        self._changed |= self._proposed
+        self._term, state = 0, self._machine().state
+        for name in self._proposed:
+            may_rest = keeps_up and name in state.topics and not needs_room(state, state.topics[name])
+            (self._resting if may_rest else self._changed)[name] = None
         self._proposed.clear()
+        if self._resting and self._rest_timer is None:
+            self._rest_timer = self._clock.call_later(REST_MS, self._rested)
         if self._raft.is_leader and self._timer is None:
             self._timer = self._clock.call_later(self._limits.trim_interval_ms, self._resume)
             self.consider()
@@ -205,6 +215,11 @@ class RetentionSweep:
 
     def _resume(self) -> None:
         self._timer = None
+        self.consider()
+
+    def _rested(self) -> None:
+        self._changed |= self._resting
+        self._resting, self._rest_timer = {}, None
         self.consider()
 
     def _continue_scan(self) -> None:
@@ -278,6 +293,7 @@ class RetentionSweep:
         self._full.clear()
         self._proposed.clear()
         self._changed.clear()
+        self._resting.clear()
         self._round.clear()
         self._is_round_busy = False
         state = self._machine().state
@@ -287,7 +303,7 @@ class RetentionSweep:
 
     def stop(self) -> None:
         """Stops proposing."""
-        for timer in (self._timer, self._scan_timer, self._sweep_timer):
+        for timer in (self._timer, self._scan_timer, self._sweep_timer, self._rest_timer):
             if timer is not None:
                 timer.cancel()
-        self._timer = self._scan_timer = self._sweep_timer = None
+        self._timer = self._scan_timer = self._sweep_timer = self._rest_timer = None

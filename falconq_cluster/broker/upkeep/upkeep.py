@@ -93,7 +93,7 @@ class Upkeep:
         for event in events:
             match event:
                 case Erased():
-                    self._retention.applied()
+                    self._retention.applied(keeps_up=event.keeps_up)
                     self._count_trimmed(event)
                 case TopicPurged():
                     self._retention.consider()

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import heapify, heappop, heapreplace
 from itertools import islice
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -84,6 +85,8 @@ _OLDER_TOPICS_MAX = 2_000
 """Topics whose rows the rise to cluster version 11 writes. The others wait for their next expiring message."""
 _BYTES_PER_RECORD = 256
 """Finding the end of a record takes as long as reading this many bytes."""
+
+_BUDGETS = attrgetter("keys_left", "bytes_left", "batches_left", "trim_seeks_left", "erase_seeks_left")
 
 _LevelId = tuple[int, int]
 """(partition, level)."""
@@ -296,7 +299,9 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
         not topic.has_unerased and (topic.config.retention == Retention() or not topic.retained_count)
         for topic in changed.values()
     )
-    tx.events.append(Erased(tuple(work.ranges), work.erased_bytes, is_over, work.trimmed_count, work.trimmed_bytes))
+    keeps_up = not (operation.topics or gaps) and consumers_left >= 0 and work.has_half_of(Work.of(tx))
+    trimmed = work.trimmed_count, work.trimmed_bytes
+    tx.events.append(Erased(tuple(work.ranges), work.erased_bytes, is_over, *trimmed, keeps_up=keeps_up))
 
 
 def is_over(state: State, topic: TopicState, now_ms: int, elapsed_ms: int) -> bool:
@@ -361,6 +366,10 @@ class Work:
         limits, seeks = tx.limits, seeks_allowed(tx)
         bytes_max = limits.trim_bytes_max
         return cls(limits.trim_keys_max, bytes_max, limits.trim_batches_max, seeks, seeks // 2, bytes_max)
+
+    def has_half_of(self, whole: Work) -> bool:
+        """Whether at least half of each budget is left."""
+        return all(2 * left >= most for left, most in zip(_BUDGETS(self), _BUDGETS(whole), strict=True))
 
     @property
     def may_erase(self) -> bool:

@@ -47,7 +47,7 @@ from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import dead_letter_config, dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import OWN_DEAD_LETTERS_VERSION
+from falconq_cluster.machine.versions import OWN_DEAD_LETTERS_VERSION, SHORT_REJECTS_VERSION
 
 REASON_CHARS_MAX = 1024
 TOO_OFTEN = "maxDeliveries"
@@ -69,6 +69,7 @@ class DeadLettering:
         self._mover = Mover(tx)
         self._dead_topic: TopicState | None = None
         self._count = 0
+        self._is_full = False
 
     def has_room_for(self, held: InFlightMessage, *, is_first_free: bool) -> bool:
         level = self._topic.partitions[held.partition].levels[held.row.level]
@@ -79,7 +80,9 @@ class DeadLettering:
 
         A key records it for as long as the message's batch is kept.
         """
-        if not self.has_room_for(held, is_first_free=is_first_free):
+        if self._is_full or not self.has_room_for(held, is_first_free=is_first_free):
+            # A smaller one might still fit, but finding that out takes a seek for each, which is slow among large ones.
+            self._is_full = self._tx.state.cluster.version >= SHORT_REJECTS_VERSION
             return False
         level = self._topic.partitions[held.partition].levels[held.row.level]
         stored = self._mover.read(level, held.row.batch_offset, held.offset)
