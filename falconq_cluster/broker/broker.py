@@ -26,6 +26,7 @@ from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.settlements import Settled, SettleRequest
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
+from falconq_cluster.broker.api.topic_settings import TopicBefore
 from falconq_cluster.broker.api.topics import PartitionInfo, TopicInfo, TopicPurge, TopicRequest
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.async_engine import AsyncEngine
@@ -48,6 +49,7 @@ from falconq_cluster.broker.jobs.steps import StepLookups
 from falconq_cluster.broker.jobs.waits import JobWaits
 from falconq_cluster.broker.messages import Messages
 from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
+from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import token_quota_within
@@ -315,10 +317,15 @@ class Broker:
         outcome = await self._waits.outcome(operation, request.deadline_ms)
         return self._described(topic_info(accepted(outcome, TopicSet), outcome.index))
 
-    def retention_of(self, topic: str) -> Retention:
-        """Returns the topic's retention on this node, or that of a new topic if it is missing."""
-        config = self._engine.topic_config(topic)
-        return Retention(ms=self._engine.limits.retention_default_ms) if config is None else config.retention
+    def topic_before(self, name: str) -> TopicBefore:
+        """Describes the topic as this node has it, or a new topic if it is missing."""
+        topic = self._engine.views().state.topics.get(name)
+        if topic is None:
+            return TopicBefore(Retention(ms=self._engine.limits.retention_default_ms))
+        is_ordered = any(each.config.ordering for each in topic.consumers.values())
+        return TopicBefore(
+            topic.config.retention, level_of(None, topic.config.levels, topic.default_priority), is_ordered
+        )
 
     async def _create_topic(self, topic: str, deadline_ms: int) -> None:
         """Creates the topic as a publish would. One that exists stays as it is."""

@@ -31,9 +31,9 @@ def only(names: Sequence[str], kind: str, owner: str) -> str:
 
 
 def require_name(typed: str | None, placeholder: str, *, yes: bool) -> None:
-    """Ends a deletion that neither names its object nor asks, because a script's empty variable must delete nothing."""
+    """Ends a command that neither names its object nor asks, because a script's empty variable must destroy nothing."""
     if typed is None and yes:
-        raise stop(f"with --yes, name the {placeholder} to delete", EXIT_USAGE)
+        raise stop(f"with --yes, name the {placeholder}", EXIT_USAGE)
 
 
 def consumer_of(client: Client, topic: str, typed: str | None) -> str:

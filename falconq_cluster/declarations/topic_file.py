@@ -28,6 +28,7 @@ from falconq_cluster.gateway.parsing.consumer_settings import ORDERS, ConsumerBo
 from falconq_cluster.gateway.parsing.schedule_settings import read_schedule
 from falconq_cluster.gateway.parsing.topic_settings import NAMES, WORK_QUEUE, read_settings
 from falconq_cluster.machine.state.sqs_queues import topic_of
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
 from falconq_cluster.sqs.queue_settings import RETENTION
 
 DEPTH_MAX = 64
@@ -118,7 +119,9 @@ def merged(documents: Sequence[Document], warn: Warn) -> Declaration:
                 note(f"the value of {name} for {each.name}", document.source, differs=before.get(name, value) != value)
             found[each.name] = replace(each, settings=before | each.settings)
     queues = {each.queue: each for each in found.values() if each.queue is not None}
-    others = [each for each in found.values() if each.queue is None]
+    # A topic for dead letters can only be created after the topic that sends them.
+    others = [_with_work_queue(each) for each in found.values() if each.queue is None]
+    others.sort(key=lambda each: each.topic.endswith(DEAD_SUFFIX))
     retained = {each.topic for each in queues.values() if RETENTION in each.settings}
     for each in others:
         if each.topic in retained and "retention" in each.settings:
@@ -126,6 +129,19 @@ def merged(documents: Sequence[Document], warn: Warn) -> Declaration:
     order = in_order({name: each.settings for name, each in queues.items()})
     sets = dict.fromkeys(each.schedule_set for each in documents if each.schedule_set is not None)
     return Declaration([*(queues[name] for name in order), *others], tuple(sets))
+
+
+def _with_work_queue(wanted: Wanted) -> Wanted:
+    """Validates a work queue's merged settings. Its retention gets `acked`, because it may be sent without the word."""
+    if WORK_QUEUE not in wanted.settings:
+        return wanted
+    try:
+        read_settings(msgspec.json.encode(wanted.settings), depth_max=DEPTH_MAX)
+    except FalconQError as error:
+        raise ValueError(f"{wanted.name}: {error.message}") from error
+    if "retention" not in wanted.settings:
+        return wanted
+    return replace(wanted, settings=wanted.settings | {"retention": wanted.settings["retention"] | {"acked": True}})
 
 
 def _as_typed(value: object, path: tuple[str, ...]) -> Any:
@@ -205,8 +221,6 @@ def _validated(typed: Wanted) -> Wanted:
         body = msgspec.json.encode(settings)
         if typed.consumer is None:
             read_settings(body, depth_max=DEPTH_MAX)
-            if WORK_QUEUE in settings and "retention" in settings:  # It may be sent without that word.
-                settings["retention"] = settings["retention"] | {"acked": True}
         else:
             read_consumer_settings(read_body(body, ConsumerBody, depth_max=DEPTH_MAX, example=_CONSUMER_EXAMPLE))
     except ValueError as error:

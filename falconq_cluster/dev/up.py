@@ -6,6 +6,7 @@ never publishes to somebody else's cluster.
 
 from __future__ import annotations
 
+import os
 import shlex
 import signal
 import sys
@@ -20,8 +21,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from falconq_cluster.config.problems import doubts_of_size
+from falconq_cluster.config.settings import Settings
 from falconq_cluster.dev.cluster import OK, POLL_SECONDS, LocalCluster, LocalNode
 from falconq_cluster.dev.http import call
+from falconq_cluster.environment import PREFIX
 
 FINAL_CODES = frozenset({70, 78})
 """After these exit codes (a bug, or an invalid configuration), a restart would fail again."""
@@ -51,8 +54,8 @@ def up(
     if taken is not None:
         console.print(f"[red]Nothing was started:[/] {escape(taken)}", highlight=False, soft_wrap=True)
         return 1
-    for doubt in doubts_of_size(cluster.count):
-        console.print(f"[yellow]{doubt}[/]", highlight=False, soft_wrap=True)
+    for doubt in doubts_of_size(cluster.count) + _ignored_variables():
+        console.print(f"[yellow]{escape(doubt)}[/]", highlight=False, soft_wrap=True)
     code = 0
     with _stop_signals():
         try:
@@ -70,6 +73,11 @@ def up(
         console.print(f"[yellow]{text}[/]", highlight=False, soft_wrap=True)
     console.print(f"{'The other' if others else 'All'} nodes have stopped; their data is kept.")
     return code
+
+
+def _ignored_variables() -> list[str]:
+    names = (PREFIX + setting.upper() for setting in Settings.model_fields)
+    return [f"These nodes ignore {name}; to try it, use 'falconq serve'." for name in names if name in os.environ]
 
 
 def _run(

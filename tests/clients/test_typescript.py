@@ -1144,6 +1144,10 @@ def test_topics_and_rates_are_set_and_durations_take_units(script):
     const left = [];
     await client.worker(name, "c", (job) => left.push(Date.parse(job.lease.expiresAt) - Date.now())).drain();
     assert.ok(left[0] > 30_000);
+    await client.publish(name, 2);
+    const { id } = (await client.pull(name, "c", { waitMs: "20s" }))[0].lease;
+    for (const settlement of [{ extend: [{ id, leaseMs: "1m" }] }, { nack: [{ id, delayMs: "1m" }] }])
+      assert.deepEqual((await client.settle(name, "c", settlement)).failed, []);
     assert.deepEqual([new RetryLater("1m30s").delayMs, new Postpone("0.5 s").delayMs], [90_000, 500]);
     for (const wrong of ["60", "", "1M", "1 fortnight", "-1s"]) assert.throws(() => new RetryLater(wrong), TypeError);
     await client.deleteConsumer(name, "c");

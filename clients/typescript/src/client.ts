@@ -36,6 +36,7 @@ import type {
   ScheduleOptions,
   Settled,
   Settlement,
+  SettlementWithUnits,
   Topic,
   TopicSettings,
 } from "./types.js";
@@ -60,13 +61,13 @@ export class Client {
   #warnsOfRounding: boolean;
 
   /** `urls` names some or all nodes, or a load balancer. It may be one comma-separated string. */
-  constructor(urls: string | readonly string[], options: ClientOptions = {}) {
+  constructor(urls: string | readonly string[], options: WithUnits<ClientOptions> = {}) {
     const { largeIntegers = "number" } = options;
     if (!["bigint", "number"].includes(largeIntegers))
       throw new TypeError('largeIntegers must be "bigint" or "number"');
     this.#keepsIntegers = largeIntegers === "bigint";
     this.#warnsOfRounding = options.largeIntegers === undefined;
-    this.#transport = new Transport(urls, options);
+    this.#transport = new Transport(urls, inMilliseconds(options) as ClientOptions);
   }
 
   /** Publishes a JSON value exactly once. The message is on the disks of a majority when this resolves. */
@@ -139,7 +140,17 @@ export class Client {
    * With `progress` or `extend`, `cancelled` lists the leases whose jobs were cancelled. Stop and release those.
    * Results that don't fit into one request are sent in several, and one that is refused becomes a `resultError`.
    */
-  async settle(topic: string, consumer: string, settlement: Settlement, options: CallOptions = {}): Promise<Settled> {
+  async settle(
+    topic: string,
+    consumer: string,
+    given: SettlementWithUnits,
+    options: CallOptions = {},
+  ): Promise<Settled> {
+    const inEach = (list: unknown) => (Array.isArray(list) ? list.map(inMilliseconds) : list);
+    const { nack, extend } = given ?? {};
+    const settlement = (
+      nack || extend ? { ...given, nack: inEach(nack), extend: inEach(extend) } : given
+    ) as Settlement;
     const call = { ...options, path: `${consumerPath(topic, consumer)}/ack` };
     const deadline = performance.now() + (options.timeoutMs ?? this.#transport.timeoutMs);
     const timeLeft = () => ({ timeoutMs: Math.max(Math.ceil(deadline - performance.now()), 1) });

@@ -15,8 +15,16 @@ from falconq_cluster.machine.commands.topics import (
     SetTopicWithDefault,
     TopicSet,
 )
-from falconq_cluster.machine.stored_settings import BY_KEY, NO_QUOTAS, UNFAIR, Quotas
+from falconq_cluster.machine.stored_settings import BY_KEY, NO_QUOTAS, UNFAIR, Quotas, Retention
 from falconq_cluster.machine.views.topics import TopicView
+
+
+class TopicBefore(msgspec.Struct, frozen=True, gc=False):
+    """What a change of a topic's settings is compared with."""
+
+    retention: Retention
+    default_level: int = 0
+    has_ordered_consumer: bool = False
 
 
 class LaterSettings(msgspec.Struct, frozen=True, gc=False):

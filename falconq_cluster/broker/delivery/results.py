@@ -292,7 +292,7 @@ def known_topic(views: Views, name: str) -> TopicView:
 
 
 def _no_topic(name: str) -> FalconQError:
-    return FalconQError("topic_not_found", f"there is no topic {name!r}; publish to it first, or see GET /topics")
+    return FalconQError("topic_not_found", f"there is no topic {name!r}; create it first, or see GET /topics")
 
 
 def _single_partition(config: TopicConfig, partition: int | None) -> int | None:

@@ -20,6 +20,7 @@ from msgspec.structs import asdict, astuple
 from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Priority, PublishBatch
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.batching import TIMED_BYTES_MAX, TIMED_COUNT_MAX
+from falconq_cluster.broker.publish.gate import Gate
 from falconq_cluster.broker.publish.partitioner import RoundRobin, level_of, partition_of_key
 from falconq_cluster.errors import FalconQError, bad_field, detached
 from falconq_cluster.machine.commands.append import (
@@ -80,6 +81,7 @@ class Planner:
         self.limits = limits
         self.views = views
         self.round_robin = RoundRobin()
+        self.gate = Gate()
         self.plain = _Shape(_UNTIMED, True, None, limits.merge_count_max, limits.merge_bytes_max)
 
 
@@ -244,6 +246,7 @@ class Plan:
         elif options.idempotency_key is not None or batch.idempotency_key is not None:
             # `AppendKeyed` is the smaller one, but it derives keys and digests itself and has no timing.
             is_simple = options.idempotency_key is None and batch.traceparent is None and timing == _UNTIMED
+            is_simple = is_simple and not self.topic.default_priority
             keyed_as = AppendEachKept if keep_ms else AppendKeyed if is_simple else AppendEach
             count_max = min(count_max, KEYED_COUNT_MAX) if planner.views().version >= keyed_as.since else 1
         if timing != _UNTIMED:
@@ -276,7 +279,7 @@ class Plan:
             if shape.keyed_as is AppendKeyed:
                 return AppendKeyed(*fields, key=batch.idempotency_key or "", places=indexes, sizes=sizes)
             keys = [batch.key_of(index) or "" for index in indexes]
-            digests = [self._digest(index, run.level) for index in indexes]
+            digests = [self._digest(index) for index in indexes]
             if keep_ms := shape.keep_ms:
                 return AppendEachKept(
                     *fields, keys=keys, digests=digests, sizes=sizes, timing=shape.timing, keep_ms=keep_ms
@@ -285,7 +288,7 @@ class Plan:
         expected = self._expected(indexes[:1])
         unique = batch.options.get(indexes[0], NO_OPTIONS).unique
         needs_parts = bool(expected or shape.keep_ms or unique) or shape.timing != _UNTIMED
-        dedupe_id = self._dedupe_id(indexes[0], run.level, needs_digest=needs_parts)
+        dedupe_id = self._dedupe_id(indexes[0], needs_digest=needs_parts)
         if needs_parts:
             parts = [Part(*part, *shape.timing)]
             append = AppendMany(NO_DEADLINE, batch.topic, parts, may_create, expected, dedupe_id, routed_by)
@@ -294,7 +297,7 @@ class Plan:
             return _keeping(append, [shape.keep_ms]) if shape.keep_ms else append
         return Append(*fields) if dedupe_id is None else AppendDeduped(*fields, dedupe_id=dedupe_id)
 
-    def _dedupe_id(self, index: int, level: int, *, needs_digest: bool) -> DedupeId | None:
+    def _dedupe_id(self, index: int, *, needs_digest: bool) -> DedupeId | None:
         batch = self._batch
         options = batch.options.get(index, NO_OPTIONS)
         producer, key = options.producer, batch.key_of(index)
@@ -302,13 +305,17 @@ class Plan:
             return None
         # The digest leaves the trace context out. Without one, each node can compute it from the stored record.
         needs_digest = needs_digest or options.ignores_content or batch.records[index] is not self._records[index]
-        digest = self._digest(index, level) if needs_digest else b""
+        digest = self._digest(index) if needs_digest or self.topic.default_priority else b""
         return DedupeId(key or "", 0, digest) if producer is None else DedupeId(producer.id, producer.sequence, digest)
 
-    def _digest(self, index: int, level: int) -> bytes:
+    def _digest(self, index: int) -> bytes:
         if self._batch.options.get(index, NO_OPTIONS).ignores_content:
             return _ANY_CONTENT
-        return digest_of((level, self._batch.records[index]))
+        return digest_of((self._named_level(self._batch.priorities[index]), self._batch.records[index]))
+
+    def _named_level(self, priority: Priority) -> int:
+        """Returns the level for a digest. It ignores the topic's default, which may change before a retry."""
+        return level_of(priority, self.config.levels, "")
 
     def _expected(self, indexes: Sequence[int]) -> tuple[tuple[int, int], ...]:
         """Returns the distinct pairs of partition and expected last offset."""
@@ -319,16 +326,17 @@ class Plan:
     def _atomic_operation(self) -> Planned:
         batch = self._batch
         parts: list[Part] = []
-        levels: dict[int, int] = {}
+        indexes: list[int] = []
         for run in self._runs:
             packed = b"".join(map(self._records.__getitem__, run.indexes))
             parts.append(Part(run.partition, run.level, len(run.indexes), packed, *run.shape.timing))
-            levels |= dict.fromkeys(run.indexes, run.level)
+            indexes += run.indexes
         dedupe_id = None
         if batch.idempotency_key is not None:
-            digest = digest_of_batch(map(levels.__getitem__, range(len(levels))), batch.records)
+            levels = {priority: self._named_level(priority) for priority in set(batch.priorities)}
+            digest = digest_of_batch(map(levels.__getitem__, batch.priorities), batch.records)
             dedupe_id = DedupeId(batch.idempotency_key, digest=digest)
-        is_routed = sum(each.partition is not None for each in batch.options.values()) < len(levels)
+        is_routed = sum(each.partition is not None for each in batch.options.values()) < len(indexes)
         operation = AppendMany(
             not_after_ms=NO_DEADLINE,
             topic=batch.topic,
@@ -339,7 +347,7 @@ class Plan:
             routed_by=self.config.partitions if is_routed else 0,
         )
         keeps_ms = [run.shape.keep_ms for run in self._runs]
-        return _keeping(operation, keeps_ms) if any(keeps_ms) else operation, list(levels)
+        return _keeping(operation, keeps_ms) if any(keeps_ms) else operation, indexes
 
     def _too_many_parts(self) -> FalconQError:
         level_count = len({(run.partition, run.level) for run in self._runs})

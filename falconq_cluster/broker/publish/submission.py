@@ -13,7 +13,6 @@ from functools import partial
 from falconq_cluster.broker.api.publish import PublishBatch, Published, PublishedRange, PublishResult
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, error_of
-from falconq_cluster.broker.publish.partitioner import NORMAL
 from falconq_cluster.broker.publish.planner import Plan, Planned, Planner
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError, detached
@@ -83,7 +82,13 @@ class Submission:
         """Submits the first operations. `done` may be called within this call."""
         batch = self._batch
         indexes = range(len(batch.records))
-        self._start([index for index in indexes if index not in batch.errors] if batch.errors else indexes)
+        valid = [index for index in indexes if index not in batch.errors] if batch.errors else indexes
+        if batch.topic not in self._planner.gate.queues:
+            self._start(valid)
+        elif self._engine.topic_row(batch.topic) is None:
+            self._start_when_fresh(valid)
+        else:
+            self._planner.gate.join(batch.topic, lambda _: self._start(valid))(False)
 
     def cancel(self) -> None:
         """Withdraws the operations that are not in a command yet. `done` is never called."""
@@ -93,6 +98,10 @@ class Submission:
         for waiter in self._waiters:
             waiter.cancel()
 
+    def _start_when_fresh(self, indexes: Sequence[int]) -> None:
+        """A missing topic may have been created through another node a moment ago, with priorities of its own."""
+        self._engine.freshness.when_fresh(self._planner.gate.join(self._batch.topic, partial(self._start, indexes)))
+
     def _start(self, indexes: Sequence[int], is_fresh: bool | None = None) -> None:  # noqa: FBT001
         """`is_fresh` says whether the leader confirmed this node's state, and is None before that was requested."""
         if self._done is None:
@@ -100,9 +109,8 @@ class Submission:
         engine, batch = self._engine, self._batch
         topic = engine.topic_row(batch.topic)
         plan = Plan(self._planner, batch, self._records, indexes, topic)
-        if topic is None and is_fresh is None and (plan.errors or NORMAL in batch.priorities):
-            # The topic may have been created through another node a moment ago.
-            engine.freshness.when_fresh(partial(self._start, indexes))
+        if topic is None and is_fresh is None and (plan.errors or not engine.raft.is_leader):
+            self._start_when_fresh(indexes)
             return
         try:
             if topic is None and plan.errors and not is_fresh:

@@ -178,6 +178,8 @@ def _put_consumer(
 ) -> None:
     from falconq_cluster.client.calls import consumers
 
+    if "=" in consumer:
+        raise stop("name the CONSUMER before its settings, because this command may create it", EXIT_USAGE)
     with connection.client() as client:
         call = consumers.put_consumer(topic, consumer, settings)
         found, verb = client.ask(with_verb(call))

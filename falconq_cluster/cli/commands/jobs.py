@@ -12,7 +12,7 @@ from falconq_cluster.cli.commands.job_show import show_job
 from falconq_cluster.cli.connection import Connection, OptionalConsumer, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text, json_text, stop_if_failed, worker_text
-from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of
+from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of, require_name
 from falconq_cluster.cli.options import AsJson, ErrorFilter, KeyFilter, Yes
 from falconq_cluster.cli.output import EXIT_USAGE, confirm, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import job_fields
@@ -161,6 +161,7 @@ def give_up(
     with connection.client() as client:
         consumer, ids = consumer_and_ids(client, topic, consumer, ids)
         _check_selection(ids, status, key, error)
+        require_name(consumer, "consumer", yes=yes and not ids)
         consumer = consumer_of(client, topic, consumer)
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Give up", yes=yes)
         changed = client.give_up_jobs(topic, consumer, ids, reason=reason, status=status)
@@ -203,6 +204,7 @@ def cancel(
     with connection.client() as client:
         consumer, ids = consumer_and_ids(client, topic, consumer, ids)
         _check_selection(ids, status, key, error)
+        require_name(consumer, "consumer", yes=yes and not ids)
         consumer = consumer_of(client, topic, consumer)
         ids = ids or _selected(client, topic, consumer, str(status), key, error, verb="Cancel", yes=yes)
         changed = client.cancel_jobs(topic, consumer, ids, status=status)

@@ -158,7 +158,9 @@ def show_topic(topic: Topic, *, as_json: AsJson = False, connection: Connection)
     if as_json:
         print_json(msgspec.structs.replace(found, sqs_queue=queue))
     elif queue is None:
-        fields(found.settings)
+        fields(
+            found.settings | {"defaultPriority": found.settings.get("defaultPriority") or found.settings["levels"][0]}
+        )
     else:
         _show_queue(found, queue)
 

@@ -216,10 +216,11 @@ class Engine:
         log.info("%s has started with concurrency %d at %s.", name, options.concurrency, self.plan.cluster)
         greeting = asyncio.create_task(self._greet())
         following = asyncio.create_task(self.lease_time.follow(self._follow_lease_time))
+        following.add_done_callback(lambda _: self.lease_time.is_read.set())
         keeping = [asyncio.create_task(self._keep(leases)) for leases in self._leases.values()]
         pulls = [asyncio.create_task(self._pull()) for _ in range(self._pull_count)]
         others = (self._watch_handlers(), self._ahead.follow_settings(), self._stopped.wait())
-        tasks = [*pulls, *keeping, *map(asyncio.create_task, others)]
+        tasks = [following, *pulls, *keeping, *map(asyncio.create_task, others)]
         for task in tasks:
             task.add_done_callback(lambda _: self._has_moved.set())
         try:
@@ -230,10 +231,10 @@ class Engine:
         finally:
             self.has_finished = True
             self.runner.close()
-            for task in (greeting, following, *tasks, *self._forwards):
+            for task in (greeting, *tasks, *self._forwards):
                 task.cancel()
         log.info("%s has stopped after %d successful jobs.", name, self.done_count)
-        for end in await asyncio.gather(*tasks, greeting, following, return_exceptions=True):
+        for end in await asyncio.gather(*tasks, greeting, return_exceptions=True):
             if isinstance(end, Exception):
                 raise end
         if self.stuck is not None:

@@ -18,6 +18,8 @@ TIMEOUT_S = 2.0
 """The first pull waits this long for each read of the settings."""
 KNOWN_S, UNKNOWN_S = 30.0, 5.0
 """How often they are read again, and how soon if no topic exists or the cluster is unreachable."""
+INHERITED_MS_MIN = 1_000
+"""A shorter lease, which suits a program that pulls by itself, would end while a busy worker is extending it."""
 
 
 class LeaseTime:
@@ -30,15 +32,16 @@ class LeaseTime:
         """This is set when the first pull may be sent."""
 
     async def follow(self, on_change: Callable[[], None]) -> None:
-        """Keeps `ms` up to date. It returns only if the worker has a duration of its own."""
+        """Keeps `ms` up to date. It never returns, so its end is a failure of the worker."""
         while not self._is_own:
-            found = await asyncio.gather(*map(self._read, self._sources))
-            if (ms := max(found)) and ms != self.ms:
-                self.ms = ms
+            ms = max(await asyncio.gather(*map(self._read, self._sources)))
+            if ms and max(ms, INHERITED_MS_MIN) != self.ms:
+                self.ms = max(ms, INHERITED_MS_MIN)
                 on_change()
             self.is_read.set()
             await asyncio.sleep(KNOWN_S if ms else UNKNOWN_S)
         self.is_read.set()
+        await asyncio.Future()
 
     async def _read(self, source: Source) -> int:
         """Returns 0 if the duration is unknown."""

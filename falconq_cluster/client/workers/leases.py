@@ -34,6 +34,8 @@ PAUSE_S = 1.0
 """The wait after a request that failed for a transient reason."""
 EXTENSIONS_PER_LEASE = 4
 """A lease survives one failed extension, even if that request runs into its timeout."""
+INTERVAL_S_MAX = 7.5
+"""Long leases are extended this often too, because the response tells which jobs were cancelled."""
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 1.0, 30.0
 PROGRESS_S = 1.0
 """The time between two reports of running jobs' progress."""
@@ -101,8 +103,9 @@ class Leases:
         """Sets the duration of extensions. The next is due now, because held leases have another duration."""
         self._lease_ms = lease_ms
         self._extend_at = 0.0
-        self._interval_s: float = lease_ms / 1000 / EXTENSIONS_PER_LEASE
-        self.timeout_s = min(max(self._interval_s, TIMEOUT_S_MIN), TIMEOUT_S_MAX)
+        share_s = lease_ms / 1000 / EXTENSIONS_PER_LEASE
+        self._interval_s: float = min(share_s, INTERVAL_S_MAX)
+        self.timeout_s = min(max(share_s, TIMEOUT_S_MIN), TIMEOUT_S_MAX)
 
     def __len__(self) -> int:
         return len(self._held) + self._unsettled_count

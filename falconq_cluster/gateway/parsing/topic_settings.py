@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 import falconq_cluster.machine.stored_settings as stored
-from falconq_cluster.broker.api.topic_settings import LaterSettings
+from falconq_cluster.broker.api.topic_settings import LaterSettings, TopicBefore
 from falconq_cluster.broker.api.topics import TopicInfo
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NAME_SCHEMA, Schema
@@ -299,7 +299,8 @@ SETTINGS_SCHEMA: Schema = {
             "type": "boolean",
             "const": True,
             "description": "Makes it a work queue, which removes finished jobs and drops no unfinished one. This sets "
-            "`retention.acked` and the `overflow` `reject`, and ends the age limit unless `retention` names one.",
+            "`retention.acked` and the `overflow` `reject`, and ends the age limit, unless `retention` names one "
+            "or the topic has `acked` already.",
         }
     },
     "additionalProperties": False,
@@ -343,19 +344,21 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterS
     if (priority := others.get("default_priority")) and not is_name(priority):
         mistakes.append(("defaultPriority", f"{quoted(priority)} can't be the name of a level."))
     if WORK_QUEUE in names:
-        mistakes += _make_work_queue(dict(pairs)[WORK_QUEUE], in_config)
+        mistakes += _make_work_queue(dict(pairs), in_config)
     mistakes += config_mistakes(TopicConfig(**in_config), partitions_max=DEFAULT_LIMITS.partitions_per_topic_max)
     if mistakes:
         raise _refusal(mistakes, code)
     return TopicSettings(**in_config), LaterSettings(**others)
 
 
-def _make_work_queue(value: object, in_config: dict[str, Any]) -> list[Mistake]:
+def _make_work_queue(given: dict[str, Any], in_config: dict[str, Any]) -> list[Mistake]:
     """Adds the settings that the word stands for."""
-    if value is not True:
+    if given[WORK_QUEUE] is not True:
         return [(WORK_QUEUE, f"'{WORK_QUEUE}' can only be true; to undo it, set 'retention' and 'overflow'.")]
     if (overflow := in_config.setdefault("overflow", stored.REJECT)) != stored.REJECT:
         return [("overflow", f"'overflow' is {overflow!r}, but a work queue drops no job; leave out one of the two.")]
+    if "retention" in in_config and dict(given["retention"]).get("acked") is False:
+        return [("retention", "'retention.acked' is false, but a work queue needs it; leave out one of the two.")]
     in_config["retention"] = replace(in_config["retention"], acked=True) if "retention" in in_config else OF_WORK_QUEUE
     return []
 
@@ -365,9 +368,21 @@ def of_work_queue(retention: Retention) -> Retention:
     return retention if retention.acked else replace(retention, ms=0, acked=True)
 
 
-def warnings_of(given: TopicSettings, before: Retention, config: TopicConfig) -> list[str]:
-    """Returns what in a request is valid, but hardly means what was wanted. `config` is its result."""
+def warnings_of(given: TopicSettings, before: TopicBefore, config: TopicConfig, default_priority: str) -> list[str]:
+    """Returns what in a request is valid, but hardly means what was wanted. The last two arguments are its result."""
+    warnings = _warnings_of_retention(given, before.retention, config)
+    if before.has_ordered_consumer and config.levels.index(default_priority or config.levels[0]) > before.default_level:
+        warnings.append(
+            "Messages without a priority now overtake those that were published before, even with the same key of an "
+            "ordered consumer. To keep their order, raise 'defaultPriority' only while none of them waits."
+        )
+    return warnings
+
+
+def _warnings_of_retention(given: TopicSettings, before: Retention, config: TopicConfig) -> list[str]:
     retention, warnings = config.retention, []
+    if before.acked and not retention.acked:
+        return [f"The new 'retention' has no 'acked', so finished jobs stay. To remove them, also set '{WORK_QUEUE}'."]
     is_limited = retention.bytes or retention.messages
     if retention.acked or not is_limited or (given.retention, given.overflow) == (None, None):
         return []
@@ -378,10 +393,14 @@ def warnings_of(given: TopicSettings, before: Retention, config: TopicConfig) ->
         )
     if before.ms and not retention.ms:
         warnings.append(
-            f"The new 'retention' replaces the age limit of {before.ms / DAY_MS:g} days, so only their size now "
+            f"The new 'retention' replaces the age limit of {_age_text(before.ms)}, so only their size now "
             "removes messages. To have both limits, name both, such as 14d,10GB."
         )
     return warnings
+
+
+def _age_text(ms: int) -> str:
+    return f"{ms / DAY_MS:g} days" if ms > DAY_MS else f"{ms / 1000:g} seconds"
 
 
 def mean_the_same(name: str, one: object, other: object) -> bool:

@@ -292,9 +292,9 @@ class TopicRoutes(Routes):
             later = replace(later, quotas=None)
         if given.retention is OF_WORK_QUEUE:
             await self._service.confirm_read(request.deadline_ms)  # A limit that was just set must not be lost.
-        before = self._service.retention_of(topic)
+        before = self._service.topic_before(topic)
         if given.retention is OF_WORK_QUEUE:
-            given = replace(given, retention=of_work_queue(before))
+            given = replace(given, retention=of_work_queue(before.retention))
         info = await self._service.set_topic(
             TopicRequest(
                 topic=topic,
@@ -305,7 +305,7 @@ class TopicRoutes(Routes):
                 deadline_ms=request.deadline_ms,
             )
         )
-        return _shown(info, warnings_of(given, before, info.config))
+        return _shown(info, warnings_of(given, before, info.config, info.later.default_priority or ""))
 
     async def _may_name(self, request: Request, topic: str, name: str) -> bool:
         """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.

@@ -395,7 +395,7 @@ def change_mistakes(old: TopicConfig, new: TopicConfig) -> list[Mistake]:
     if new.levels[: len(old.levels)] != old.levels:
         sentence = (
             f"'levels' is {_listed(new.levels)}, the topic has {_listed(old.levels)}; levels can't be renamed "
-            f"or reordered, and new ones are added at the end."
+            "or reordered. Add new ones at the end and set 'defaultPriority', or delete the topic and create it again."
         )
         mistakes.append(("levels", sentence))
     return mistakes

@@ -117,6 +117,16 @@ def test_a_worker_follows_the_lease_of_its_consumer_before_that_of_its_topic(sta
     assert datetime.fromisoformat(held["expiresAt"]) > datetime.now(UTC) + timedelta(minutes=90)
 
 
+def test_a_worker_with_a_long_lease_learns_of_a_cancellation_within_seconds(stage):
+    stage.declare({"leaseMs": "12h"})
+    [job] = stage.publish(["heed"], ["cancelled"], is_kept=True)
+    worker = stage.start()
+    worker.wait_for_starts(1)
+    stage.client.cancel_jobs(stage.topic, CONSUMER, [job])
+    stage.wait_until_settled(worker)
+    assert stage.client.job(stage.topic, job).status == "cancelled"
+
+
 def test_a_job_that_blocks_for_longer_than_its_lease_runs_once(stage):
     stage.declare({"leaseMs": LEASE_MS})
     stage.publish(["sleep", 10], ["block", LEASE_MS * 1.2])

@@ -60,6 +60,30 @@ def test_a_default_priority_must_be_a_level_and_stays_until_it_is_changed(client
     assert client.publish("t", 1).priority == "low"
 
 
+def test_a_retry_is_recognised_after_the_default_priority_has_changed(client):
+    def publish():
+        batch = [NewMessage(2), NewMessage(3, priority="normal"), NewMessage(4, priority="usual")]
+        return [
+            client.publish("t", 1, idempotency_key="single"),
+            *client.publish_batch("t", batch, idempotency_key="batch"),
+            *client.publish_batch("t", batch, idempotency_key="atomic", atomic=True),
+        ]
+
+    client.put_topic("t", {"levels": ["bulk", "usual", "urgent"]})
+    first = [(each.id, each.priority, True) for each in publish()]
+    for default in ("urgent", ""):
+        client.put_topic("t", {"defaultPriority": default})
+        assert [(each.id, each.priority, each.duplicate) for each in publish()] == first
+
+
+def test_raising_the_default_priority_warns_if_a_consumer_is_ordered(client, caplog):
+    client.put_consumer("t", "c", {"ordering": "key"})
+    for default in ("high", "high", "low"):
+        client.put_topic("t", {"defaultPriority": default})
+    (warning,) = caplog.messages
+    assert "overtake" in warning
+
+
 def test_one_word_makes_a_work_queue_and_keeps_its_limit_of_size(client, caplog):
     assert client.put_topic("new", {"workQueue": True}).settings["retention"] == {"acked": True}
     client.put_topic("t", {"retention": {"ms": "14d", "messages": 1}})
@@ -72,9 +96,21 @@ def test_one_word_makes_a_work_queue_and_keeps_its_limit_of_size(client, caplog)
     assert aged.settings["retention"] == {"ms": 604_800_000, "acked": True}
     assert client.put_topic("t", {"workQueue": True}).version == aged.version
     assert not caplog.records
-    for wrong in ({"workQueue": False}, {"workQueue": True, "overflow": "drop-oldest"}):
+    for wrong in ({"workQueue": False}, {"overflow": "drop-oldest"}, {"retention": {"acked": False}}):
         with pytest.raises(BadRequest, match=r"work ?[qQ]ueue"):
-            client.put_topic("t", wrong)
+            client.put_topic("t", {"workQueue": True} | wrong)
+    client.put_topic("t", {"retention": "30d"})
+    assert "has no 'acked'" in caplog.messages[0]
+
+
+def test_a_work_queue_may_get_its_settings_from_several_documents(client):
+    dead, queue = {"topics": {"t.dead": {"retention": "7d"}}}, {"topics": {"t": {"workQueue": True}}}
+    with pytest.raises(ValueError, match="topic t: 'overflow'"):
+        client.apply([queue, {"topics": {"t": {"overflow": "drop-oldest"}}}])
+    documents = [dead, queue, {"topics": {"t": {"retention": "1GB"}}}]
+    assert client.apply(documents)
+    assert not client.apply(documents)
+    assert client.topic("t").settings["retention"] == {"bytes": 10**9, "acked": True}
 
 
 def test_a_declared_work_queue_stays_one_when_its_limit_changes(client):

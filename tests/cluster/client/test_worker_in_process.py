@@ -118,3 +118,11 @@ def test_an_empty_token_file_is_called_empty(node, tmp_path):
     (tmp_path / "token").write_text("\n")
     with pytest.raises(ValueError, match="token is empty"), Client(node.url, token=tmp_path / "token") as client:
         client.topics()
+
+
+def test_a_worker_whose_token_file_is_missing_ends_with_that_error(node, tmp_path):
+    with Client(node.url, token=tmp_path / "missing") as client:
+        worker = client.worker("t", "c")
+        worker.handler(print)
+        with pytest.raises(ValueError, match="can't be read"):
+            worker.run()

@@ -426,6 +426,9 @@ def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):
     assert "moved consumer sole/c" in falconq("consumer seek sole latest").stdout
     assert "Delete consumer sole/c and" in falconq("consumer delete sole", stdin="n\n", code=1).stderr
     assert "with --yes, name the consumer" in falconq("consumer delete sole --yes", code=2).stderr
+    for verb in ("cancel", "give-up"):
+        assert "with --yes, name the consumer" in falconq(f"job {verb} sole --status waiting --yes", code=2).stderr
+    assert "name the CONSUMER before" in falconq("consumer set sole rate=5/s", code=2).stderr
     falconq("consumer set sole 1.0")
     for line in ("consumer delete sole", f"job cancel sole {first}", "consumer seek sole latest"):
         assert "name one of 1.0, c" in falconq(line, code=2).stderr

@@ -108,7 +108,9 @@ def test_a_file_is_applied_at_the_start_and_the_suggested_commands_work(tmp_path
 
 def test_a_killed_node_comes_back_by_itself_when_asked_to(tmp_path: Path) -> None:
     node = LocalNode(tmp_path)
+    node.environment["FALCONQ_AUTO_CREATE"] = "false"
     with node.up("--restart"):
+        assert "ignore FALCONQ_AUTO_CREATE" in node.text
         # What stands last is seen first.
         assert node.text.splitlines()[-2] == f"Dashboard: http://127.0.0.1:{node.http_port}/dashboard"
         node.kill_node()

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.publish import Producer, PublishBatch
+from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.publish import submission
 from falconq_cluster.broker.quotas.token_quotas import Usages
@@ -246,3 +247,24 @@ async def test_a_token_adds_no_keys_beyond_its_quota_and_may_retry_its_own() -> 
 def test_these_tests_need_no_gateway() -> None:
     check = "import sys, tests.unit.broker.test_publish_batches; assert 'falconq_cluster.gateway' not in sys.modules"
     subprocess.run([sys.executable, "-c", check], check=True)
+
+
+async def test_a_follower_that_lacks_a_new_topic_waits_for_its_default_priority_and_keeps_the_order() -> None:
+    rig = Rig("n1", "n2")
+    cluster, results = rig.cluster, []
+    cluster.raise_to_latest()
+    operation = SetTopic(0, "t", 0, is_change=False, given=TopicSettings())
+    cluster["n1"].submit(LaterSettings(default_priority="high").added_to(operation, LATEST_VERSION))
+    cluster["n1"].step()
+    cluster.commit()
+    cluster["n1"].apply()
+    for text in "12":
+        assert (cluster["n2"].engine.topic_row("t") is None) == (text == "1")
+        rig.services["n2"].begin_publish(
+            batch_of([rig.request(text)]), deadline_ms=rig.deadline_ms, done=results.append
+        )
+        cluster.clock.run_due()
+        cluster["n2"].learn()
+        cluster["n2"].apply()
+    cluster.settle()
+    assert ([each.each()[0].priority for each in results], stored(cluster["n2"])) == (["high"] * 2, ["1", "2"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.upkeep.retention import REST_MS
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.deliver import AckRanges, LeasePull, LeaseRange
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, SetTopic
@@ -82,6 +83,17 @@ def test_what_every_consumer_has_settled_is_trimmed():
     cluster.advance(3 * LOOK_MS)
     assert [kept(node) for node in cluster.nodes.values()] == [["c"]] * 2
     assert [stored(node) for node in cluster.nodes.values()] == [1, 1]
+
+
+def test_a_busy_work_queue_is_trimmed_only_a_few_times_a_second():
+    cluster = settled("n1", leader="n1")
+    keep(cluster, Retention(acked=True))
+    for _ in range(3 * LOOK_MS // 10):
+        publish(cluster, "a")
+        cluster["n1"].submit(pull(1))
+        cluster.advance(10)
+    assert LOOK_MS // REST_MS <= trims_of(cluster) <= 3 * LOOK_MS // REST_MS
+    assert len(kept(cluster["n1"])) <= 2 * REST_MS // 10
 
 
 def test_a_purged_topic_is_erased_and_other_topics_are_left_alone():

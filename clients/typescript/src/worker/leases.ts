@@ -29,6 +29,8 @@ const REQUEST_BYTES_MAX = 500_000;
 const NO_TRACEBACKS_MS = 60_000;
 /** A lease survives one failed extension, even if that request runs into its timeout. */
 const EXTENSIONS_PER_LEASE = 4;
+/** Long leases are extended this often too, because the response tells which jobs were cancelled. */
+const INTERVAL_MS_MAX = 7500;
 
 interface Outcome {
   lease: Lease;
@@ -53,6 +55,7 @@ export class Leases {
   lingerMs = 0;
   readonly #queue: Queue;
   #leaseMs = 0;
+  #intervalMs = 0;
   readonly #logger: Logger;
   readonly #guard: Guard;
   /** The leases that have no outcome yet and are not known to be lost. */
@@ -86,8 +89,9 @@ export class Leases {
   /** Sets the duration of later extensions. */
   extendBy(leaseMs: number): void {
     this.#leaseMs = leaseMs;
+    this.#intervalMs = Math.min(leaseMs / EXTENSIONS_PER_LEASE, INTERVAL_MS_MAX);
     clearInterval(this.#timer);
-    this.#timer = setInterval(() => void this.#extendDue(), leaseMs / EXTENSIONS_PER_LEASE / 2);
+    this.#timer = setInterval(() => void this.#extendDue(), this.#intervalMs / 2);
     this.#guard.update();
     if (this.#held.size > 0) void this.#extendDue();
   }
@@ -207,7 +211,9 @@ export class Leases {
   }
 
   #isDue({ until }: Lease): boolean {
-    return until - performance.now() <= this.#leaseMs * (1 - 1 / EXTENSIONS_PER_LEASE);
+    // A lease from before a change of `leaseMs` may have more time left than a new one.
+    const leftMs = until - performance.now();
+    return leftMs <= this.#leaseMs - this.#intervalMs || leftMs > this.#leaseMs + 1;
   }
 
   #extendDue(): Promise<void> {

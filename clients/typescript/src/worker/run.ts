@@ -25,6 +25,8 @@ const LIMIT_CODES = ["quota_exceeded", "leases_full"];
 const FIRST_LOOK_MS = 2000;
 /** How often `leaseMs` is read again, and how soon if the topic was missing or the cluster unreachable. */
 const LEASE_LOOK_MS = { known: 30_000, unknown: 5000 };
+/** A shorter lease, which suits a program that pulls by itself, would end while a busy worker is extending it. */
+const INHERITED_MS_MIN = 1000;
 /** When a stopping worker says what it waits for. */
 const REPORT_MS = { first: 1000, later: 5000 };
 /** A job that must run alone waits this long for the others to end. A job that hangs would otherwise halt the worker. */
@@ -158,7 +160,8 @@ export class Run<T> {
     const reads = [this.#queue.readConsumer(call, isFresh).catch(orNone), this.#queue.readTopic(call, isFresh)];
     const [consumer, topic] = await Promise.all(reads).catch(() => []);
     if (this.#stopped.signal.aborted) return;
-    const leaseMs = consumer?.leaseMs || topic?.leaseMs;
+    const setting = consumer?.leaseMs || topic?.leaseMs;
+    const leaseMs = setting && Math.max(setting, INHERITED_MS_MIN);
     if (leaseMs && leaseMs !== this.#options.leaseMs) {
       this.#options.leaseMs = leaseMs;
       this.#budget = new ByteBudget(leaseMs);

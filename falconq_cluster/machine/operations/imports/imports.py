@@ -203,7 +203,7 @@ def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
         if key.startswith(keys.BATCH) and keys.read_batch_key(key).stamp_ms > tx.log_time_ms:
             note_future_stamp(tx)
         if waiting is None:
-            extended = with_grace(key, value, operation.elapsed_ms, grace_ms) if grace_ms and value else value
+            extended = with_grace(key, value, grace_ms) if grace_ms and value else value
             tx.changes.append(translated_pair(key, extended, number, staging.shift_ms))
         else:
             tx.delete(keys.parked_key(waiting := waiting._replace(topic=number)))

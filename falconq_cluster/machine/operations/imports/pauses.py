@@ -3,8 +3,9 @@
 The pause begins when the family's home learns of the fence, and travels with the family. Wherever the family serves
 next, the leases that were running get the whole pause added.
 
-That takes one entry, which would be too long for a large family. So its copy adds a *grace* to each running lease as it
+That takes one entry, which would be too long for a large family. So its copy adds a *grace* to each lease as it
 arrives, and its pause counts as beginning that much later. Only a pause that outlasts the grace leaves work to do.
+A lease that has just ended gets the grace too, because it may have ended behind the fence. Nobody else holds its job.
 """
 
 from __future__ import annotations
@@ -32,18 +33,18 @@ def grace_ms_of(rows_count: int) -> int:
     return GRACE_MS if rows_count >= LARGE_ROWS_MIN else 0
 
 
-def with_grace(key: bytes, value: bytes, now_ms: int, grace_ms: int) -> bytes:
-    """Extends a copied row if it has a lease that runs at this elapsed time of the source."""
+def with_grace(key: bytes, value: bytes, grace_ms: int) -> bytes:
+    """Extends a copied row if it has a lease."""
 
     def extended(lease: InFlightRow) -> InFlightRow:
-        return replace(lease, until_ms=lease.until_ms + grace_ms) if lease.nonce and lease.until_ms > now_ms else lease
+        return replace(lease, until_ms=lease.until_ms + grace_ms) if lease.nonce else lease
 
     if key.startswith(keys.LEASE):
         return encode_row(extended(decode_row(value, InFlightRow)))
     if key.startswith(keys.LEASE_RUN):
         run = decode_row(value, LeaseRunRow)
         return encode_row(replace(run, lease=extended(run.lease)))
-    if key.startswith(keys.ATTEMPT) and (attempt := decode_row(value, AttemptRow)).leased_until_ms > now_ms:
+    if key.startswith(keys.ATTEMPT) and (attempt := decode_row(value, AttemptRow)).leased_until_ms:
         return encode_row(replace(attempt, leased_until_ms=attempt.leased_until_ms + grace_ms))
     return value
 

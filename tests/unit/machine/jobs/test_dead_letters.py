@@ -11,7 +11,7 @@ from falconq_cluster.machine.events import DeadLettered, LeftUndone
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from tests.unit.machine.dead_topics import LEVELS, NONCE, in_hand, lease, marks, node_with, put, settle, stored
-from tests.unit.machine.helpers import AT_ONCE, append
+from tests.unit.machine.helpers import AT_ONCE, append, node_of_version
 
 
 def test_a_rejected_message_goes_to_the_dead_letters_with_all_it_had_and_the_reason() -> None:
@@ -193,6 +193,18 @@ def test_messages_of_one_append_and_of_the_same_entry_are_found() -> None:
 def test_rejected_neighbours_share_their_seeks_in_the_store() -> None:
     node = node_with()
     node.result(append(*["1"] * 100))
+    node.reload()
+    assert len(lease(node, 100)) == 100
+    before = node.machine.reader.cost.seeks
+    assert settle(node, SettleKind.REJECT, *range(100)).ok_count == 100
+    assert node.machine.reader.cost.seeks - before < 20
+
+
+def test_a_reject_of_many_large_messages_looks_only_for_those_that_its_entry_moves() -> None:
+    node = node_of_version(limits=MachineLimits(move_bytes_max=10_000))
+    node.add_topic("t", TopicConfig(levels=LEVELS))
+    for _ in range(100):
+        put(node, b'"' + b"x" * 2_000 + b'"')
     node.reload()
     assert len(lease(node, 100)) == 100
     before = node.machine.reader.cost.seeks

@@ -98,9 +98,22 @@ def test_the_leases_of_a_large_family_get_the_grace_or_the_longer_pause(pause_ms
 
 
 @pytest.mark.usefixtures("small_limits")
-def test_the_grace_does_not_bring_back_a_lease_that_had_ended_before_the_copy():
+@pytest.mark.parametrize("pause_ms", [700, 60_000])
+def test_a_lease_that_ends_behind_the_fence_before_it_is_copied_goes_on(pause_ms):
     pair = with_many_leases(40)
-    pair.wait(1000)
+    pair.wait(400)
+    pair.fence()
+    pair.wait(pause_ms)
+    pair.finish_copy()
+    pair.switch()
+    pair.wait(599)
+    assert (ack(pair.home, 0), ack(pair.home, 40)) == (True, True)
+
+
+@pytest.mark.usefixtures("small_limits")
+def test_a_lease_that_had_ended_long_before_the_copy_stays_ended():
+    pair = with_many_leases(40)
+    pair.wait(1000 + pauses.GRACE_MS)
     pair.fence()
     pair.finish_copy()
     pair.switch()

@@ -1,0 +1,35 @@
+"""Keeps a topic's publishes in order while some of them wait for this node to catch up with the leader."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+
+@dataclass(slots=True)
+class _Turn:
+    start: Callable[[bool], None]
+    is_fresh: bool | None = None
+    """This is None until the wait is over."""
+
+
+class Gate:
+    def __init__(self) -> None:
+        self.queues: dict[str, deque[_Turn]] = {}
+        """It has only the topics for which a publish waits."""
+
+    def join(self, topic: str, start: Callable[[bool], None]) -> Callable[[bool], None]:
+        """Returns the function that ends the wait. `start` gets its argument, once all earlier ones have started."""
+        turn = _Turn(start)
+        self.queues.setdefault(topic, deque()).append(turn)
+        return partial(self._end_wait, topic, turn)
+
+    def _end_wait(self, topic: str, turn: _Turn, is_fresh: bool) -> None:  # noqa: FBT001
+        turn.is_fresh = is_fresh
+        while (queue := self.queues.get(topic)) and (is_known := queue[0].is_fresh) is not None:
+            first = queue.popleft()
+            if not queue:
+                del self.queues[topic]
+            first.start(is_known)
