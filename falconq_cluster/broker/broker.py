@@ -252,14 +252,14 @@ class Broker:
 
     async def peek(self, request: PeekRequest) -> Deliveries:
         """Reads messages stored on this node without changing anything."""
-        return await self._read_page(peeked, request)
+        return await self._read_page(partial(peeked, searched={}), request)
 
     async def replay(self, request: ReplayRequest) -> Deliveries:
         """Reads one page of a partition on this node."""
         return await self._read_page(replayed, request)
 
     async def _read_page(self, read: Callable[..., Deliveries], request: object) -> Deliveries:
-        """Repeats the read, with other work in between, until it has passed all cancelled messages in its way."""
+        """Repeats the read, with other work in between, until it has found its messages."""
         engine = self._engine
         while True:
             bytes_max, index = engine.limits.pull_bytes_max, engine.raft.applied_index

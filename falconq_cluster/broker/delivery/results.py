@@ -24,7 +24,7 @@ from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.stored_settings import TopicConfig
-from falconq_cluster.machine.views.reading import Order
+from falconq_cluster.machine.views.reading import Order, Searched
 from falconq_cluster.machine.views.topics import TopicView, Views
 
 
@@ -151,7 +151,9 @@ def _why_empty(views: Views, request: PullRequest) -> str:
     )
 
 
-def peeked(views: Views, request: PeekRequest, *, bytes_max: int, index: int) -> Deliveries:
+def peeked(
+    views: Views, request: PeekRequest, *, bytes_max: int, index: int, searched: Searched | None = None
+) -> Deliveries:
     """Returns the result of a peek. Raises: topic_not_found, unknown_partition."""
     name, start, at_ms = request.topic, request.offset or 0, request.at_ms or 0
     config = config_with_partition(views, name, request.partition)
@@ -167,6 +169,7 @@ def peeked(views: Views, request: PeekRequest, *, bytes_max: int, index: int) ->
         order=order,
         bytes_max=bytes_max,
         at_ms=at_ms,
+        searched=searched,
     )
     page = Deliveries(
         topic=name, slices=[DeliveredSlice(each, config.levels[each.level]) for each in found], index=index

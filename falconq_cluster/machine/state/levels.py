@@ -149,6 +149,8 @@ class LevelState:
     """Where the leader looks for settled messages next. It is not stored, and only guides scans."""
     expiries: Expiries | None = field(default=None, compare=False)
     """The same for expired and cancelled messages."""
+    found: RecordBatch | None = field(default=None, compare=False)
+    """A cache of the last lookup. Neighbours share its seek, which checks whole blocks of the store."""
 
     @property
     def retained_count(self) -> int:
@@ -209,6 +211,8 @@ class LevelState:
         following = bisect_left(self.tail, (offset + 1,))
         if following:
             return self.tail[following - 1]
+        if (known := self._known(offset)) is not None:
+            return known
         start, stop = self.erased_to, min(offset + 1, self.tail_from)
         keys_before = reader.scan_keys(
             keys.batches_from(self.prefix, start), keys.batches_from(self.prefix, stop), reverse=True
@@ -217,8 +221,14 @@ class LevelState:
         found = next(whole, None)
         part = bisect_left(self.parts, (offset + 1,))
         if part and (found is None or found.base < self.parts[part - 1].base):
-            return self.parts[part - 1]
+            found = self.parts[part - 1]
+        self.found = found
         return found
+
+    def _known(self, offset: int) -> RecordBatch | None:
+        """A trimmed batch may have been erased since it was found."""
+        found = self.found
+        return found if found is not None and max(found.base, self.trimmed_to) <= offset < found.end else None
 
     def batch_holding(self, reader: Reader, offset: int) -> RecordBatch | None:
         """The batch that contains the offset; None if it is erased, or the offset belongs to another level."""
@@ -230,7 +240,7 @@ class LevelState:
 
         Raises: CorruptionError.
         """
-        batch = self.first_batch(reader, batch_offset)
+        batch = self.found = self._known(offset) or self.first_batch(reader, batch_offset)
         if batch.base <= offset < batch.end:
             return batch
         part = self.batch_holding(reader, offset)
@@ -257,7 +267,7 @@ class LevelState:
 
     def replace(self, old: Sequence[RecordBatch], new: Sequence[RecordBatch]) -> None:
         """Replaces batches by their parts, or by gaps."""
-        self.split_count += 1
+        self.split_count, self.found = self.split_count + 1, None
         for batch in old:
             batches = self.tail if batch.base >= self.tail_from else self.parts
             position = bisect_left(batches, (batch.base,))

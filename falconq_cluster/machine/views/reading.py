@@ -43,6 +43,8 @@ from falconq_cluster.storage.store import Reader
 PEEK_BYTES_MAX = 4 * 1024 * 1024
 
 Order = Literal["offset", "delivery"]
+Searched = dict[tuple[int, int], int]
+"""The offset of a time, by the numbers of the topic and the partition."""
 
 GAP_MAX = 16
 """Largest gap, in messages, that a scan reads through: starting another scan costs as much as 16 record batches."""
@@ -52,6 +54,8 @@ POSITIONS_MAX = 4096
 """Record batches for which a node remembers where its last read ended: about 1 MB."""
 SKIPPED_MAX = 2_000
 """Cancelled record batches and gaps that one peek passes in long stretches: about 3 ms."""
+SEARCHED_LEVELS_MAX = 16
+"""Levels in which one step of a peek searches for a time."""
 STRETCH_MIN = 8
 """A stretch with fewer of them is read through each time."""
 STRETCHES_MAX = 20_000
@@ -61,7 +65,7 @@ _BEFORE_ALL, _NO_BATCH = RecordBatch(0, 0, 0, 0), RecordBatch(_NO_OFFSET, 1, 0, 
 
 
 class ReadUnfinishedError(Exception):
-    """A peek has passed as many cancelled messages as one step may. The same peek continues where it stopped."""
+    """A peek has searched as much as one step may. The same peek continues where it stopped."""
 
 
 class DeliveredMessage(msgspec.Struct, frozen=True, gc=False):
@@ -274,21 +278,23 @@ class StoredMessages:
         bytes_max: int = PEEK_BYTES_MAX,
         at_ms: int = 0,
         after_partition: int = -1,
+        searched: Searched | None = None,
     ) -> list[RecordSlice]:
         """Up to `count` messages from `offset` on, published at `at_ms` or later.
 
         In offset order, ties by partition (None is all partitions); or in the order in which a new consumer would
         receive them. Partitions up to `after_partition` begin one offset later: a page goes on after any message.
+        With `searched`, which the caller keeps for its next try, the search for `at_ms` takes several steps.
         Empty for an unknown topic or partition. Raises: RecordError, ReadUnfinishedError.
         """
         self._skips_left = SKIPPED_MAX
         topic = self._machine.state.topics.get(name)
         asked = [] if topic is None else partitions_of(topic, -1 if partition is None else partition)
         offset = max(offset, 0)
-        starts = [
-            (p, offset_at(self._reader, p, at_ms, least=offset) if at_ms else offset + (p.number <= after_partition))
-            for p in asked
-        ]
+        if at_ms and topic is not None:
+            starts = self._starts_at(topic.number, asked, at_ms, offset, searched)
+        else:
+            starts = [(p, offset + (p.number <= after_partition)) for p in asked]
         levels = [
             (level, state, p.number, start)
             for p, start in starts
@@ -310,6 +316,19 @@ class StoredMessages:
     def offset_at(self, name: str, partition: int, at_ms: int, *, least: int = 0) -> int:
         """The lowest offset from `least` on that was published at `at_ms` or later. The partition must exist."""
         return offset_at(self._reader, self._machine.state.topics[name].partitions[partition], at_ms, least=least)
+
+    def _starts_at(
+        self, topic: int, asked: Sequence[PartitionState], at_ms: int, least: int, searched: Searched | None
+    ) -> list[tuple[PartitionState, int]]:
+        found, level_count = {} if searched is None else searched, 0
+        for partition in asked:
+            if (topic, partition.number) not in found:
+                if searched is not None and level_count >= SEARCHED_LEVELS_MAX:
+                    raise ReadUnfinishedError
+                level_count += len(partition.levels)
+                start = offset_at(self._reader, partition, at_ms, least=least)
+                found[topic, partition.number] = start if start < partition.next_offset else _NO_OFFSET
+        return [(partition, found[topic, partition.number]) for partition in asked]
 
     def _in_offset_order(self, levels: list[tuple[int, LevelState, int, int]]) -> Iterator[RecordSlice]:
         """Merges levels by offset. Each is read only when its turn may have come: there may be thousands."""

@@ -27,6 +27,8 @@ IDLE_MS = 10_000
 """A transfer without a request or chunk for this long is over."""
 WINDOW_CHUNKS = 16
 """Chunks in flight or waiting to be written: 4 MiB, which is 40 MB/s over a round trip of 100 ms."""
+CHUNK_PAIRS_MAX = 2_000
+"""The receiver may have to check a whole window in one loop iteration, which takes about 30 ms with so many pairs."""
 WINDOW_BYTES = 4 * 1024 * 1024
 """Limit for the bytes of all those chunks: a large value makes its chunk larger than usual."""
 STILL_HERE_MS = 1000
@@ -179,7 +181,7 @@ class SnapshotServer:
             pairs.append((key, value))
             add_to_digest(serving.digest, key, value)
             size += len(key) + len(value)
-            if size >= self._chunk_bytes:
+            if size >= self._chunk_bytes or len(pairs) == CHUNK_PAIRS_MAX:
                 serving.is_read = False
                 break
         number = serving.next_number

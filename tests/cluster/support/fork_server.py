@@ -84,7 +84,7 @@ def _await_fork() -> list:
 
 def _prepare_command() -> None:
     """Builds the parser of `serve` and reads settings once, which would be half of each forked node's start."""
-    import typer.main  # noqa: PLC0415 (only the server needs these)
+    import typer  # noqa: PLC0415 (only the server needs these)
 
     from falconq_cluster.cli.commands import serve  # noqa: PLC0415
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,6 +14,8 @@ from falconq_cluster.broker.delivery.results import peeked, replayed
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, Retention, TopicConfig, TopicSettings
+from falconq_cluster.machine.views.reading import ReadUnfinishedError
+from tests.unit.broker.service_rig import Rig
 from tests.unit.machine.helpers import START_MS, Node, append
 from tests.unit.machine.scans import trim_now
 
@@ -135,3 +139,20 @@ def test_a_peek_that_is_cut_short_by_bytes_has_a_next_page() -> None:
     node.result(append("aaaa", "bbbb", "cccc"))
     found = peeked(node.views, PeekRequest(topic="t", batch=10), bytes_max=8, index=1)
     assert (found.count, found.next_offset, found.has_more) == (2, 2, True)
+
+
+async def test_a_peek_at_a_time_searches_many_partitions_in_several_steps() -> None:
+    rig = Rig("n1")
+    rig.add_topic("t", TopicConfig(partitions=40))
+    for text in "12":
+        rig.cluster.advance(1_000)
+        at_ms = (await rig.run(rig.send_all([rig.request(text, partition=n) for n in range(40)])))[0].timestamp_ms
+    request, searched = PeekRequest(topic="t", batch=100, at_ms=at_ms), {}
+    with pytest.raises(ReadUnfinishedError):
+        peeked(rig.cluster["n1"].engine.views(), request, bytes_max=1 << 20, index=1, searched=searched)
+    assert 0 < len(searched) < 40
+    reading = asyncio.ensure_future(rig.services["n1"].peek(request))
+    while not reading.done():
+        await asyncio.sleep(0)
+        rig.cluster.advance(10)
+    assert [each.message for each in reading.result().messages] == [b"2"] * 40

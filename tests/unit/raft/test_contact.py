@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from tests.sim.clients.publishers import DONE, OPEN, REFUSED, UNKNOWN, Request
+from tests.sim.clients.publishers import DONE, OPEN, REFUSED, TOPICS, UNKNOWN, Request
 from tests.sim.world.cluster import Host
 from tests.sim.world.time import US_PER_MS
 from tests.unit.raft.quiet_cluster import QuietCluster
@@ -24,6 +24,15 @@ def begin_publish(cluster: QuietCluster, host: Host) -> Request:
     return cluster.run_.clients.ledger.requests[-1]
 
 
+def create_topics(cluster: QuietCluster) -> int:
+    """Returns the number of publishes that this took. A follower holds back a publish to a topic that it lacks."""
+    count = 0
+    while not all(name in cluster.node(cluster.leader.name).node.machine.state.topics for name in TOPICS):
+        cluster.publish_many(1)
+        count += 1
+    return count
+
+
 def is_cut_off(cluster: QuietCluster, host: Host) -> bool:
     return cluster.node(host.name).node.raft.is_cut_off
 
@@ -32,7 +41,7 @@ def is_cut_off(cluster: QuietCluster, host: Host) -> bool:
 @pytest.mark.parametrize("how", ["leader", "follower", "leader at rest", "follower at rest", "leader that still hears"])
 def test_a_node_that_is_cut_off_ends_its_writes_and_never_sends_them_again(nodes: tuple[str, ...], how: str):
     with QuietCluster.formed(nodes=nodes) as cluster:
-        cluster.publish_many(1)
+        first_count = create_topics(cluster)
         cluster.run(3210 if "at rest" in how else 100)
         host = cluster.leader if how.startswith("leader") else cluster.followers[0]
         others = [each for each in cluster.hosts.values() if each is not host]
@@ -57,12 +66,12 @@ def test_a_node_that_is_cut_off_ends_its_writes_and_never_sends_them_again(nodes
         cluster.until(lambda: not cluster.node(host.name).node.raft.readiness())
         assert cluster.publish(host).state == DONE
         topics = dict.values(cluster.node(host.name).node.machine.state.topics)
-        assert sum(topic.retained_count for topic in topics) == 3
+        assert sum(topic.retained_count for topic in topics) == first_count + 2
 
 
 def test_a_follower_that_is_cut_off_together_with_its_leader_notices_it_as_soon():
     with QuietCluster.formed(nodes=FIVE) as cluster:
-        cluster.publish_many(1)
+        create_topics(cluster)
         cluster.run(100)
         pair, others = [cluster.leader, cluster.followers[0]], cluster.followers[1:]
         cut(cluster, pair, others)
@@ -80,7 +89,7 @@ def test_a_follower_that_is_cut_off_together_with_its_leader_notices_it_as_soon(
 @pytest.mark.parametrize("nodes", [THREE, FIVE], ids=["three", "five"])
 def test_a_follower_that_reaches_all_but_its_leader_is_cut_off(nodes: tuple[str, ...]):
     with QuietCluster.formed(nodes=nodes) as cluster:
-        cluster.publish_many(1)
+        create_topics(cluster)
         cluster.run(100)
         leader, host = cluster.leader, cluster.followers[0]
         cut(cluster, [leader], [host])
@@ -167,7 +176,7 @@ TROUBLES = {
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_trouble_that_passes_causes_no_error(nodes: tuple[str, ...], trouble: str):
     with QuietCluster.formed(nodes=nodes) as cluster:
-        cluster.publish_many(1)
+        create_topics(cluster)
         hosts = TROUBLES[trouble](cluster)
         requests = [begin_publish(cluster, host) for host in hosts]
 

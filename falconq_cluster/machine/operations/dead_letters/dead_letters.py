@@ -268,33 +268,23 @@ class Mover:
         self._tx = tx
         self._read: dict[bytes, tuple[BatchHeader, list[Record]]] = {}
         """The batches that were read, by their keys."""
-        self._last_batches: dict[tuple[bytes, int], keys.RecordBatch] = {}
-        """(a level's prefix, its `split_count`) -> the batch that was last found there."""
         self._piles: dict[tuple[int, int, int, int], _Pile] = {}
         self._added_bytes: Counter[int] = Counter()
         """By the number of the topic."""
-
-    def _batch_of(self, level: LevelState, batch_offset: int, offset: int) -> keys.RecordBatch:
-        """Neighbours share a seek, which checks whole blocks of the store, and so is slow beside large messages."""
-        cache_key = level.prefix, level.split_count
-        batch = self._last_batches.get(cache_key)
-        if batch is None or not batch.base <= offset < batch.end:
-            batch = self._last_batches[cache_key] = level.batch_of(self._tx.reader, batch_offset, offset)
-        return batch
 
     def has_room_for(self, level: LevelState, batch_offset: int, offset: int, *, is_first_free: bool) -> bool:
         """Whether the entry may move this message. With `is_first_free`, its first move is always allowed."""
         tx = self._tx
         if is_first_free and tx.move_count_left == tx.limits.move_count_max:
             return True
-        batch = self._batch_of(level, batch_offset, offset)
+        batch = level.batch_of(self._tx.reader, batch_offset, offset)
         is_read = keys.batch_key(level.prefix, batch) in self._read
         cost = -(-batch.size // batch.record_count) + (0 if is_read else batch.size)
         return tx.move_count_left > 0 and cost <= tx.move_bytes_left
 
     def read(self, level: LevelState, batch_offset: int, offset: int) -> MovedMessage:
         """The record at the offset. Raises: CorruptionError when it is not there."""
-        batch = self._batch_of(level, batch_offset, offset)
+        batch = level.batch_of(self._tx.reader, batch_offset, offset)
         key = keys.batch_key(level.prefix, batch)
         if key not in self._read:
             value = self._tx.stored(key)
