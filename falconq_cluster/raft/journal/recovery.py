@@ -25,6 +25,8 @@ from falconq_cluster.storage.files import File, FileSystem
 
 _SEGMENT_NAME = re.compile(r"([0-9a-f]{16})\.seg")
 _READ_BYTES = 1024 * 1024
+CACHED_BYTES_MAX = 4 * 1024 * 1024
+"""Most recovered entries are applied already, and the allocator would never give back the memory of a full cache."""
 
 
 class Recovered(msgspec.Struct, frozen=True):
@@ -55,7 +57,7 @@ class Replay:
                 raise fmt.FormatError(f"entry {number} follows entry {self.table.last_index}")
             self.table.append(number, term, body)
             self.table.set_place(number, segment, position)
-            self.table.evict(number)
+            self.table.evict(number, CACHED_BYTES_MAX)
             self.required_index = self.required_index or number
         elif kind == fmt.TRUNCATE:
             self.table.truncate(number)

@@ -10,6 +10,7 @@ Rules:
 
 from __future__ import annotations
 
+import sys
 from array import array
 from typing import NamedTuple, Protocol
 
@@ -124,13 +125,14 @@ class EntryTable:
             del column[:at]
         self.first_index = index
 
-    def evict(self, durable_index: int) -> None:
+    def evict(self, durable_index: int, bytes_max: int = sys.maxsize) -> None:
         """Drop some released and cut commands, and the oldest up to `durable_index` while the cache is full."""
         unneeded_until = max(self.first_index, min(self.released_before, durable_index))
         for _ in range(min(FORGET_MAX, unneeded_until - self._cached_from)):
             self._forget(self._cached_from)
             self._cached_from += 1
-        while self._cached_bytes > self._cache_bytes_max and self._cached_from <= durable_index:
+        bytes_max = min(bytes_max, self._cache_bytes_max)
+        while self._cached_bytes > bytes_max and self._cached_from <= durable_index:
             self._forget(self._cached_from)
             self._cached_from += 1
 

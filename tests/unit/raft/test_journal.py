@@ -12,6 +12,7 @@ from pysyncobj.journal import Journal as JournalInterface
 from pysyncobj.journal import MemoryJournal
 
 from falconq_cluster.errors import ConfigurationError, CorruptionError
+from falconq_cluster.raft.journal import recovery
 from falconq_cluster.raft.journal.journal import Journal, SyncJob
 from falconq_cluster.raft.journal.table import FORGET_MAX
 from falconq_cluster.storage.files import RealFileSystem
@@ -163,6 +164,16 @@ def test_older_commands_are_read_from_disk_and_memory_stays_bounded() -> None:
     assert [command[:6] for command, _index, _term in journal[:]] == [b"%06d" % index for index in range(1, 201)]
     again = open_journal(files, cache_bytes=2000)
     assert again._table._cached_bytes <= 2000
+    assert again[:] == journal[:]
+
+
+def test_a_start_does_not_fill_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recovery, "CACHED_BYTES_MAX", 2000)
+    files = MemoryFileSystem()
+    journal = open_journal(files)
+    _fill(journal, 1, 200)
+    again = open_journal(files)
+    assert again._table._cached_bytes <= 2000 < journal._table._cached_bytes
     assert again[:] == journal[:]
 
 
