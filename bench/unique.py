@@ -56,10 +56,12 @@ async def _replacements(node: MeasuredNode, count: int, *, delay_ms: int, is_pau
             await node.call("POST", f"{topic.consumer_path}/pause")
             await topic.publish(1)
         costs = [await _publish(topic, range(count // PARTS), lambda _: fields) for _ in range(PARTS)]
-        await asyncio.sleep(UPKEEP_S)
-        stored = (await node.call("GET", topic.path))["stored"]
-    size = stored["bytes"] + stored["outcomeBytes"]
-    return f"| {title} | {costs[0]:.0f} | {costs[-1]:.0f} | {size:,} | {period.step_ms:.0f} |"
+        sizes: list[int] = []
+        while len(sizes) < 2 or sizes[-1] < sizes[-2]:
+            await asyncio.sleep(UPKEEP_S if sizes else 0)
+            stored = (await node.call("GET", topic.path))["stored"]
+            sizes.append(stored["bytes"] + stored["outcomeBytes"])
+    return f"| {title} | {costs[0]:.0f} | {costs[-1]:.0f} | {sizes[0]:,}, then {sizes[-1]:,} | {period.step_ms:.0f} |"
 
 
 async def _keys(count: int, *, is_unique: bool) -> str:
