@@ -443,7 +443,7 @@ ABLATIONS: dict[str, Ablation] = {
     "held-link": Ablation(
         "a cancelled request closes a link that carries another one by now",
         relay.lets_callers_hold_links,
-        5,
+        10,
         kinds=("cancellations",),
     ),
     "P25-results": Ablation("an acknowledged result is not stored", machine.loses_results, 2, kinds=("outcomes",)),
