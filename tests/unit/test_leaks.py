@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -134,6 +135,7 @@ def test_no_member_pauses_while_the_cluster_needs_it(trouble):
 
 
 def test_the_usage_of_this_process_counts_its_objects():
+    gc.collect()  # The garbage of earlier tests would otherwise be freed in between.
     before = ThisProcess().usage()
     kept = [[] for _ in range(100_000)]
     assert ThisProcess().usage().block_count - before.block_count > len(kept) // 2

@@ -147,7 +147,7 @@ def original_routes() -> str:
 def _operations() -> Iterator[tuple[str, str, HttpOperation]]:
     """Yields (method, path, operation). No handler runs, so the parts of the node are stand-ins."""
     node = MagicMock()
-    declared = all_routes(node, tokens=node, access=node, key_secret="", metrics=node, shards=node)
+    declared = all_routes(node, tokens=node, access=node, key_secret=node, metrics=node, shards=node)
     for route, method, operation in each_operation(declared):
         if method != "HEAD":
             yield method, route.pattern, operation
