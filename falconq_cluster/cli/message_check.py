@@ -17,6 +17,7 @@ from falconq_cluster.client import Client, NewMessage
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import encode_message, publish_lines
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, Forbidden, TopicNotFound
+from falconq_cluster.client.values import milliseconds
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.publish import read_options, read_publish
@@ -44,6 +45,8 @@ class MessageCheck:
 
     def refusal(self, new: NewMessage) -> FalconQError | None:
         """Returns the error that a node would give the message. Raises ProblemError if no node can be asked."""
+        if error := _refusal_of_durations(new):
+            return error
         line = encode_message(new).replace(b"\n", b" ")
         try:
             body = read_publish(line, depth_max=DEPTH_MAX)
@@ -103,6 +106,21 @@ def _refusal_by_settings(
         level_of(priority, settings["levels"], settings.get("defaultPriority", ""))
     except FalconQError as error:
         return bad_field("priority", error.message, code=error.code.code)
+    return None
+
+
+def _refusal_of_durations(new: NewMessage) -> FalconQError | None:
+    """The client converts a duration with a unit, so no node would see it."""
+    for field, value in (
+        ("delayMs", new.delay_ms),
+        ("ttlMs", new.ttl_ms),
+        ("keepOutcomeMs", new.keep_outcome_ms),
+        ("replaceWithinMs", new.replace_within_ms),
+    ):
+        try:
+            milliseconds(value)
+        except ValueError as error:
+            return bad_field(field, f"field {field!r}: {error}")
     return None
 
 

@@ -67,7 +67,8 @@ def stored_count(client, topic):
     [
         ("partitionKey", [42]),
         ("partitionKey", ""),
-        ("delayMs", "5m"),
+        ("delayMs", "5 moons"),
+        ("keepOutcomeMs", "500"),
         ("ttlMs", 0),
         ("priority", "urgent"),
         ("priority", 2),
