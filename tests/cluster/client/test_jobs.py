@@ -262,14 +262,21 @@ def test_a_wait_says_how_the_job_has_failed(client, topic):
 
 
 def test_a_job_that_was_removed_has_failed_and_one_that_is_not_known_has_not(client, topic, falconq):
+    # An expired message stays stored while a consumer has yet to reach it, and the topic has no cancelled ones.
+    client.put_consumer(topic, "c")
+    client.publish(topic, "waits")
     [cancelled], [expired] = publish(client, topic, 1), publish(client, topic, 2, ttl_ms=1)
     forgotten, plain_expired = client.publish(topic, 3).id, client.publish(topic, 4, ttl_ms=1).id
-    client.cancel_message(topic, cancelled)
-    client.cancel_message(topic, forgotten)
-    for job_id, status in ((cancelled, "cancelled"), (expired, "expired"), (plain_expired, "expired")):
+
+    def failure_of(job_id):
         with pytest.raises(JobFailed) as failure:
             client.wait(topic, job_id)
-        assert failure.value.status == status
+        return failure.value.status
+
+    assert failure_of(plain_expired) == "expired"
+    client.cancel_message(topic, cancelled)
+    client.cancel_message(topic, forgotten)
+    assert (failure_of(cancelled), failure_of(expired)) == ("cancelled", "expired")
     for name in (topic, "missing"):
         with pytest.raises(JobUnknown):
             client.wait(name, forgotten)
@@ -296,7 +303,8 @@ def test_the_commands_show_why_a_job_fails_and_retry_it(client, topic, falconq):
     explained = falconq("explain", topic, job_id).stdout
     assert all(each in explained for each in ("retrying", "ValueError: no luck", "in fail")), explained
     assert "delayed" not in explained
-    assert "at least" in falconq("consumer", "show", topic, "c").stdout.lower()
+    last_error = falconq("consumer", "show", topic, "c").stdout.splitlines()[-1]
+    assert all(each in last_error for each in ("ValueError: no luck", job_id)), last_error
     assert job_id in falconq("job", "list", topic, "c", "--key", "acme").stdout
     assert json.loads(falconq("job", "list", topic, "c", "--json").stdout)["message"] == "luck"
     falconq("job", "give-up", topic, "c", job_id, "--reason", "\x1b[2Jhopeless")

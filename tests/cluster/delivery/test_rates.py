@@ -149,7 +149,7 @@ def test_the_command_line_sets_rates_and_shows_a_limited_consumer(node, client):
 
 @pytest.mark.parametrize(
     "rate",
-    [{"messages": 0, "perMs": 1}, {"messages": 1}, {"messages": 1, "perMs": 10**13}, QUICK | {"burst": 0}, "1/s"],
+    [{"messages": 0, "perMs": 1}, {"messages": 1}, {"messages": 1, "perMs": 10**13}, QUICK | {"burst": 0}, "1/x"],
     ids=str,
 )
 def test_a_bad_rate_is_refused_and_creates_no_consumer(client, rate):

@@ -126,7 +126,9 @@ class _Node:
             return data
 
         before, connection = self._contents(), SimpleNamespace(hop=None, wait=None)
-        request = SimpleNamespace(connection=connection, method="POST", route=self._endpoint.route, body=body)
+        request = SimpleNamespace(
+            connection=connection, method="POST", route=self._endpoint.route, body=body, has_whole_body=False
+        )
         request.raw_path, request.query, request.all_headers = "/", "", headers
         request.started_ns, request.deadline_ms = 0, self._rig.deadline_ms
         exchange = self._endpoint.exchange(request)

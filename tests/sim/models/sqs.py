@@ -141,7 +141,8 @@ class SqsModel:
             reasons = {index: self._settle(tx, queue, each, deleted) for index, each in enumerate(operation.receipts)}
             failed = {index: reason for index, reason, _ in result.failed}
             for index, allowed in reasons.items():
-                expect(failed.get(index) in allowed, f"{operation.receipts[index]} gave {failed.get(index)}")
+                found = failed.get(index)
+                expect(found in allowed, f"{operation.receipts[index]} gave {found}, and not one of {allowed}")
                 self.counts[failed.get(index, "settled")] += 1
         elif isinstance(operation, StartMove):
             queue.task, queue.moves_left = operation, _counts(queue, tx.elapsed_ms).visible
@@ -293,10 +294,12 @@ class SqsModel:
         held = tx.state.topics[queue.name].consumers["sqs"].in_flight.get(0, receipt.offset)
         if message.may_be_dead and held is not None and held.row.reason:
             return ["gone"]
-        if not queue.is_fifo and message.may_be_dead and held is None and receipt.offset in deleted:
-            return ["gone", None]  # A later receipt has removed the row that would tell whether it was dead.
         hidden_ms = (now_ms - message.received_ms) // 1000 * 1000
-        if receipt.visibility_ms and hidden_ms + receipt.visibility_ms > HIDDEN_MS_MAX:
+        is_too_long = receipt.visibility_ms and hidden_ms + receipt.visibility_ms > HIDDEN_MS_MAX
+        if not queue.is_fifo and message.may_be_dead and held is None and receipt.offset in deleted:
+            # A later receipt has removed the row that would tell whether it was dead.
+            return ["gone", "too_long" if is_too_long else None]
+        if is_too_long:
             return ["too_long"]
         if message.until_ms != now_ms + receipt.visibility_ms:
             message.until_ms, message.attempt = now_ms + receipt.visibility_ms, ""

@@ -407,8 +407,13 @@ class Model:
             again = [each for each in settled if not each.is_expired(self._tx.log_time_ms)]
             others = [each for each in topic.consumers.values() if not is_unused(each.state, self._tx.elapsed_ms)]
             if others and topic.state.config.retention.acked:  # The topic removes what none of them needs.
-                again = [each for each in again if any(each in c.waiting or each in c.in_flight for c in others)]
+                again = [each for each in again if any(self._needs(topic, other, each) for other in others)]
             assert not again, f"{consumer.state.name} has expired, so its successor would repeat {again}"
+
+    def _needs(self, topic, consumer, message):
+        """The present operation may have ended a delivery, which `_follow_departures` checks only later."""
+        is_in_flight = message in consumer.in_flight and self._unsettled(topic, consumer, message) is not None
+        return is_in_flight or message in consumer.waiting
 
     # What results say.
 
@@ -995,7 +1000,7 @@ class Model:
             assert not message.is_trimmed, f"{message} was delivered after its removal"
             assert not 0 < message.expires_ms <= self._tx.log_time_ms, f"{message} was delivered after its expiry"
             holders, held = consumer.holders(message), consumer.in_flight.get(message)
-            if held is None:
+            if is_first := held is None:
                 self._check_first_delivery(consumer, message, is_consume=isinstance(pull, Pull))
                 if message.key is None and topic.is_queue and self._version >= UNGROUPED_ORDER_VERSION:
                     consumer.turns.note_turn(message)  # It may go out of turn.
@@ -1014,7 +1019,7 @@ class Model:
                 earlier = [each for each in holders if not self._unsettled(topic, consumer, each).row.reason]
                 assert all(each in messages[:index] for each in earlier), f"{message} has overtaken {earlier}"
                 assert len(earlier) < consumer.state.messages_per_key
-            self.outcomes.delivered(self._tx, topic, consumer.state.name, message)
+            self.outcomes.delivered(self._tx, topic, consumer.state.name, message, is_first=is_first)
             if is_leased:
                 held.nonce, held.until_ms = result.nonce, until_ms
                 held.event_number = held.event_number or (result.first_number and result.first_number + index)

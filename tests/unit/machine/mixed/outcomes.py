@@ -115,12 +115,12 @@ class Outcomes:
         job.message, job.removal = message, ""
         self.changed[job] = None
 
-    def delivered(self, tx, topic, name, message):
+    def delivered(self, tx, topic, name, message, *, is_first):
         if message.is_gone:
             return
         job = topic.jobs[message.id]
         job.tries[name].started_ms, job.tries[name].worker, job.was_delivered = tx.log_time_ms, None, True
-        if name in job.deaths:
+        if is_first and name in job.deaths:  # A retry continues a run that may have begun before a redrive.
             job.deaths[name].is_replayed = True
 
     def given_back(self, topic, name, message):
