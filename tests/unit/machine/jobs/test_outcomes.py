@@ -711,3 +711,19 @@ def test_a_cancelled_job_is_not_kept_much_longer_than_its_publisher_asked():
     for _ in range(3):
         jobs.upkeep(6000)
     assert jobs.topic.stored_bytes == 0
+
+
+def test_cancelled_jobs_whose_messages_leave_late_do_not_keep_a_topic_full():
+    jobs = Jobs(overflow=REJECT)
+    jobs.topic.config = replace(jobs.topic.config, retention=Retention(bytes=10_000, acked=True))
+    jobs.pull(consumer="c")
+    jobs.pull(consumer="late")
+    jobs.publish(80, keep_ms=1000)
+    jobs.act(CancelJobs, *((0, offset) for offset in range(80)))
+    jobs.upkeep(12_000)
+    assert jobs.topic.outcomes.size_bytes > 10_000
+    for position in jobs.pull(consumer="late"):
+        jobs.settle(SettleKind.ACK, position, consumer="late")
+    for _ in range(3):
+        jobs.upkeep(5000)
+    assert jobs.topic.stored_bytes == 0
