@@ -263,7 +263,8 @@ async def test_a_topic_is_created_configured_purged_and_deleted(page: Page, shop
     await opened(page, shop.url, "#/topics")
     await act(page, "Create topic", topic="orders")
     await expect(page.locator("dialog .error")).to_have_text("The topic orders already exists.")
-    await page.keyboard.press("Escape")
+    await page.evaluate("location.hash = '#/topics?offset=0'")
+    await expect(page.locator("dialog[open]")).to_have_count(0)
     await act(page, "Create topic", topic=scratch, partitions="2", levels="bulk, normal, urgent")
     await expect(page.locator(".title")).to_contain_text("2 partitions · 3 priorities")
 
@@ -498,6 +499,7 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
     for topic in work_queues:
         await until(f"{topic} has removed its message", partial(is_trimmed, topic))
     await expect(steps.locator("[data-label=Status]")).to_have_text(["Succeeded", "Succeeded", "Dead"])
+    await expect(steps.locator("[data-label=Key]")).to_have_text(["acme", "–", "acme"])
     await expect(title).to_have_text("Dead")
     await expect(content).to_contain_text(re.compile("no longer stored.*Keyacme.*Published"))
     await expect(own).to_contain_text(re.compile("Tries1Workerweb-1, process 42Last started.*Ended.*Duration"))

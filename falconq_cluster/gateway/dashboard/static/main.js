@@ -188,6 +188,7 @@ document.addEventListener("input", ({ target }) => {
 addEventListener("redraw", render);
 addEventListener("hashchange", async () => {
   const before = shown && href(...shown.route.path);
+  closeDialog(); // It would act on something that the new page does not show.
   await refresh();
   for (const form of main.querySelectorAll("form[data-do=filter]")) if (!form.contains(document.activeElement)) form.reset();
   if (before === href(...currentRoute().path)) return;

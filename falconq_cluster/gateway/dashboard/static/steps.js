@@ -7,7 +7,7 @@ import { duration, exact } from "./format.js";
 import { actionsFor, shownStatus, statusBadge, statusName } from "./job_status.js";
 import { PROGRESS, TRIES, failure } from "./jobs.js";
 import { jobHref } from "./route.js";
-import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table } from "./widgets.js";
+import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table, userText } from "./widgets.js";
 
 const RAW = { raw: { 3: ["result", "progress"] } };
 const RESULT_CHARS = 200;
@@ -51,6 +51,7 @@ export function stepsCard({ steps, truncated, error }, query) {
   const columns = [
     { title: "Step", class: "text", cell: stepLink },
     { title: "After", cell: ({ parent }) => (parent === null ? muted("–") : steps[parent].id) },
+    steps.some((step) => step.partitionKey) && { title: "Key", class: "text", cell: ({ partitionKey }) => (partitionKey ? userText(partitionKey) : muted("–")) },
     { title: "Status", cell: statusBadge },
     PROGRESS,
     TRIES,
