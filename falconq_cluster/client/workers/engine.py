@@ -107,7 +107,7 @@ class Engine:
         self._suspects = Suspects(self._ask, host, self._source_of)
         duty = Duty(
             handle=handle,
-            conclude=partial(conclude, self._source.topic, self._suspects.delivery_of),
+            conclude=partial(conclude, self._source.topic, self._suspects),
             on_ended=partial(self._call, self._collect),
             host=host,
             count=options.concurrency,

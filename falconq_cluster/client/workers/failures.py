@@ -11,11 +11,11 @@ import inspect
 import logging
 import time
 import traceback
-from collections.abc import Callable
 from contextlib import suppress
 
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
-from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Cancelled, Failed, Released, detached
+from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Cancelled, Failed, Released, RetryLater, detached
+from falconq_cluster.client.workers.suspects import Suspects
 
 log = logging.getLogger("falconq.client")
 
@@ -39,13 +39,11 @@ class Sweeper:
             self._next_at = started_at + (time.thread_time() - cpu_s) / COLLECTION_SHARE
 
 
-def conclude(
-    topic: str, delivery_of: Callable[[Job], str], work: Work, raised: Exception | None
-) -> BaseException | None:
+def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | None) -> BaseException | None:
     """Takes what the handler has raised and what it has passed to `fail`, and returns the outcome of the former."""
     if isinstance(raised, Cancelled) and any(job.is_cancelled for job in jobs_of(work)):
         _clear_frames(raised)
-        conclude(topic, delivery_of, work, None)
+        conclude(topic, suspects, work, None)
         return Released()  # This ends a cancelled job, and costs the others of its batch no try.
     errors: dict[int, tuple[Exception, Job]] = {}  # The jobs of a batch may share an error.
     for job in sorted(jobs_of(work), key=lambda job: job.is_cancelled):
@@ -58,9 +56,11 @@ def conclude(
     for error, job in errors.values():
         # Middleware has reset its variables by now, such as the user that an error tracker shows.
         context = vars(job).pop("context", None) or contextvars.copy_context()
-        if not isinstance(error, _UNLOGGED) and not job.is_cancelled:
+        is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
+        if (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
-            context.run(log.error, text, topic, job.id, delivery_of(job), exc_info=error)
+            write = log.warning if is_last_retry else log.error
+            context.run(write, text, topic, job.id, suspects.delivery_of(job), exc_info=error)
     for error, _ in errors.values():
         _clear_frames(error)
     return outcome

@@ -63,7 +63,7 @@ class Cancelled(Exception):
 
 
 CHOSEN_OUTCOMES = (RejectMessage, RetryLater, Postpone)
-"""A handler raises these on purpose, so they are not logged."""
+"""A handler raises these on purpose, so they are not logged as errors."""
 
 
 class Failed(Exception):

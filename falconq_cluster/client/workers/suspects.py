@@ -51,7 +51,11 @@ class Suspects:
         """Returns which delivery of the job this is, for the log of its failure. Any thread may call it."""
         most = self._deliveries_max.get(job.topic)
         text = f"delivery {job.delivery_count}" + (f" of {most}" if most else "")
-        return f"{text}, so it becomes a dead letter" if most and job.delivery_count >= most else text
+        return f"{text}, so it becomes a dead letter" if self.is_last(job) else text
+
+    def is_last(self, job: Job) -> bool:
+        """Returns whether a failure of this delivery is known to make a dead letter. Any thread may call it."""
+        return 0 < self._deliveries_max.get(job.topic, 0) <= job.delivery_count
 
     async def first_of(self, jobs: Sequence[Job]) -> Job | None:
         """Returns a job of this pull that must run alone, if there is one."""

@@ -290,6 +290,13 @@ def test_the_log_of_a_failure_says_which_delivery_it_was_and_that_it_was_the_las
     assert ("1 of 2" in first, "dead" in first, "2 of 2" in last, "dead" in last) == (True, False, True, True)
 
 
+def test_a_chosen_retry_is_logged_if_it_makes_a_dead_letter(stage):
+    stage.declare({"maxDeliveries": 1})
+    [job_id] = stage.publish(["give", "retry"])
+    worker = stage.start()
+    worker.wait_for("it is logged", lambda: worker.logged(job_id, "dead letter"))
+
+
 def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage):
     stage.declare({"maxDeliveries": 3, "retry": {"minMs": 0, "maxMs": 0}})
     stage.publish(["sleep", 300], count=2)

@@ -12,7 +12,7 @@ import { DELAY_MS_MAX } from "../waiting.js";
 import { jobOf } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
-import { isAbort, isDeliberate, outcomeOfError, outcomeOfResult } from "./outcomes.js";
+import { isAbort, isDeliberate, isRetry, outcomeOfError, outcomeOfResult } from "./outcomes.js";
 import { Pacer } from "./pacing.js";
 import type { LeaseAhead } from "./pull-size.js";
 import { inCopiesOfContext } from "./runtime.js";
@@ -224,7 +224,7 @@ export class Handlers<T> {
       if (lease.isAborted || (lease.isCancelled && isAbort(error))) leases.release(lease);
       else {
         leases.finish(lease, outcomeOfError(lease.id, error, lease.isCancelled));
-        if (!isDeliberate(error) && !lease.isCancelled) this.#logFailure(delivery, error);
+        if (!lease.isCancelled) this.#logFailure(delivery, error);
       }
     } finally {
       if (this.#forget(running))
@@ -266,10 +266,9 @@ export class Handlers<T> {
 
   #logFailure(delivery: Delivery<T>, error: unknown): void {
     const { name, options, suspects } = this.#around;
-    options.logger.error(
-      `The handler of ${name} failed for message ${delivery.id} in ${suspects.describe(delivery)}.`,
-      error,
-    );
+    const text = `The handler of ${name} failed for message ${delivery.id} in ${suspects.describe(delivery)}.`;
+    if (!isDeliberate(error)) options.logger.error(text, error);
+    else if (isRetry(error) && suspects.isLast(delivery)) options.logger.warn(text);
   }
 
   #complete({ id }: Lease, delivery: Delivery<T>, value: unknown): Settlement {

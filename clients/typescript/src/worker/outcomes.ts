@@ -73,7 +73,12 @@ export function isAbort(error: unknown): boolean {
   }
 }
 
-/** Whether the handler has chosen this outcome, so that it needs no line in the log. */
+/** Whether the handler has thrown `RetryLater`, also that of another copy of this package. */
+export function isRetry(error: unknown): boolean {
+  return chosenBy(error) === "retry";
+}
+
+/** Whether the handler has chosen this outcome, so that it is not logged as an error. */
 export function isDeliberate(error: unknown): boolean {
   return chosenBy(error) !== undefined;
 }

@@ -36,10 +36,14 @@ export class Suspects {
   }
 
   /** Returns which delivery of its job this is, for the log of a failure. */
-  describe({ deliveryCount }: Delivery): string {
-    const most = this.#deliveriesMax;
-    if (!most) return `delivery ${deliveryCount}`;
-    return `delivery ${deliveryCount} of ${most}${deliveryCount >= most ? ", so it becomes a dead letter" : ""}`;
+  describe(delivery: Delivery): string {
+    const text = `delivery ${delivery.deliveryCount}${this.#deliveriesMax ? ` of ${this.#deliveriesMax}` : ""}`;
+    return this.isLast(delivery) ? `${text}, so it becomes a dead letter` : text;
+  }
+
+  /** Whether a failure of this delivery is known to make a dead letter. */
+  isLast({ deliveryCount }: Delivery): boolean {
+    return deliveryCount >= (this.#deliveriesMax || Number.POSITIVE_INFINITY);
   }
 
   /** Returns a job of this pull that must run alone, if there is one. */
