@@ -35,8 +35,8 @@ LATEST_VERSION = 11
   letters came from.
 - In version 7 (release 0.1.0), redrives and changes of messages stay within quotas, dead letters never join an ordinary
   topic, the rolling hash takes checksums of large values, and an event's id acknowledges only its own stream lineage.
-- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0) and 11 add what the constants with those values
-  describe below.
+- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0) and 11 (release 0.5.0) add what the constants with
+  those values describe below.
 """
 LEASE_RUNS_VERSION = BINARY_VERSION = 4
 AGED_ORDER_VERSION = 5
