@@ -201,12 +201,23 @@ class Run:
             raise Violation(f"{NOT_CONVERGED}: {what}, within {within_us / US_PER_S:.0f} s of healing: {self.states()}")
 
     def _expect_trimming(self) -> None:
-        """An entry erases only a few keys here, so a large backlog gets more time for as long as the stores shrink."""
+        """An entry handles only a few keys here, so there is more time while the stores shrink or a sweep advances."""
+        furthest: dict[str, tuple[object, ...]] = {}
         while not self._all_trimmed():
             before_count = self._key_count()
             is_done = self.world.run(self.world.now_us + CONVERGED_WITHIN_US, stop=self._all_trimmed)
-            if not is_done and self._key_count() >= before_count:
+            if is_done or self._key_count() < before_count:
+                furthest.clear()
+            elif advanced := {name: at for name, at in self._sweeps().items() if at > furthest.get(name, ())}:
+                furthest |= advanced
+            else:
                 raise Violation(f"{NOT_CONVERGED}: deleted topics are no longer being trimmed: {self.states()}")
+
+    def _sweeps(self) -> dict[str, tuple[object, ...]]:
+        """Returns how far the leader's sweeps have come. A pass that has deleted something is followed by another."""
+        nodes = (node.node for host in self.cluster.hosts.values() if (node := _node(host)) is not None)
+        topics = (topic for node in nodes if node.raft.is_leader for topic in node.machine.state.topics.values())
+        return {topic.name: (not topic.sweep.has_deleted, *topic.sweep.at) for topic in topics if topic.sweep}
 
     def _key_count(self) -> int:
         stores = (node.node.store for host in self.cluster.hosts.values() if (node := _node(host)) is not None)
