@@ -108,4 +108,6 @@ def _pass_retained(tx: Transaction, level: LevelState, cursor: Cursor, bits: Tak
         count = (taken ^ taken + 1).bit_length() - 1
         bits.change(cursor.delivered_count, count, is_taken=False)
         cursor.move(batch, offset, count)
+        if batch.is_gap and level.settlements is not None:  # The cursor may have kept it apart from the gap before it.
+            level.settlements.note(tx.elapsed_ms, batch.base, batch.base + 1)
     return True

@@ -141,3 +141,8 @@ def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, run
 @pytest.mark.parametrize("seed", [3, 13])
 def test_no_step_exceeds_its_bound_in_a_large_state(seed):
     LargeRun(seed).run()
+
+
+@pytest.mark.slow
+def test_gaps_are_joined_after_a_cursor_has_caught_up_with_its_taken_messages():
+    LargeRun(1325502743).run()
