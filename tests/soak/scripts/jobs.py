@@ -1,9 +1,13 @@
-"""A script that follows jobs from their publish to their outcomes, and acts on them as an operator would."""
+"""Scripts that follow jobs from their publish to their outcomes, and act on them as an operator would."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import TYPE_CHECKING, Any
+
+from tests.soak.scripts.client import PAUSE_SECONDS
+from tests.soak.scripts.reading import numbers
 
 if TYPE_CHECKING:
     from tests.soak.scripts.client import Client, Script
@@ -41,6 +45,51 @@ async def following(client: Client) -> None:
     client.equal("a job stays dead without its dead letter", left, [("dead", None)] * 2)
 
 
+async def replacing(client: Client) -> None:
+    """The publishes of one key make one job with the last replacement, and a cancelled key makes none."""
+    await client.make()
+    modes = enumerate(["keep", "replace", "keep"])
+    ids = {(await client.one({"message": n, "uniqueKey": "a", "ifWaiting": mode})).body["id"] for n, mode in modes}
+    found = (await client.request("GET", "/unique?key=a")).body
+    client.equal("a key's publishes share one job", (ids, found["message"]), ({found["id"]}, 1))
+    await client.one({"message": 3, "uniqueKey": "b"})
+    await client.request("DELETE", "/unique?key=b", allowed={MISSING})
+    client.equal("only a key's last replacement is delivered", numbers(await client.take_all("reader")), [1])
+    await client.one({"message": 4, "uniqueKey": "a"})
+    client.equal("a delivered job has given up its key", numbers(await client.take_all("reader")), [4])
+
+
+async def stepping(client: Client) -> None:
+    """One job is cancelled, and another forwards a step, whose result is then deleted."""
+    await client.make(leaseMs=2000, maxDeliveries=0, retry={"minMs": 0, "maxMs": 0})
+    await client.request("PUT", CONSUMER, json={})
+    placed = await client.publish([{"message": number, "keepOutcomeMs": HOUR_MS} for number in range(2)])
+    if not placed:
+        return
+    first, cancelled = (place["id"] for place in placed)
+    await client.request("POST", f"{CONSUMER}/jobs/cancel", json={"ids": [cancelled]})
+    end = time.monotonic() + WORK_SECONDS
+    while not (found := (await client.request("GET", f"/messages/{first}/steps")).body)["ended"]:
+        if time.monotonic() > end:
+            break
+        pulled = await client.request("POST", f"{CONSUMER}/pull", json={"max": 4, "waitMs": 500})
+        for each in pulled.body["deliveries"] if pulled.body else ():
+            lease, number = each["lease"]["id"], each["message"]
+            forward = "forward", {"ack": [lease], "topic": client.topic, "messages": [{"message": 2}]}
+            route, body = forward if number == 0 else ("ack", {"complete": [{"id": lease, "result": number}]})
+            await client.request("POST", f"{CONSUMER}/{route}", json=body, allowed={LEASE_LOST})
+    steps = [(step["status"], step.get("result")) for step in found["steps"]]
+    client.equal("a job is followed through its steps", steps, [("acked", None), ("acked", 2)])
+    client.equal("a cancelled job never runs", (await _look_up(client, [cancelled]))[0]["status"], "cancelled")
+    await client.request("DELETE", "/outcomes")
+    end = time.monotonic() + WORK_SECONDS
+    while "result" in (last := (await _look_up(client, [found["steps"][-1]["id"]]))[0]):
+        if time.monotonic() > end:
+            break
+        await asyncio.sleep(PAUSE_SECONDS)
+    client.equal("a deleted result is gone", last.get("result"), None)
+
+
 async def _work(client: Client, ids: list[str], failing: set[int]) -> None:
     """Handles jobs until each of these has succeeded or failed. A job whose lease is lost comes again."""
     wanted = ["retrying" if number in failing else "acked" for number in range(len(ids))]
@@ -60,4 +109,4 @@ async def _look_up(client: Client, ids: list[str]) -> list[dict[str, Any]]:
     return [(await client.request("GET", f"/messages/{each}?consistency=linearizable")).body for each in ids]
 
 
-SCRIPTS: dict[str, Script] = {"follow jobs": following}
+SCRIPTS: dict[str, Script] = {"follow jobs": following, "unique jobs": replacing, "steps of a job": stepping}
