@@ -14,21 +14,14 @@ from types import SimpleNamespace
 
 from falconq_cluster.broker.upkeep.retention import LOOKS_MAX
 from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept, Part
-from falconq_cluster.machine.commands.consumers import (
-    NO_RATE,
-    ConsumerSettings,
-    Expire,
-    Ordering,
-    Rate,
-    SetRatedConsumer,
-)
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Ordering, SetRatedConsumer
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EraseDeleted, Purge, RemoveSettled, SetFairTopic
 from falconq_cluster.machine.delivery.skipping import Fronts
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.cleanup import is_due
 from falconq_cluster.machine.state.invariants import broken
-from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_RATE, Rate, Retention, Retry, TopicSettings
 from falconq_cluster.machine.versions import JOBS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
 from tests.costs import STEP_COST_MAX, bounded, check_reads, entry_cost_max

@@ -7,6 +7,7 @@ fails as soon as one of these promises is broken:
 - A message leaves its topic only for a reason: retention, a purge, an edit, or a move to another topic.
 - A message is dropped for size only if the live, unsettled ones exceed the limit, and they count with their real sizes.
 - The default expiry of a consumer makes its successor repeat nothing, and a revoked secret stays revoked.
+- No consumer of a work queue loses a job by its expiry, and no run of a schedule is lost for lack of room.
 - A consumer receives only what it is owed. It receives nothing that is leased, settled, cancelled or expired.
 - The messages of a key arrive in order, an ordered key is with one worker at a time, and no key exceeds its limit.
 - The keys of a fair topic take turns (`turns.py`).
@@ -95,6 +96,7 @@ from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.unique_rows import read_row
+from falconq_cluster.machine.room import NO_ROOM
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, LATEST, REJECT, STRICT, dead_letter_topic
 from falconq_cluster.machine.versions import (
@@ -104,12 +106,14 @@ from falconq_cluster.machine.versions import (
     EXPIRED_GAPS_VERSION,
     FAILURE_DETAILS_VERSION,
     FIFO_DELAYS_VERSION,
+    IDLE_CONSUMERS_VERSION,
     KEPT_CONSUMERS_VERSION,
     KEY_QUEUES_VERSION,
     LONG_TURNS_VERSION,
     OVERFLOW_VERSION,
     QUEUE_ENDS_VERSION,
     READ_LETTERS_VERSION,
+    RESERVE_VERSION,
     REVOKED_SECRETS_VERSION,
     SCHEDULE_HISTORY_VERSION,
     UNGROUPED_ORDER_VERSION,
@@ -407,6 +411,12 @@ class Model:
 
     def _check_expiry(self, topic, consumer):
         is_default = consumer.state.config.expire_after_ms == EXPIRE_AFTER_MS
+        if topic.state.config.retention.acked and self._version >= IDLE_CONSUMERS_VERSION:
+            owed = [each for each in topic.retained if self._needs(topic, consumer, each) and not each.has_ttl]
+            last_ms = max(each.state.used_ms for each in topic.consumers.values())
+            is_left_behind = len(topic.consumers) == 1 or last_ms - consumer.state.used_ms >= EXPIRE_AFTER_MS
+            may_lose = not topic.state.later.is_work_queue and (is_left_behind or not is_default)
+            assert may_lose or not owed, f"{consumer.state.name} has expired, and has lost its backlog {owed}"
         if is_default and self._version >= KEPT_CONSUMERS_VERSION and topic.state.config.consumer_start != LATEST:
             settled = (each for each in topic.retained if each in consumer.received and each not in consumer.in_flight)
             again = [each for each in settled if not each.is_expired(self._tx.log_time_ms)]
@@ -444,7 +454,8 @@ class Model:
                 for job in kept:
                     job.ends[operation.consumer].steps = result.topic, self._tx.id_index, result.first_id, result.count
             case RunSchedule():
-                keep_ms = self.topics[operation.topic].state.schedules[operation.name].keep_ms
+                state = self.topics[operation.topic].state
+                keep_ms = state.schedules[operation.name].keep_ms or state.later.keep_outcome_ms or 0
                 self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result, keep_ms)
             case DeleteOutcomes():
                 self.topics[operation.topic].deleted_ms = self._tx.elapsed_ms
@@ -521,9 +532,10 @@ class Model:
             assert is_passed or message.has_expired, f"no consumer has passed {message}, but it can't be edited"
 
     def _inherited_ms(self, jobs, append, result):
-        """The steps of kept jobs are kept too, unless a limit of their topic may have had no room for that."""
-        target, keep_ms = self.topics[append.topic].state, max((job.keep_ms for job in jobs), default=0)
-        if keep_ms and (target.quotas.stored_bytes or target.config.retention.bytes):
+        """The steps of kept jobs are kept too. Before there was a reserve, a full topic could leave that out."""
+        target = self.topics[append.topic].state
+        keep_ms = max([target.later.keep_outcome_ms or 0, *(job.keep_ms for job in jobs)])
+        if keep_ms and not self._tx.claim.is_accepted:
             numbers = range(result.first_id, result.first_id + result.count)
             page = partial(keys.job_key, keys.JOBS, target.number, self._tx.id_index)
             is_kept = all(self._tx.job_pages.read(page(each >> PAGE_BITS), JobsRow).job(each) for each in numbers)
@@ -635,12 +647,16 @@ class Model:
             assert (row.version, run.due_ms) not in topic.runs, f"{run} took effect twice"
             assert run.due_ms <= self._tx.log_time_ms
             assert not row.is_paused
+            if outcome is RunOutcome.REFUSED and row.last.detail in NO_ROOM and self._version >= RESERVE_VERSION:
+                assert row.next_ms == run.due_ms, f"{run} has found no room, and is lost"
+                continue
             topic.runs.add((row.version, run.due_ms))
             if outcome is RunOutcome.PUBLISHED:
                 partition, level, offset, _ = row.last_message
                 first_id = int(row.last.detail.partition(".")[2])
+                keep_ms = row.keep_ms or topic.state.later.keep_outcome_ms or 0
                 appended = Appended(name, partition, level, offset, 1, first_id, self._tx.log_time_ms)
-                self._accept(AppendMany(0, name, [run.part], may_create=False), appended, row.keep_ms)
+                self._accept(AppendMany(0, name, [run.part], may_create=False), appended, keep_ms)
             if row.options.skips_while_unsettled and outcome in (RunOutcome.PUBLISHED, RunOutcome.SKIPPED):
                 self._check_skipping(topic, schedule, is_skipped=outcome is RunOutcome.SKIPPED)
 

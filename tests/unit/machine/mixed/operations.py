@@ -26,8 +26,8 @@ from falconq_cluster.machine.commands import (
     topics,
 )
 from falconq_cluster.machine.commands.base import Unsupported
-from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
-from falconq_cluster.machine.commands.consumers import Ordering, Rate, Start, StartKind
+from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, WithinCapacity
+from falconq_cluster.machine.commands.consumers import Ordering, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
 from falconq_cluster.machine.format.rows import OutcomeTotals, encode_row
@@ -40,9 +40,12 @@ from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.stored_settings import (
     AGED,
     CONSUMER_STARTS,
+    NO_RATE,
     OVERFLOWS,
+    REJECT,
     WEIGHTED,
     Quotas,
+    Rate,
     Retention,
     Retry,
     Scheduler,
@@ -364,6 +367,18 @@ def set_topic(w, kind):
     return kind(*fields, quotas=quotas) if kind is topics.SetLimitedTopic else kind(*fields)
 
 
+@generates(topics.ConfigureTopic, weight=2, is_alone=True)
+def configure_topic(w, kind):
+    older = set_topic(w, w.pick(topics.SetLimitedTopic, topics.SetFairTopic, topics.SetTopicWithDefault))
+    given, is_work_queue = older.given, w.pick(None, None, True, False)
+    if is_work_queue:
+        given = replace(given, retention=replace(given.retention or Retention(), acked=True), overflow=REJECT)
+    elif w.pick(True, False):
+        given = replace(given, overflow=None)
+    later = replace(older.later_settings(), is_work_queue=is_work_queue, keep_outcome_ms=w.pick(None, 0, *KEEPS_MS))
+    return kind(older.not_after_ms, older.topic, topics.ANY_VERSION, False, given, later=later)
+
+
 @generates(topics.DeleteTopic, weight=0.1, is_alone=True)
 def delete_topic(w, kind):
     return kind(*w.head(), topics.ANY_VERSION)
@@ -393,8 +408,19 @@ def set_consumer(w, kind):
 
 @generates(consumers.SetRatedConsumer, weight=0.7)
 def set_rates(w, kind):
-    rates = None, consumers.NO_RATE, Rate(1, 100), Rate(3, 200, 2), Rate(100, 1000), Rate(2, 5000, 4)
+    rates = None, NO_RATE, Rate(1, 100), Rate(3, 200, 2), Rate(100, 1000), Rate(2, 5000, 4)
     return kind(*w.head(), w.consumer(), consumers.ConsumerSettings(), rate=w.pick(*rates), key_rate=w.pick(*rates))
+
+
+@generates(consumers.ConfigureConsumer)
+def configure_consumer(w, kind):
+    older = (
+        set_rates(w, consumers.SetRatedConsumer)
+        if w.pick(True, False)
+        else set_consumer(w, consumers.SetBatchingConsumer)
+    )
+    fields = older.not_after_ms, older.topic, older.consumer, older.given, older.offsets
+    return kind(*fields, later=older.later_settings())
 
 
 @generates(consumers.Seek, weight=0.4)
@@ -622,6 +648,11 @@ def raise_version(w, kind):
 @generates(cluster.OpenOrigin, weight=0.3, is_alone=True)
 def open_origin(w, kind):
     return kind(w.pick(*NODES), w.pick(b"first start", w.nonce()))
+
+
+@generates(UseReserve)
+def use_reserve(w, kind):
+    return kind(w.pick(0, 1, 50, 1000))
 
 
 @generates(WithinCapacity, weight=0.5)

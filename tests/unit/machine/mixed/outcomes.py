@@ -18,10 +18,11 @@ from dataclasses import dataclass, field
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES, PAGE_BITS
+from falconq_cluster.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES, PAGE_BITS, JobsRow
 from falconq_cluster.machine.format.records import JOB_ID, read_headers
+from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID
-from falconq_cluster.machine.versions import JOB_FACTS_VERSION, JOBS_VERSION, OUTCOME_ROOM_VERSION
+from falconq_cluster.machine.versions import JOB_FACTS_VERSION, JOBS_VERSION, OUTCOME_ROOM_VERSION, OWN_TIMES_VERSION
 from falconq_cluster.machine.views.jobs import ENDED
 from tests.unit.machine.edits import position_of
 
@@ -239,7 +240,7 @@ class Outcomes:
                     expected = end.result if end.result and is_kept else None
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"
                 if name in states and job.published_ms and status != "unknown":
-                    self._check_facts(last, name, end, states[name], what)
+                    self._check_facts(last, name, end, states[name], what, node.machine)
             for name in states.keys() - job.topic.consumers.keys() if job.topic.consumers else ():
                 assert states[name].status != "waiting", f"job {job.message.id} waits for the deleted consumer {name}"
             if view is not None and view.keep_ms and job.published_ms:
@@ -247,7 +248,7 @@ class Outcomes:
             if view is not None and any(state.is_abandoned for state in view.consumers):
                 assert view.together.status != "acked", f"{job.message} was abandoned, and counts as a success"
 
-    def _check_facts(self, job, name, end, state, what):
+    def _check_facts(self, job, name, end, state, what, machine):
         consumer, tries = job.topic.consumers.get(name), job.tries[name]
         if state.id != "{}.{}".format(*job.message.id) or job.has_moved_on:
             return
@@ -269,8 +270,15 @@ class Outcomes:
         if state.status == "acked":
             steps = state.steps and (state.steps.topic, state.steps.log_index, state.steps.number, state.steps.count)
             assert steps == end.steps, f"{what} with {steps}"
-            assert state.progress in {end.progress, *end.later_progress}, f"{what} with {state.progress}"
-            assert state.earlier_error == tries.error or state.redrive_count, f"{what} after {state.earlier_error!r}"
+            # Texts go when their time is over, and progress is left out while outcomes fill their topic.
+            is_over = end.at_ms + job.keep_ms <= machine.elapsed_ms or end.at_ms <= job.topic.deleted_ms
+            is_over, is_short = (
+                each and machine.cluster.version >= OWN_TIMES_VERSION for each in (is_over, end.may_lack_room)
+            )
+            progress = {end.progress, *end.later_progress, *[b""] * (is_over or is_short)}
+            assert state.progress in progress, f"{what} with {state.progress}"
+            errors = {tries.error, *[""] * is_over}
+            assert state.earlier_error in errors or state.redrive_count, f"{what} after {state.earlier_error!r}"
         elif end is None:
             assert state.error == tries.error or state.redrive_count, f"{what} with the error {state.error!r}"
         if state.status == "dead" and state.redrive_count and end is None:
@@ -289,6 +297,8 @@ class Outcomes:
             # A job's fixed size stands for its facts, and for the tries and ends of all consumers too.
             fixed_tables = keys.JOB_FACTS, keys.JOB_TRIES, keys.JOB_ENDS
             least = sum(len(key) + len(value) for key, value in pairs if not key.startswith(fixed_tables))
+            if any(decode_row(value, JobsRow).uncounted for key, value in pairs if key.startswith(keys.JOBS)):
+                least = 0  # Outcomes that have had their time count with their messages.
             assert least / 2 <= shown <= stored + fixed, f"{topic.state.name} has {stored} bytes, and shows {shown}"
 
     def _expected(self, job, name, now_ms, elapsed_ms, *, is_redriven=False):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine import machine
 from falconq_cluster.machine.commands.append import AppendedKeyed, Duplicate
 from falconq_cluster.machine.commands.base import Refused, Unsupported
-from falconq_cluster.machine.commands.capacity import WithinCapacity
+from falconq_cluster.machine.commands.capacity import UseReserve, WithinCapacity
 from falconq_cluster.machine.commands.cluster import Tick
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled
@@ -110,7 +110,7 @@ class Replicas:
 
 
 def _took_effect(operation, result, has_rows, has_events):
-    if isinstance(operation, Tick | WithinCapacity | Unsupported):
+    if isinstance(operation, Tick | WithinCapacity | UseReserve | Unsupported):
         return True  # These never write anything.
     if isinstance(result, LeasedEach):
         result = result.results[0]

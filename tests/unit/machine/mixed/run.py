@@ -5,18 +5,21 @@
 - `model.py` follows every message, and checks the promises of delivery after each operation.
 
 At the end, every consumer must receive all that it is still owed, and deleting the topics must leave no row behind.
+Then `pipeline.py` fills work queues to their limits, and judges that all accepted jobs end.
 """
 
 from __future__ import annotations
 
 import random
 from contextlib import ExitStack
+from functools import partial
 from typing import get_args
 from unittest.mock import patch
 
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.append import Append, AppendMany, AppendManyKept, ReleaseDelayed
+from falconq_cluster.machine.commands.capacity import UseReserve
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, SetClockBack, Tick
 from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
 from falconq_cluster.machine.commands.consumers import (
@@ -32,6 +35,7 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import (
     SQS_CONSUMER,
+    AckAndAppend,
     CancelJobs,
     ForwardJobs,
     GiveUpJobs,
@@ -85,6 +89,7 @@ from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import problems_of, stray_gaps
 from tests.unit.machine.mixed.operations import GENERATORS, NODES, settle_item, write_directory
+from tests.unit.machine.mixed.pipeline import RESERVE_PERCENT, Pipeline
 from tests.unit.machine.mixed.replicas import Replicas
 from tests.unit.machine.mixed.workload import Workload
 from tests.unit.machine.scans import is_due as is_trimmable
@@ -174,6 +179,7 @@ class Run:
                 self._drain()
                 self._look_up(1000)
                 self._delete_everything()
+                self._judge_pipeline()
             except Exception as error:
                 last = "\n".join(str(each)[:400] for each in self.replicas.history[-8:])
                 error.add_note(f"The last operations:\n{last}\nRepeat: python -m tests.unit.machine.mixed {self.seed}")
@@ -269,6 +275,8 @@ class Run:
                 if not isinstance(operation, ClientOperation) or w.pick(True, False):
                     continue
             if not GENERATORS[type(operation)].is_alone:
+                if isinstance(operation, AckAndAppend) and self._is_supported(UseReserve):
+                    operations.append(UseReserve(RESERVE_PERCENT))  # A node sends no forward without it.
                 operations.append(operation)
             elif not operations:
                 return [operation]
@@ -419,6 +427,11 @@ class Run:
             if messages := [*consumer.in_flight, *messages, *self.model.topics[topic].delayed.values()]:
                 owed[topic, name] = messages
         return owed
+
+    def _judge_pipeline(self):
+        # The phase needs no second shard, so it does without the way in which `MovedRun` applies entries.
+        self.pipeline = Pipeline(self, partial(Run._apply, self))
+        self.pipeline.judge()
 
     def _delete_everything(self):
         state = self.node.machine.state

@@ -1,0 +1,307 @@
+"""The last phase of a seed, which judges that accepted work gets done while every limit stays in force.
+
+The seed draws a few work queues, their limits, and what their handlers do. Publishers fill the queues until they are
+refused, and then stop. The workers behave as the real ones do: one whose forward finds no room keeps its lease, and
+tries again.
+
+Every accepted job must then end, and only those that were meant to fail may count a failure. The pipeline may stand
+still for two reasons, which an operator has to mend: jobs multiply in a circle until the reserve is used up, or dead
+letters fill a limit. In the end all room must have returned.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendManyKept, DedupeId, Part
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, WithinCapacity
+from falconq_cluster.machine.commands.cluster import RaiseVersion
+from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.commands.deliver import ForwardJobs, Leased, LeasePull, SettleItem, SettleJobs, SettleKind
+from falconq_cluster.machine.commands.directory import Home
+from falconq_cluster.machine.commands.topics import ANY_VERSION, ConfigureTopic, Purge, RemoveSettled
+from falconq_cluster.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.later_settings import LaterTopicSettings
+from falconq_cluster.machine.operations.dedupe import digest_of
+from falconq_cluster.machine.room import NO_ROOM
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, REJECT, Quotas, Retention, TopicSettings
+from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.unit.machine.helpers import problems_of
+from tests.unit.machine.mixed.operations import write_directory
+from tests.unit.machine.scans import trim_now
+
+FAMILY, CONSUMER = "line", "workers"
+RESERVE_PERCENT = 50
+JOB_BYTES = 200
+KEEP_MS, WINDOW_MS = 2000, 1000
+FAN_OUT_MAX = 3
+HISTORY_BYTES_MAX = HISTORY_BYTES + 50
+
+
+@dataclass
+class Held:
+    """A job whose handler has returned, and whose forward has not been accepted yet."""
+
+    lease: tuple[int, int, bytes]
+    record: bytes
+    forward: AppendManyKept
+    hops: int
+    """How often its steps will forward again."""
+
+    @property
+    def count(self):
+        return self.forward.parts[0].count
+
+
+@dataclass
+class Stage:
+    """One work queue, with its worker."""
+
+    name: str
+    capacity: int
+    """Its limit, as a number of jobs."""
+    limit: str
+    keep_ms: int
+    concurrency: int
+    failure_rate: float
+    targets: list[Stage] = field(default_factory=list, repr=False)
+    fan_out: int = 1
+    held: list[Held] = field(default_factory=list)
+    unfinished: dict[bytes, int] = field(default_factory=dict)
+    """By body, how often each accepted job and its steps will still forward."""
+    failed_count: int = 0
+    letter_count: int = 0
+    highest_capacity: int = 0
+
+    def reaches(self, other, seen=()):
+        return self is other or any(
+            each.reaches(other, (*seen, self.name)) for each in self.targets if each.name not in seen
+        )
+
+
+class Pipeline:
+    def __init__(self, run, apply):
+        self.run, self.node, self.state = run, run.node, run.node.machine.state
+        self._commit = apply
+        self.random = random.Random(f"pipeline {run.seed}")
+        self.counts = Counter()
+        """How often a publish was refused, a forward waited, and an operator had to step in."""
+        pick = self.pick
+        self.stages = [
+            Stage(
+                f"{FAMILY}.{number}",
+                capacity=pick(3, 6),
+                limit=pick("messages", "bytes", "storedBytes"),
+                keep_ms=pick(0, KEEP_MS),
+                concurrency=pick(1, 3, 10),
+                failure_rate=pick(0, 0, 0.2),
+            )
+            for number in range(pick(1, 2, 2, 3))
+        ]
+        for number, stage in enumerate(self.stages):
+            stage.targets = [pick(*self.stages[number : number + 2]), *pick([], [], [pick(*self.stages)])]
+            stage.fan_out = pick(1, 1, FAN_OUT_MAX)
+        self.quotas = Quotas(remembered_keys=pick(0, 0, 5), in_flight=pick(0, 0, 4))
+        self.capacity = WithinCapacity(Capacity(held_max=pick(0, 0, 4), dedupe_per_topic_max=pick(0, 0, 5)))
+
+    def pick(self, *choices):
+        return self.random.choice(choices)
+
+    def _apply(self, *operations, is_accepted=False):
+        prefix = [self.capacity, *[UseReserve(RESERVE_PERCENT)] * is_accepted]
+        return self._commit(*prefix, *operations)[len(prefix) :]
+
+    def judge(self):
+        self._set_up()
+        self._fill()
+        if all(each is stage or not each.reaches(stage) for stage in self.stages for each in stage.targets):
+            # No reserve covers a lower limit, so only the credit lets a job forward to its own topic then.
+            for stage in (each for each in self.stages if each.limit == "messages" and self.pick(True, False)):
+                stage.capacity = 1
+                self._configure(stage)
+        self._work()
+        self._fill()
+        idle_count = 0
+        while any(stage.unfinished for stage in self.stages):
+            idle_count = 0 if self._work() else idle_count + 1
+            self._upkeep(KEEP_MS if idle_count else 10, is_thorough=idle_count > 0)
+            if idle_count > 4:
+                self._step_in()
+                idle_count = 0
+        self._check_end()
+
+    def _set_up(self):
+        if newer := range(self.state.cluster.version + 1, LATEST_VERSION + 1):
+            self._commit(*map(RaiseVersion, newer))
+        if (directory := self.state.directory).layout is not None:
+            own, families = directory.copy.number, {directory.family_of(each.name): None for each in self.stages}
+            self._commit(write_directory(self.run.workload, own, [Home(0, family, own) for family in families]))
+        for stage in self.stages:
+            self._configure(stage)
+
+    def _configure(self, stage):
+        stage.highest_capacity = max(stage.highest_capacity, stage.capacity)
+        size = stage.capacity * JOB_BYTES
+        retention = Retention(0, size * (stage.limit == "bytes"), stage.capacity * (stage.limit == "messages"), True)
+        given = TopicSettings(retention=retention, overflow=REJECT, dedupe_window_ms=WINDOW_MS)
+        quotas = replace(self.quotas, stored_bytes=size * (stage.limit == "storedBytes"))
+        later = LaterTopicSettings(quotas, is_work_queue=True, keep_outcome_ms=stage.keep_ms)
+        (result,) = self._commit(ConfigureTopic(0, stage.name, ANY_VERSION, False, given, later=later))
+        assert not isinstance(result, Refused), result
+
+    def _batch(self, stage, count, keep_ms):
+        """Returns an append of new jobs, which all have the same size."""
+        bodies = [
+            b"%-*d" % (JOB_BYTES - len(pack_record(b"", None, None)), self.run.workload.serial()) for _ in range(count)
+        ]
+        records = b"".join(pack_record(body, None, None) for body in bodies)
+        dedupe_id = DedupeId(bodies[0].decode().strip(), 0, digest_of((0, records)))
+        return AppendManyKept(0, stage.name, [Part(0, 0, count, records)], False, (), dedupe_id, keeps_ms=[keep_ms])
+
+    def _accepted(self, stage, append, hops):
+        records = append.parts[0].records
+        for start in range(0, len(records), JOB_BYTES):
+            stage.unfinished[records[start : start + JOB_BYTES]] = hops
+        most = stage.highest_capacity * (100 + RESERVE_PERCENT) // 100 + FAN_OUT_MAX
+        assert len(stage.unfinished) <= most, f"{stage} has grown beyond its reserve"
+
+    def _fill(self):
+        for stage in self.stages:
+            appends = [self._batch(stage, count, stage.keep_ms) for count in (stage.capacity - 1 or 1, 1, 1)]
+            for append, result in zip(appends, self._apply(*appends), strict=True):
+                if isinstance(result, Refused):
+                    assert result.code in NO_ROOM or result.code == "body_too_large", result
+                    self.counts["refused publishes"] += 1
+                else:
+                    self._accepted(stage, append, hops=self.pick(1, 1, 2))
+
+    def _work(self):
+        """Lets each worker pull and settle once, and returns whether anything has moved."""
+        return sum(
+            self._pull(stage) + self._forward(stage) for stage in self.random.sample(self.stages, len(self.stages))
+        )
+
+    def _pull(self, stage):
+        # A job that waits for room in its own topic leaves its slot to the jobs behind it.
+        free_count = stage.concurrency - sum(held.forward.topic != stage.name for held in stage.held)
+        if free_count < 1 or len(stage.held) == len(stage.unfinished):
+            return 0
+        is_awaited = any(held.forward.topic == stage.name for each in self.stages for held in each.held)
+        pull = LeasePull(0, stage.name, CONSUMER, free_count, 1 << 20, LEASE_MS_MAX, 0, self.run.workload.nonce(), 0)
+        (leased,) = self._apply(pull, is_accepted=is_awaited)
+        if not isinstance(leased, Leased):
+            return 0
+        items, messages = [], self.node.views.read_ranges(stage.name, [each.messages for each in leased.ranges])
+        for message in messages:
+            lease, record = (message.partition, message.offset, leased.nonce), pack_record(message.message, None, None)
+            hops = stage.unfinished[record]
+            if self.random.random() < stage.failure_rate:
+                items.append(SettleItem(SettleKind.REJECT, *lease, reason="bad"))
+                stage.failed_count, stage.letter_count = stage.failed_count + 1, stage.letter_count + 1
+            elif hops:
+                target = self.pick(*stage.targets)
+                stage.held.append(Held(lease, record, self._batch(target, self.pick(1, stage.fan_out), 0), hops - 1))
+                continue
+            else:
+                items.append(SettleItem(SettleKind.ACK, *lease))
+            del stage.unfinished[record]
+        if items:
+            results = [b'"done"' if item.kind is SettleKind.ACK else b"" for item in items]
+            (settled,) = self._apply(SettleJobs(0, stage.name, CONSUMER, items, results, {}))
+            assert not settled.failed, settled
+        return len(messages)
+
+    def _forward(self, stage):
+        if not stage.held:
+            return 0
+        forwards = [ForwardJobs(0, stage.name, CONSUMER, [held.lease], held.forward, {}) for held in stage.held]
+        waiting, results = [], self._apply(*forwards, is_accepted=True)
+        for held, result in zip(stage.held, results, strict=True):
+            if isinstance(result, Appended | AppendedMany):
+                del stage.unfinished[held.record]
+                self._accepted(self._stage(held.forward.topic), held.forward, held.hops)
+            else:
+                assert result.code in NO_ROOM, result
+                self.counts["waiting forwards"] += 1
+                waiting.append(held)
+        stage.held = waiting
+        return len(results) - len(waiting)
+
+    def _stage(self, name):
+        return next(each for each in self.stages if each.name == name)
+
+    def _upkeep(self, passed_ms, *, is_thorough):
+        """Does the leader's work, or only a part of it if the leader is slow."""
+        self.node.now_ms += passed_ms
+        for _ in range(200 if is_thorough else 1):
+            names, operations = self.state.topics.sorted_names, []
+            if (trim := trim_now(self.node.machine, names, self.node.now_ms)).topics or trim.scans:
+                operations.append(trim)
+            if dying := [(each.name, CONSUMER) for each in self.stages if self._letter_count(each) < each.letter_count]:
+                operations.append(Expire(dying, []))
+            for operation in operations:
+                self._commit(operation)
+            for stage in (each for each in self.stages if each.held and is_thorough):
+                if (removal := self.run.workload.scan(stage.name, self.node.now_ms)) != RemoveSettled([], is_last=True):
+                    operations += self._commit(removal)
+            if not operations:
+                return
+
+    def _letter_count(self, stage):
+        letters = self.state.topics.get(f"{stage.name}.dead")
+        return 0 if letters is None else letters.retained_count
+
+    def _step_in(self):
+        """Mends what an operator would be told to mend. Any other standstill is a fault."""
+        waits = [(stage, held, self._stage(held.forward.topic)) for stage in self.stages for held in stage.held]
+        circles = [each for each in waits if each[2].reaches(each[0])]
+        has_multiplied = any(each.fan_out > 1 for stage, _, _ in circles for each in self.stages if each.reaches(stage))
+        for stage, held, target in waits:
+            topic, letters = self.state.topics[target.name], self.state.topics.get(f"{target.name}.dead")
+            if target.limit == "messages":
+                jobs, dead = len(target.unfinished), target.letter_count
+            else:
+                jobs = len(target.unfinished) * (1 + OUTCOME_BYTES / JOB_BYTES)
+                dead = (topic.outcomes.size_bytes + (letters.retained_bytes if letters else 0)) / JOB_BYTES
+            # Dead letters hold up the topic's own jobs only once they take four times its limit.
+            is_blocked = jobs + dead > target.capacity if stage is not target else dead > 4 * target.capacity
+            is_in_reserve = jobs + held.count * (1 + OUTCOME_BYTES / JOB_BYTES) > target.capacity * 1.25
+            is_growing = held.count > 1 if stage is target else has_multiplied and target.reaches(stage)
+            if target.letter_count and is_blocked:
+                self._delete_letters(target)
+            elif is_growing and is_in_reserve:
+                target.capacity = 2 * target.capacity + len(target.unfinished)
+                self._configure(target)
+            else:
+                continue
+            self.counts["standstills"] += 1
+            return
+        raise AssertionError(f"accepted jobs never end: {self.stages}")
+
+    def _delete_letters(self, stage):
+        assert self._letter_count(stage) == stage.letter_count, f"dead letters of {stage} have vanished"
+        self._commit(Purge(0, f"{stage.name}.dead"))
+        stage.letter_count = 0
+
+    def _check_end(self):
+        for _ in range(2):  # An outcome's time begins when its message has been removed.
+            self._upkeep(KEEP_MS, is_thorough=True)
+        for stage in self.stages:
+            topic = self.state.topics[stage.name]
+            failed_count = topic.consumers[CONSUMER].failed_count if topic.consumers else 0
+            assert failed_count == stage.failed_count, f"sound jobs of {stage} have failed"
+            own_bytes = stage.failed_count * (OUTCOME_BYTES + HISTORY_BYTES_MAX)
+            assert topic.stored_bytes <= own_bytes, f"finished jobs of {stage} still take room"
+        if dead := [stage for stage in self.stages if stage.failed_count]:
+            for stage in dead:
+                self._delete_letters(stage)
+            for _ in range(2):
+                self._upkeep(86_400_000, is_thorough=True)
+        assert not any(topic.stored_bytes for topic in self.state.topics.values()), "not all room has returned"
+        assert (problems := problems_of(self.node)) == [], problems
