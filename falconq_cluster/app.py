@@ -172,7 +172,10 @@ class _Process:
         self._node.engine.upkeep.noticed = self._history.applied
         self._service = Broker(self._node.engine, loop)
         vitals = Vitals(self._node, self._metrics, self._clock, advertised_admin(settings), settings.host_name)
-        node, workers = self._node, Workers(self._service.take_pulling, self._service.workers, self._clock)
+        node, workers = (
+            self._node,
+            Workers(self._service.take_pulling, self._service.workers, self._service.room_waits, self._clock),
+        )
         self._sampler = Sampler(
             lambda: node.machine, node.raft, workers, self._clock, settings.history_series_max, settings.long_job_ms
         )

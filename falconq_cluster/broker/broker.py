@@ -26,8 +26,7 @@ from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.settlements import Settled, SettleRequest
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
-from falconq_cluster.broker.api.topic_settings import TopicBefore
-from falconq_cluster.broker.api.topics import PartitionInfo, TopicInfo, TopicPurge, TopicRequest
+from falconq_cluster.broker.api.topics import PartitionInfo, TopicBefore, TopicInfo, TopicPurge, TopicRequest
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
@@ -47,6 +46,7 @@ from falconq_cluster.broker.jobs.search import Search
 from falconq_cluster.broker.jobs.selections import Selections
 from falconq_cluster.broker.jobs.steps import StepLookups
 from falconq_cluster.broker.jobs.waits import JobWaits
+from falconq_cluster.broker.limits import keeps_too_long
 from falconq_cluster.broker.messages import Messages
 from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
 from falconq_cluster.broker.publish.partitioner import level_of
@@ -55,7 +55,9 @@ from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
+from falconq_cluster.broker.room.fill import drops_for_size, fill_of, lost_dead_letter_count
 from falconq_cluster.broker.schedules.management import Schedules
+from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.errors import FalconQError, bad_field, copied, detached
 from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
@@ -63,6 +65,7 @@ from falconq_cluster.machine.commands.consumers import (
     ConsumerOperation,
     ConsumerSet,
     DeleteConsumer,
+    Ordering,
     PauseConsumer,
     Redriven,
 )
@@ -76,7 +79,9 @@ from falconq_cluster.machine.commands.topics import (
     SetTopic,
     TopicSet,
 )
+from falconq_cluster.machine.operations.consumers import later_mistakes
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
+from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
@@ -97,7 +102,7 @@ class Broker:
         self._pulls = Dispatcher(engine)
         self.responses, self.work = self._pulls.responses, self._pulls.work
         self._settler = Settler(engine)
-        self.workers = engine.workers
+        self.workers, self.room_waits = engine.workers, engine.room_waits
         self._loop = loop
         search = Search(engine, self._waits, asyncio.Lock())
         self._messages = Messages(engine, self._waits, search)
@@ -241,7 +246,12 @@ class Broker:
             )
 
         result = await self.publish(
-            replace(request.results, idempotency_key=key_of(leases)),
+            replace(
+                request.results,
+                idempotency_key=key_of(leases),
+                uses_reserve=True,
+                settles=(request.topic, request.consumer, leases),
+            ),
             account=account,
             deadline_ms=deadline_ms,
             wrap=wrap,
@@ -289,8 +299,8 @@ class Broker:
         """Cancels a message that was never delivered; returns the log index from which on it never will be."""
         return await self._messages.cancel(topic, message, deadline_ms=deadline_ms)
 
-    def stored_bytes(self, patterns: Sequence[str]) -> int:
-        """Bytes in all topics that fit one of these patterns."""
+    def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int]:
+        """Bytes in all topics that fit one of these patterns, and the part that dead letters and outcomes take."""
         return self._engine.views().stored_bytes(patterns)
 
     def token_quota(self, limits: TokenLimits) -> TokenQuota:
@@ -306,7 +316,9 @@ class Broker:
         operation = SetTopic(
             NO_DEADLINE, request.topic, request.if_version, is_change=request.is_change, given=request.given
         )
-        operation = request.later.added_to(operation, self._engine.views().version)
+        if (keep_ms := request.later.keep_outcome_ms or 0) > self._engine.limits.keep_outcome_ms_max:
+            raise keeps_too_long(keep_ms, self._engine.limits)
+        operation = topic_operation(operation, request.later, self._engine.views().version)
         homes, named = self._engine.homes, request.given.dead_letter_topic or ""
         # The machine would refuse it too, but only after a family has moved to bring the two topics together.
         if named and (target := await homes.elsewhere(named)) and (target.is_ordinary or target.queue_attributes):
@@ -323,9 +335,8 @@ class Broker:
         if topic is None:
             return TopicBefore(Retention(ms=self._engine.limits.retention_default_ms))
         is_ordered = any(each.config.ordering for each in topic.consumers.values())
-        return TopicBefore(
-            topic.config.retention, level_of(None, topic.config.levels, topic.default_priority), is_ordered
-        )
+        default_level = level_of(None, topic.config.levels, topic.default_priority)
+        return TopicBefore(topic.config.retention, default_level, is_ordered, bool(topic.later.is_work_queue))
 
     async def _create_topic(self, topic: str, deadline_ms: int) -> None:
         """Creates the topic as a publish would. One that exists stays as it is."""
@@ -367,8 +378,16 @@ class Broker:
     def _described(self, info: TopicInfo) -> TopicInfo:
         """Adds what only the present state knows of the topic."""
         state = self._engine.views().state
-        if (topic := state.topics.get(info.topic)) is not None and topic.outcomes.size_bytes:
-            info = replace(info, outcome_bytes=topic.outcomes.size_bytes)
+        if (topic := state.topics.get(info.topic)) is None:
+            return info
+        letters = dead_letters_of(state, topic)
+        info = replace(
+            info,
+            outcome_bytes=topic.outcomes.size_bytes,
+            lost_dead_letter_count=lost_dead_letter_count(state, topic),
+            may_drop_dead_letters=letters is not None and drops_for_size(letters),
+            fill=fill_of(state, topic),
+        )
         return with_queue(state, info)
 
     def partitions(self, topic: str) -> Sequence[PartitionInfo]:
@@ -379,10 +398,8 @@ class Broker:
         """Creates the consumer or updates its settings."""
         if not request.is_change and self._engine.would_create(request.topic):
             # Only the machine checks this otherwise, and its refusal would leave the topic behind.
-            if (request.messages_per_key or 1) > 1 and not request.given.ordering:
-                raise bad_field(
-                    "messagesPerKey", "'messagesPerKey' needs an ordering; set 'ordering' to key or partition"
-                )
+            if mistakes := later_mistakes(request.later, request.given.ordering or Ordering.NONE):
+                raise bad_field(*mistakes[0])
             await self._create_topic(request.topic, request.deadline_ms)
         offsets = await offsets_at(self._engine.views, request.topic, request.given.start)
         return await self._consumer_set(

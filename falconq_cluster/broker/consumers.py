@@ -10,21 +10,14 @@ import asyncio
 from collections.abc import Callable
 from itertools import islice
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.settings_operations import consumer_operation
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.consumers import (
-    NO_RATE,
-    Seek,
-    SetBatchingConsumer,
-    SetConsumer,
-    SetRatedConsumer,
-    Start,
-    StartKind,
-)
+from falconq_cluster.machine.commands.consumers import Seek, SetConsumer, Start, StartKind
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.machine.views.leases import EXAMINED_MAX
@@ -37,15 +30,7 @@ ERROR_JOBS_MAX = 20
 
 def set_operation(request: ConsumerRequest, offsets: tuple[int, ...], version: int) -> SetConsumer:
     operation = SetConsumer(NO_DEADLINE, request.topic, request.consumer, request.given, offsets, request.is_change)
-    count, rates = request.messages_per_key, {request.rate, request.key_rate} - {None}
-    # A cluster that is still being upgraded has the defaults anyway, so a request may name them.
-    if rates - {NO_RATE} or (rates and version >= SetRatedConsumer.since):
-        return SetRatedConsumer(
-            **asdict(operation), messages_per_key=count, rate=request.rate, key_rate=request.key_rate
-        )
-    if count is None or (count == 1 and version < SetBatchingConsumer.since):
-        return operation
-    return SetBatchingConsumer.of(operation, count)
+    return consumer_operation(operation, request.later, version)
 
 
 def seek_operation(request: SeekRequest, offsets: tuple[int, ...]) -> Seek:

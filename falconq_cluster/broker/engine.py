@@ -28,10 +28,13 @@ from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
 from falconq_cluster.broker.quotas.rate_limits import TopicLimiters
 from falconq_cluster.broker.reads.freshness import Freshness, IndexWaits
 from falconq_cluster.broker.reads.linearizable import LinearizableReads
+from falconq_cluster.broker.room.claims import disk_depth_allowed
+from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.upkeep.upkeep import UPKEEP_EVENTS, Upkeep
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
+from falconq_cluster.machine.commands.capacity import UseReserve
 from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
 from falconq_cluster.machine.format.rows import TopicRow
@@ -82,6 +85,9 @@ class BrokerEngine:
         self.random_bytes = random_bytes
         self.homes = Homes()
         self.workers = WorkerRegistry(raft.node_id, clock, limits.workers_max)
+        self.room_waits = RoomWaits(clock)
+        self.disk_mark_bytes = 0
+        """The free space below which this node's disk is low."""
         self.on_entry: Callable[[Applied], None] | None = None
         """While a move reads this node's store, it must see the changes of every entry."""
         self.metrics = BrokerMetrics() if metrics is None else metrics
@@ -115,6 +121,7 @@ class BrokerEngine:
             limits=limits,
             metrics=self.metrics,
             freeze=self.freeze,
+            room_waits=self.room_waits,
         )
         self.limiters = TopicLimiters(lambda: self._state()[0].state.topics, clock)
         self._listeners: dict[EventListener, frozenset[type[Event]]] = {}
@@ -220,8 +227,12 @@ class BrokerEngine:
         deadline_ms: int,
         done: Callable[[ProposalResult], None],
         is_promised: bool = False,
+        uses_reserve: bool = False,
     ) -> Waiter:
-        """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused."""
+        """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused.
+
+        With `uses_reserve` it is accepted work (machine/room.py).
+        """
         if self._leaderless.is_too_long:
             raise self._limits.no_leader("there is no leader with a quorum; nothing was applied")
         if self._is_cut_off and self._raft.is_serving:
@@ -234,18 +245,26 @@ class BrokerEngine:
             self._turn_soon()  # It takes all that is submitted until then, and forgets this reading.
         if operation.adds_messages:
             if self._disks_low:
-                raise disk_low(self._disks_low)
+                self._check_disks(operation, uses_reserve=uses_reserve)
             self.limiters.spend(operation, is_promised=is_promised)
         cursors = 1
         if type(operation) is not Append:
             machine = self._state()[0]
-            require_version(operation.since, machine.cluster.version, self._raft.awaited_upgrades)
+            require_version(operation.needed_version, machine.cluster.version, self._raft.awaited_upgrades)
             cursors = cursors_max(operation, machine.state.topics.get(operation.topic))
         waiter = self.outbox.submit(
             operation, deadline_ms=deadline_ms, done=done, partitions=cursors, is_promised=is_promised
         )
+        if uses_reserve:
+            waiter.uses_reserve = self._state()[0].cluster.version >= UseReserve.since
         self._gathering.submitted(is_of_worker=operation.is_of_worker)
         return waiter
+
+    def _check_disks(self, operation: ClientOperation, *, uses_reserve: bool) -> None:
+        """Raises: disk_low if the disks, which are low, have no room for the operation."""
+        percent = self._limits.reserve_percent if uses_reserve else 0
+        if members := self._raft.disks_low(disk_depth_allowed(self.views(), operation, percent, self.disk_mark_bytes)):
+            raise disk_low(members)
 
     def join(self, waiter: Waiter, size_bytes: int, *, goes_last: bool = False) -> None:
         """Records that a worker's request was added to an operation, as `Outbox.may_join` has allowed.

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from falconq_cluster.broker.topic_counts import TopicCounts, add_to, name_of
 from falconq_cluster.config.settings import Settings
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.append import (
     Appended,
     AppendedKeyed,
@@ -95,6 +95,7 @@ class BrokerLimits:
     """How often the leader scans for consumers with something to expire."""
     retention_interval_ms: int = 500
     """Shortest time between two retention scans for messages that are too old or settled."""
+    reserve_percent: int = _DEFAULTS.reserve_percent
     auto_create: bool = _DEFAULTS.auto_create
     capacity: Capacity = field(default_factory=Capacity)
     """Capacity limits that this node's commands carry."""
@@ -115,6 +116,12 @@ def disk_low(members: list[str]) -> FalconQError:
     return FalconQError(
         "disk_low", f"{text}; enlarge them, or remove messages or outcomes", details={"retryAfterMs": DISK_RETRY_MS}
     )
+
+
+def keeps_too_long(keep_ms: int, limits: BrokerLimits) -> FalconQError:
+    """The refusal of a `keepOutcomeMs` that exceeds this node's limit."""
+    text = f"'keepOutcomeMs' is {keep_ms}; this node allows at most {limits.keep_outcome_ms_max} (keep_outcome_ms_max)"
+    return bad_field("keepOutcomeMs", text)
 
 
 def _no_messages() -> dict[str, int]:

@@ -82,7 +82,7 @@ class Messages:
                 offset=position.offset,
                 level=-1
                 if request.priority is None
-                else level_of(request.priority, topic.config.levels, topic.default_priority),
+                else level_of(request.priority, topic.config.levels, topic.later.default_priority or ""),
                 due_ms=-1 if request.due_ms is None else request.due_ms,
                 delay_ms=-1 if request.delay_ms is None else request.delay_ms,
             )

@@ -33,6 +33,7 @@ from falconq_cluster.config.sources import (
     UrlField,
     load_from_all_sources,
 )
+from falconq_cluster.machine.room import RESERVE_PERCENT, RESERVE_PERCENT_MAX
 from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.tls import TlsFiles
 
@@ -170,7 +171,8 @@ class Settings(FromAllSources):
     disk_low_bytes: int = Field(
         1024 * MIB,
         ge=0,
-        description="Free disk space below which new messages are refused; at most a quarter of the disk.",
+        description="Free disk space below which new work is refused; at most a quarter of the disk. Accepted work may "
+        "use half of it.",
     )
     leader_fallback_ms: int = Field(
         1000, ge=200, description="A leader that hears from no majority for this long steps down."
@@ -292,6 +294,12 @@ class Settings(FromAllSources):
         ge=0,
         le=316_224_000_000,
         description="How long new topics keep messages by default. 0 means forever.",
+    )
+    reserve_percent: int = Field(
+        RESERVE_PERCENT,
+        ge=1,
+        le=RESERVE_PERCENT_MAX,
+        description="How far accepted work, such as a forward, may exceed a limit or a quota, in percent of it.",
     )
     topics_max: int = Field(
         100_000, ge=1, le=100_000, description="Topics, including deleted ones that are not erased yet (429 beyond it)."

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.calls import consumers, schedules, sqs_queues, topics
+from falconq_cluster.client.calls import cluster, consumers, schedules, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask, as_dictionary
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, ScheduleNotFound, TopicNotFound
 from falconq_cluster.client.schedule_sets import SET_HEADER, all_schedules, dropped_from
@@ -21,10 +21,14 @@ from falconq_cluster.declarations.queue_declarations import TAGS, dead_letter_qu
 from falconq_cluster.declarations.topic_file import Declaration, Wanted
 from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.gateway.parsing.schedule_settings import ScheduleBody
-from falconq_cluster.gateway.parsing.topic_settings import WORK_QUEUE, mean_the_same
+from falconq_cluster.gateway.parsing.topic_settings import WORK_QUEUE, mean_the_same, retention_of_work_queue
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.machine.stored_settings import REJECT
+from falconq_cluster.machine.versions import WORK_QUEUES_VERSION
+
+_HIDDEN_DEFAULTS = {each.name: each.default for each in TOPIC_DEFAULTS.declared().values() if not each.default}
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +79,7 @@ def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Chang
         with suppress(TopicNotFound, ConsumerNotFound):
             if each.consumer is None:
                 topic = ask(topics.topic(each.topic))
-                is_work_queue = topic.settings["retention"].get("acked") and topic.settings["overflow"] == REJECT
-                before = {"defaultPriority": ""} | topic.settings | {WORK_QUEUE: bool(is_work_queue)}
+                before = _settings_of(ask, topic.settings, each)
                 queue_topics.update([each.topic] if topic.sqs_queue else [])
             elif each.topic not in new_topics:
                 before = ask(as_dictionary(consumers.consumer(each.topic, each.consumer)))
@@ -84,12 +87,22 @@ def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Chang
             new_topics.update([] if each.consumer else [each.topic])
             yield Change(each, None, each.settings)
             continue
-        other = {name: new for name, new in each.settings.items() if not _is_same(each, name, before.get(name))}
+        other = {name: new for name, new in each.settings.items() if not _is_same(each, name, before)}
         if before.get("expireAfterMs") and "expireAfterMs" not in each.settings:
             other["expireAfterMs"] = 0  # The result must not depend on whether a worker's pull came first.
         if other:
             yield Change(each, before, other)
     yield from _deletions(ask, declaration)
+
+
+def _settings_of(ask: Ask, shown: dict[str, Any], wanted: Wanted) -> dict[str, Any]:
+    """Returns a topic's settings, with those that a node leaves out while they have their defaults."""
+    settings = _HIDDEN_DEFAULTS | shown
+    has_its_settings = shown["retention"].get("acked") and shown["overflow"] == REJECT
+    if wanted.settings.get(WORK_QUEUE) and has_its_settings and not settings[WORK_QUEUE]:
+        # An older cluster can't store the word, so it would differ from the file for ever.
+        settings[WORK_QUEUE] = (ask(cluster.cluster()).cluster_version or 0) < WORK_QUEUES_VERSION
+    return settings
 
 
 def _deletions(ask: Ask, declaration: Declaration) -> Iterator[Change]:
@@ -152,9 +165,11 @@ def _queue_changes(ask: Ask, wanted: list[Wanted], warn: Warn) -> Iterator[Chang
             yield Change(each, current["attributes"] | {TAGS: tags}, other)
 
 
-def _is_same(wanted: Wanted, name: str, old: object) -> bool:
+def _is_same(wanted: Wanted, name: str, before: dict[str, Any]) -> bool:
     """Compares values as a node reads them, since the file may leave out the defaults that a node reports."""
-    new = wanted.settings[name]
+    old, new = before.get(name), wanted.settings[name]
+    if name == "retention" and before.get(WORK_QUEUE) and wanted.settings.get(WORK_QUEUE, True):
+        new = retention_of_work_queue(before[name], new)
     if name == "deadLetterTopic" and new == "":
         new = f"{wanted.topic}.dead"
     return old == new or (

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.consumers import ConsumerRequest
 from falconq_cluster.broker.consumers import set_operation
 from falconq_cluster.broker.schedules.runs import part_of
+from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.client.calls import cluster, shards, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask, as_dictionary, nothing, path
 from falconq_cluster.client.connections.exchange import Call
@@ -24,7 +25,7 @@ from falconq_cluster.client.errors import Forbidden, TopicNotFound
 from falconq_cluster.declarations.queue_declarations import TAGS, attributes_of
 from falconq_cluster.declarations.topic_file import DEPTH_MAX, Wanted
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.parsing.consumer_settings import ConsumerBody, read_consumer_settings, read_rate
+from falconq_cluster.gateway.parsing.consumer_settings import ConsumerBody, read_consumer_settings, read_later_settings
 from falconq_cluster.gateway.parsing.schedule_settings import read_schedule
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
@@ -32,6 +33,7 @@ from falconq_cluster.machine.commands.consumers import SetConsumer
 from falconq_cluster.machine.commands.schedules import SetSchedule
 from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig, SetQueue
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.consumers import manage_consumer
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
@@ -102,8 +104,8 @@ class Rehearsal:
         if given.dead_letter_topic and (target := self._topic(given.dead_letter_topic)) and not target.is_dead_letters:
             self._copy_use(target)
         operation = SetTopic(NO_DEADLINE, name, ANY_VERSION, is_change=False, given=given)
-        operation = later.added_to(operation, self._version)
-        return self._too_new(operation.since) or _reason(set_topic(self._tx, operation))
+        operation = topic_operation(operation, later, self._version)
+        return self._too_new(operation.needed_version) or _reason(set_topic(self._tx, operation))
 
     def _set_consumer(
         self, topic: str, name: str, settings: Mapping[str, Any], before: Mapping[str, Any] | None
@@ -117,7 +119,7 @@ class Rehearsal:
         if before is not None and "ordering" in settings and (before["inFlight"] or before["returned"]):
             return "it has messages in flight, so its ordering can't change; settle them first"
         operation = self._consumer_operation(topic, name, settings)
-        return self._too_new(operation.since) or _reason(manage_consumer(self._tx, operation))
+        return self._too_new(operation.needed_version) or _reason(manage_consumer(self._tx, operation))
 
     def _consumer_operation(self, topic: str, name: str, settings: Mapping[str, Any]) -> SetConsumer:
         body = msgspec.json.decode(msgspec.json.encode(settings), type=ConsumerBody, strict=False)
@@ -125,9 +127,7 @@ class Rehearsal:
             topic=topic,
             consumer=name,
             given=read_consumer_settings(body),
-            messages_per_key=body.messages_per_key or None,
-            rate=read_rate(body.rate),
-            key_rate=read_rate(body.rate_per_key),
+            later=read_later_settings(body),
             deadline_ms=NO_DEADLINE,
         )
         return set_operation(request, (0,) * self._tx.state.topics[topic].config.partitions, self._version)
@@ -182,11 +182,12 @@ class Rehearsal:
     def _copy(self, name: str, shown: dict[str, Any]) -> None:
         known = {setting: value for setting, value in shown.items() if setting in SETTINGS}
         try:
-            given, _ = read_settings(msgspec.json.encode(known), depth_max=DEPTH_MAX)
+            given, later = read_settings(msgspec.json.encode(known), depth_max=DEPTH_MAX)
         except FalconQError as error:
             raise _Unknown from error
         config = with_default_names(name, with_settings(TopicConfig(), given))
-        create_topic(self._tx, name, config, is_dead_letters=shown.get("holdsDeadLetters", False))
+        is_dead_letters = shown.get("holdsDeadLetters", False)
+        create_topic(self._tx, name, config, is_dead_letters=is_dead_letters, later=TOPIC_DEFAULTS.updated(later))
         if shown.get("sqsQueue"):
             queue = self._ask(sqs_queues.queue(name))
             self._store_queue(name, NO_QUEUE, queue_settings.config_of(queue["attributes"], queue[TAGS]))

@@ -133,7 +133,7 @@ def merged(documents: Sequence[Document], warn: Warn) -> Declaration:
 
 def _with_work_queue(wanted: Wanted) -> Wanted:
     """Validates a work queue's merged settings. Its retention gets `acked`, because it may be sent without the word."""
-    if WORK_QUEUE not in wanted.settings:
+    if not wanted.settings.get(WORK_QUEUE):
         return wanted
     try:
         read_settings(msgspec.json.encode(wanted.settings), depth_max=DEPTH_MAX)

@@ -10,6 +10,9 @@ from __future__ import annotations
 
 import msgspec
 
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.schedules import ScheduleOwner
+
 
 class TopicChanged(msgspec.Struct, frozen=True, gc=False):
     """A topic was created or its settings changed."""
@@ -169,6 +172,8 @@ class SchedulesRan(msgspec.Struct, frozen=True, gc=False):
 
     runs: tuple[tuple[str, str, int, int], ...]
     """The topic, name, `RunOutcome` and number of missed runs of each that took effect."""
+    waiting: tuple[tuple[str, ScheduleOwner | None, Refused], ...] = ()
+    """The topic and the owner of each run that stays due for lack of room, with its refusal."""
 
 
 class OriginOpened(msgspec.Struct, frozen=True, gc=False):

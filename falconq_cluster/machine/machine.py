@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.append import (
     ReleaseDelayed,
 )
 from falconq_cluster.machine.commands.base import Done, Refused, Unsupported
-from falconq_cluster.machine.commands.capacity import WithinCapacity, limits_within
+from falconq_cluster.machine.commands.capacity import UseReserve, WithinCapacity, limits_within
 from falconq_cluster.machine.commands.cluster import (
     AddMember,
     CountMember,
@@ -123,6 +123,7 @@ from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.operations.topics import delete_topic, set_topic
 from falconq_cluster.machine.operations.unique import append_unique, keep_order_after_change
 from falconq_cluster.machine.rolling_hash import DIGEST_BYTES, hash_of_entry, hash_of_positions
+from falconq_cluster.machine.room import RESERVE_PERCENT_MAX, Claim
 from falconq_cluster.machine.state.loading import read_state
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.transaction import Transaction
@@ -361,6 +362,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return append_many(tx, operation)
         case AckAndAppend():
             return ack_and_append(tx, operation)
+        case UseReserve():
+            tx.claim = Claim(min(max(operation.percent, 0), RESERVE_PERCENT_MAX))
         case RetryJobs():
             return act_on_jobs(tx, operation)
         case ChangeMessage():

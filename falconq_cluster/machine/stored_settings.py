@@ -5,14 +5,7 @@ encoded as arrays, inside every topic row and every `SetTopic` operation, so the
 even a new field with a default changes the bytes that old cluster versions write, and replicas would diverge during a
 rolling upgrade.
 
-To add a setting, follow `quotas`:
-
-1. Store it in a new last field of `TopicRow` (machine/format/rows.py), with a default. A row is written without the
-   field as long as the field has its default.
-2. Set it with a new subclass of `SetTopic` whose `since` is the new cluster version, like `SetLimitedTopic`, and pass
-   it through broker/api/topic_settings.py.
-3. Declare it once in gateway/parsing/topic_settings.py. Its validation, schemas and shown form follow from that.
-4. Add it to tests/stored/make.py and to the manual.
+New settings go into `later_settings.py`.
 """
 
 from __future__ import annotations
@@ -24,6 +17,11 @@ from falconq_cluster.machine.times import DurationMs
 STRICT, WEIGHTED, AGED = "strict", "weighted", "aged"
 LEASE_MS_MIN = 100
 LEASE_MS_MAX = 43_200_000
+IN_FLIGHT_MAX = 50_000
+MESSAGES_PER_KEY_MAX = 400
+"""As many as one pull may lease."""
+KEEP_MS_MAX = 366 * 86_400_000
+"""The longest time for which an outcome is kept."""
 RETURN_MS_MAX = 604_800_000
 """The longest delay before a redelivery."""
 DEDUPE_WINDOW_MS = 300_000
@@ -146,6 +144,18 @@ class Fairness(msgspec.Struct, frozen=True, array_like=True, gc=False):
 NO_FAIRNESS = Fairness()
 
 
+class Rate(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A limit of deliveries. It is no limit if `messages` is 0."""
+
+    messages: int = 0
+    per_ms: DurationMs = 0
+    burst: int = 0
+    """The most deliveries at once after a pause. With 0, that is one, or those of a tenth of a second."""
+
+
+NO_RATE = Rate()
+
+
 class TopicConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The settings of a topic; the defaults are those of a topic that a publish creates."""
 
@@ -195,8 +205,10 @@ def dead_letter_topic(topic: str, config: TopicConfig) -> str:
     return config.dead_letter_topic or topic[: _NAME_CHARS_MAX - len(DEAD_SUFFIX)] + DEAD_SUFFIX
 
 
-def dead_letter_config(levels: tuple[str, ...]) -> TopicConfig:
+def dead_letter_config(levels: tuple[str, ...], *, of_work_queue: bool = False) -> TopicConfig:
     """The default settings of a dead-letter topic, for a topic with these levels."""
+    if of_work_queue:
+        return TopicConfig(levels=levels, overflow=REJECT)
     return TopicConfig(levels=levels, retention=Retention(ms=DEAD_LETTER_RETENTION_MS))
 
 

@@ -18,6 +18,7 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.events import Event, ValuesErased
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.room import NEW_WORK
 from falconq_cluster.machine.state.dedupe_table import Generation
 from falconq_cluster.machine.state.job_pages import JobPages
 from falconq_cluster.machine.state.key_store import KeyStore
@@ -28,6 +29,7 @@ from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.versions import (
     JOB_FACTS_VERSION,
     JOBS_VERSION,
+    OWN_TIMES_VERSION,
     RELEASED_FIRST_VERSION,
     SINGLE_RECALL_VERSION,
     SKIPPING_VERSION,
@@ -104,6 +106,7 @@ class Transaction:
         "_topics",
         "blocked_left",
         "changes",
+        "claim",
         "edit_bytes",
         "elapsed_ms",
         "events",
@@ -152,6 +155,8 @@ class Transaction:
         """Bytes of the batches rewritten to edit single messages (P12)."""
         self.retention_default_ms = RETENTION_DEFAULT_MS
         """What new topics keep, unless their settings say it."""
+        self.claim = NEW_WORK
+        """What the current operation may take beyond the room that is free."""
         self.remembered: dict[tuple[int, str, bool], Remembered | None] = {}
         """(topic number, name, whether it is a producer's) -> what is remembered of it, as read or written so far."""
         self.grown: dict[int, TopicState] = {}
@@ -200,6 +205,10 @@ class Transaction:
     @property
     def keeps_facts(self) -> bool:
         return self.state.cluster.version >= JOB_FACTS_VERSION
+
+    @property
+    def forgets_singly(self) -> bool:
+        return self.state.cluster.version >= OWN_TIMES_VERSION
 
     @property
     def job_pages(self) -> JobPages:

@@ -13,6 +13,7 @@ What only old versions or their data need has the version in its name. None of i
 - Before version 10: operations/delayed/purges_before_v10.py, `Room.may_pass_before_v10`, `_plant_before_v10` in
   operations/directory.py, and `expect_before_v10` in shards/moves/target.py.
 - Before version 11: `_may_be_there_before_v11` in operations/dead_letters/history.py.
+- Before version 12: `_topic_before_v12` and `_consumer_before_v12` in broker/settings_operations.py.
 - The modules named legacy.py convert data from before release 0.1.0.
 """
 
@@ -24,7 +25,7 @@ from falconq_cluster import __version__
 from falconq_cluster.errors import ConfigurationError, FalconQError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 11
+LATEST_VERSION = 12
 """The version that this release reads and writes. Raise it for the first change after a release that needs one.
 
 - Version 2 adds quotas of topics and access tokens, and appends of many messages with keys.
@@ -35,8 +36,8 @@ LATEST_VERSION = 11
   letters came from.
 - In version 7 (release 0.1.0), redrives and changes of messages stay within quotas, dead letters never join an ordinary
   topic, the rolling hash takes checksums of large values, and an event's id acknowledges only its own stream lineage.
-- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0) and 11 (release 0.5.0) add what the constants with
-  those values describe below.
+- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0), 11 (release 0.5.0) and 12 (release 0.6.0) add what
+  the constants with those values describe below.
 """
 LEASE_RUNS_VERSION = BINARY_VERSION = 4
 AGED_ORDER_VERSION = 5
@@ -148,6 +149,16 @@ DEFAULT_PRIORITY_VERSION = 11
 """A topic can name the level of messages without a priority."""
 STALE_CURSORS_VERSION = 11
 """The row of a cursor that trimming has passed does not depend on when a node last looked at it."""
+LATER_SETTINGS_VERSION = 12
+"""One operation carries all later settings of a topic, and one those of a consumer (machine/later_settings.py)."""
+WORK_QUEUES_VERSION = 12
+"""A topic can be a work queue, and can keep outcomes by default. Dead letters that retention drops are counted."""
+RESERVE_VERSION = 12
+"""Accepted work may use the reserve of a limit, a replacement is credited, and a schedule's run waits for room."""
+OWN_TIMES_VERSION = 12
+"""An outcome and an expired message free their room at their own time, whatever lies beside them."""
+IDLE_CONSUMERS_VERSION = 12
+"""With `retention.acked`, an unused consumer expires only after another one has worked for a week without it."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

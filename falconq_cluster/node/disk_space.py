@@ -1,8 +1,9 @@
-"""Free space of a node's disk: when it runs low, the cluster refuses new messages and does everything else.
+"""Free space of a node's disk: when it runs low, the cluster refuses new work and does everything else.
 
 Rules:
 - The mark leaves room for the journal, the flushes and the compactions that consuming and retention need.
-- Messages are taken again once there is a quarter more than the mark.
+- Its upper half is the reserve for accepted work (machine/room.py).
+- New work is taken again once there is a quarter more than the mark.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft.ports import EventLog
 
 CHECK_MS = 500
@@ -30,6 +32,15 @@ class Space(NamedTuple):
 
     def mark(self, low_bytes: int) -> int:
         return min(low_bytes, self.size // SHARE_MAX)
+
+    def depth(self, low_bytes: int, *, was_low: bool) -> Depth:
+        """Returns how far the free space is below the mark."""
+        mark = self.mark(low_bytes)
+        if self.free >= mark + (mark // 4 if was_low else 0):
+            return Depth.WITHIN
+        if 4 * self.free >= 3 * mark:
+            return Depth.RESERVE
+        return Depth.LAST_RESERVE if 2 * self.free >= mark else Depth.BEYOND
 
     def spare(self, low_bytes: int, journal_bytes_max: int) -> int:
         """Returns how many bytes of messages the copy of a move may bring, or a negative number if there is no room.
@@ -56,27 +67,28 @@ class DiskWatch:
         low_bytes: int,
         clock: Clock,
         log: EventLog,
-        changed: Callable[[bool], None],
+        changed: Callable[[Depth], None],
     ) -> None:
-        """`changed(is_low)` is called at each change."""
+        """`changed` is called at each change of the depth."""
         self._measure = measure
         self._low_bytes = low_bytes
         self._clock = clock
         self._log = log
         self._changed = changed
-        self._is_low = False
+        self._depth = Depth.WITHIN
+        self.mark_bytes = 0
         self._timer: Timer | None = None
 
     def start(self) -> None:
         """Measures now, and from now on, also after a measurement that failed."""
         self._timer = self._clock.call_later(until_tick_ms(self._clock, CHECK_MS), self.start)
         space = self._measure()
-        mark = space.mark(self._low_bytes)
-        is_low = space.free < mark + (mark // 4 if self._is_low else 0)
-        if is_low != self._is_low:
-            self._is_low = is_low
-            self._log("disk_low" if is_low else "disk_has_room", free_bytes=space.free, mark_bytes=mark)
-            self._changed(is_low)
+        before, self.mark_bytes = self._depth, space.mark(self._low_bytes)
+        self._depth = space.depth(self._low_bytes, was_low=bool(before))
+        if bool(self._depth) != bool(before):
+            self._log("disk_has_room" if before else "disk_low", free_bytes=space.free, mark_bytes=self.mark_bytes)
+        if self._depth != before:
+            self._changed(self._depth)
 
     def stop(self) -> None:
         if self._timer is not None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from falconq_cluster.broker.api.workers import WorkerSighting
+from falconq_cluster.broker.room.waits import RoomWait
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
@@ -38,6 +39,8 @@ class _Content(msgspec.Struct, frozen=True):
     """The named ones among those workers."""
     wants_check: bool = False
     """Whether an operator has asked all members to check their data."""
+    room_waits: list[RoomWait] = []
+    """The accepted work that the sender has refused for lack of room since its last report."""
 
 
 class Bulletins:
@@ -111,7 +114,13 @@ class Bulletins:
         report = self.own_report()
         self._commit_indexes.append(report.commit_index)
         pulling, named = self._workers.to_announce(), self._workers.named.to_announce()
-        self._write(report, all_events_to=differing, pulling=pulling, named=named)
+        self._write(
+            report,
+            all_events_to=differing,
+            pulling=pulling,
+            named=named,
+            room_waits=self._workers.room_waits.to_announce(),
+        )
 
     def _exchange_soon(self) -> None:
         """Called within the driver's steps, where an exception would end the process."""
@@ -133,6 +142,7 @@ class Bulletins:
             self.on_check_wanted()
         self._workers.heard(content.pulling)
         self._workers.named.heard(member, content.workers)
+        self._workers.room_waits.heard(content.room_waits)
         for event in content.events:
             self._history.events.add(event)
         if content.digest == self._history.events.digest():
@@ -148,6 +158,7 @@ class Bulletins:
         pulling: Sequence[ConsumerName] = (),
         named: Sequence[WorkerSighting] = (),
         wants_check: bool = False,
+        room_waits: Sequence[RoomWait] = (),
     ) -> None:
         events, new = self._history.events, list(self._history.unsent)
         self._history.unsent.clear()
@@ -155,5 +166,5 @@ class Bulletins:
         for member, takes_bulletins in self._mailbox.takers.items():
             if takes_bulletins:
                 sent = events.kept if member in all_events_to else new
-                content = _Content(report, digest, sent, list(pulling), list(named), wants_check)
+                content = _Content(report, digest, sent, list(pulling), list(named), wants_check, list(room_waits))
                 self._send(member, Bulletin(msgspec.msgpack.encode(content)))

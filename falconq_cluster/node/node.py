@@ -25,6 +25,7 @@ from falconq_cluster.errors import EXIT_BUG, REPLACE_DATA, ConfigurationError, C
 from falconq_cluster.machine.events import Erased, ValuesErased
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.compaction import Compaction
 from falconq_cluster.node.damage import DamageGuard, RepairLimits, finding_of
@@ -269,11 +270,13 @@ class Node:
             request_step=lambda: None,
         )
 
-    def _disk_space_changed(self, is_low: bool) -> None:  # noqa: FBT001  # a callback's only argument
+    def _disk_space_changed(self, depth: Depth) -> None:
         """Tells the other members with the next heartbeat, and gives back what the journal no longer needs."""
-        self.driver.core.membership.is_disk_low = is_low
+        membership = self.driver.core.membership
+        has_fallen, membership.disk_depth = depth > membership.disk_depth, depth
+        self.engine.disk_mark_bytes = self._disk_watch.mark_bytes
         self.driver.beat_timer.wake()
-        if is_low:
+        if has_fallen:
             self.driver.guarded(lambda: self.driver.installing.flush(is_urgent=True))
             self._parts.background.submit([self.damage.notes.remove_set_aside], self._set_aside_removed)
 

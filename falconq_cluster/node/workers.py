@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from falconq_cluster.broker.jobs.workers import WorkerRegistry
+from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.clock import Clock
 
 ANNOUNCED_MAX = 1000
@@ -23,8 +24,14 @@ ConsumerName = tuple[str, str]
 class Workers:
     """Collects the pulls of this node's clients and those that other members announce."""
 
-    def __init__(self, take_pulling: Callable[[], Iterable[ConsumerName]], named: WorkerRegistry, clock: Clock) -> None:
-        self.named = named
+    def __init__(
+        self,
+        take_pulling: Callable[[], Iterable[ConsumerName]],
+        named: WorkerRegistry,
+        room_waits: RoomWaits,
+        clock: Clock,
+    ) -> None:
+        self.named, self.room_waits = named, room_waits
         self._take_pulling = take_pulling
         self._clock = clock
         self._unannounced: list[ConsumerName] = []

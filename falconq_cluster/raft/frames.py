@@ -14,6 +14,7 @@ import msgspec
 
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.machine.format.rows import MemberChanges
+from falconq_cluster.machine.room import Depth
 
 PROTOCOL_VERSION = 1
 
@@ -181,6 +182,12 @@ class Status(Frame, frozen=True, tag=12):
     changes: MemberChanges | None = None
     is_repairing: bool = False
     """Whether the sender's store is damaged (P27); left out unless it is."""
+    reserve_used: int = 0
+    """How many halves of the reserve of its low disk are used up; left out unless any is."""
+
+    @property
+    def disk_depth(self) -> Depth:
+        return Depth(min(Depth.RESERVE + max(self.reserve_used, 0), Depth.BEYOND) if self.is_disk_low else 0)
 
 
 class Forward(Frame, frozen=True, tag=13):
@@ -326,10 +333,12 @@ _decoder: msgspec.msgpack.Decoder[AnyFrame] = msgspec.msgpack.Decoder(AnyFrame)
 
 def encode_frame(frame: Frame) -> bytes:
     """The frame's bytes, without a length prefix."""
-    if (isinstance(frame, Status) and not frame.is_repairing) or (
+    if (isinstance(frame, Status) and not frame.reserve_used) or (
         isinstance(frame, Hello) and frame.shard == FIRST_SHARD
     ):
         count = frame.__struct_fields__.index("changes") + (frame.changes is not None)
+        if isinstance(frame, Status) and frame.is_repairing:
+            count = frame.__struct_fields__.index("reserve_used")
         if isinstance(frame, Hello) and frame.takes_bulletins:
             count = frame.__struct_fields__.index("shard")
         return _encoder.encode((frame.__struct_config__.tag, *msgspec.structs.astuple(frame)[:count]))

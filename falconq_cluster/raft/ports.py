@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
 from falconq_cluster.machine.machine import Applied
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft.frames import Frame, Hello
 from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.progress import EntryProgress
@@ -116,8 +117,8 @@ class RaftView(Protocol):
     def awaited_upgrades(self) -> list[str]:
         """Members that must run a newer release before the cluster's version can rise (P18)."""
 
-    def disks_low(self) -> list[str]:
-        """Members without room for new messages, if those with room are no majority."""
+    def disks_low(self, allowed: Depth = Depth.WITHIN) -> list[str]:
+        """Members without room for a write that may go this deep, if those with room are no majority."""
 
     def log_time_ms(self) -> int:
         """Current log time: the leader's reading, or a follower's extrapolation; 0 when unknown (P11)."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.log_time import STEP_MS_MIN
 from falconq_cluster.raft.membership.explanation import explain
@@ -103,8 +104,8 @@ class NodeView:
         membership = self._core.membership
         return membership.versions.missing(membership.members)
 
-    def disks_low(self) -> list[str]:
-        return self._core.membership.disks_low()
+    def disks_low(self, allowed: Depth = Depth.WITHIN) -> list[str]:
+        return self._core.membership.disks_low(allowed)
 
     def log_time_ms(self) -> int:
         core = self._core

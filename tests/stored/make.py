@@ -32,6 +32,7 @@ from falconq_cluster.machine.commands.append import (
     ReleaseDelayed,
 )
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.capacity import UseReserve
 from falconq_cluster.machine.commands.cluster import (
     AddMember,
     Form,
@@ -43,11 +44,11 @@ from falconq_cluster.machine.commands.cluster import (
 )
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
 from falconq_cluster.machine.commands.consumers import (
+    ConfigureConsumer,
     ConsumerSettings,
     DeleteConsumer,
     Ordering,
     PauseConsumer,
-    Rate,
     Redrive,
     RedriveToFailed,
     Seek,
@@ -129,6 +130,7 @@ from falconq_cluster.machine.commands.sqs import (
 )
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
+    ConfigureTopic,
     DeleteOutcomes,
     DeleteTopic,
     Purge,
@@ -141,6 +143,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.format.keys import TABLES
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import ConsumerRow, TopicRow, encode_row
+from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
@@ -149,8 +152,10 @@ from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.stored_settings import (
     AGED,
     NO_QUOTAS,
+    REJECT,
     WEIGHTED,
     Quotas,
+    Rate,
     Retention,
     Retry,
     Scheduler,
@@ -171,7 +176,7 @@ from tests.stored.opened import archive_of, without_owner
 from tests.unit.machine.helpers import Node
 from tests.unit.machine.scans import remove_settled_now, trim_now
 
-RELEASED_VERSION = 10
+RELEASED_VERSION = 11
 """The cluster version of the latest release."""
 START_MS = 1_700_000_000_000
 SEGMENT_BYTES = 4096
@@ -419,6 +424,33 @@ def _job_facts(machine: Machine) -> Iterator[AnyOperation]:
     yield SetKeptSchedule(0, "facts", "nightly", *NIGHTLY, None, 5, keep_ms=60_000)
 
 
+def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
+    """Yields the time that passes before each entry, and its operations.
+
+    A full work queue forwards into its reserve, forgets jobs beside a dead one, and loses a dead letter by its age.
+    Another topic keeps a job whose outcome has had its time.
+    """
+    yield 0, [RaiseVersion(12)]
+    given = TopicSettings(retention=Retention(messages=4, acked=True), overflow=REJECT)
+    yield (
+        0,
+        [ConfigureTopic(0, "work", 0, False, given, later=LaterTopicSettings(is_work_queue=True, keep_outcome_ms=9))],
+    )
+    ordered = ConsumerSettings(ordering=Ordering.KEY)
+    yield 0, [ConfigureConsumer(0, "work", "c", ordered, later=LaterConsumerSettings(messages_per_key=2))]
+    parts = [Part(0, 0, 2, records("0", "1")), Part(0, 0, 2, records("2", "3"))]
+    yield 0, [AppendManyKept(0, "work", parts, may_create=False, keeps_ms=[1, 10**10]), lease("work", "c", 4)]
+    yield 0, [AppendManyKept(0, "history", parts[:1], may_create=True, keeps_ms=[1]), lease("history", "c", 1)]
+    for topic, count in (("work", 2), ("history", 1)):
+        steps = AppendManyKept(0, topic, parts[:count], False, (), DedupeId("step", 0, bytes(16)), keeps_ms=[0] * count)
+        yield 0, [UseReserve(50), ForwardJobs(0, topic, "c", [(0, 0, NONCE)], steps, {})]
+    kinds = (1, SettleKind.REJECT), (2, SettleKind.ACK)
+    yield 0, [Settle(0, "work", "c", [SettleItem(kind, 0, offset, NONCE) for offset, kind in kinds])]
+    yield 0, [SetTopic(0, "work.dead", 0, is_change=True, given=TopicSettings(retention=Retention(ms=1000)))]
+    for passed_ms in (0, 1000):
+        yield passed_ms, [trim_now(machine, ["work", "work.dead", "history"], machine.log_time_ms + passed_ms)]
+
+
 def _erasure(machine: Machine) -> Iterator[bytes]:
     """Yields the last entries, which depend on the state that the others leave."""
     row = machine.state.topics["rated"].schedules["nightly"]
@@ -435,6 +467,9 @@ def _erasure(machine: Machine) -> Iterator[bytes]:
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     for operation in _version_11(machine):
         yield encode_entry(encode_command(Command("", 0, 0, [operation])), machine.log_time_ms, machine.elapsed_ms)
+    for passed_ms, operations in _version_12(machine):
+        times = machine.stamp_ms + passed_ms, machine.elapsed_ms + passed_ms
+        yield encode_entry(encode_command(Command("", 0, 0, operations)), *times)
     yield encode_entry(encode_command(Command("", 0, 0, [Tick()])), machine.stamp_ms + JUMP_MS_MIN, machine.elapsed_ms)
 
 

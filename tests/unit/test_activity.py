@@ -12,7 +12,6 @@ from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import (
     ConsumerSettings,
     Ordering,
-    Rate,
     Seek,
     SetConsumer,
     SetRatedConsumer,
@@ -21,7 +20,7 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, Purge
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.stored_settings import Rate, TopicConfig
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.activity import SERIES_WORK, STEP_WORK
 from tests.unit.gateway.rig import running_gateway

@@ -8,6 +8,7 @@ import pytest
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import Purge, Purged
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.node.disk_space import CHECK_MS, DiskWatch, Space
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.record import MembersRecord
@@ -66,7 +67,7 @@ def test_a_disk_that_could_not_be_measured_once_is_measured_again():
     disk = Disk(100_000 * MIB, 1000 * MIB)
     with pytest.raises(OSError, match="no answer"):
         disk.has(-1)
-    assert disk.has(0) == [True]
+    assert disk.has(0) == [Depth.BEYOND]
 
 
 def test_messages_are_refused_when_those_with_room_are_no_majority():
@@ -82,7 +83,7 @@ def test_messages_are_refused_when_those_with_room_are_no_majority():
     assert say("n2", is_low=True) == []
     assert say("n3", is_low=True) == ["n2", "n3"]
     assert say("n2", is_low=False) == []
-    hand.membership.is_disk_low = True
+    hand.membership.disk_depth = Depth.RESERVE
     assert hand.membership.disks_low() == ["n1", "n3"]
     assert hand.membership.status(0).is_disk_low
 
@@ -91,11 +92,11 @@ def test_a_member_that_is_gone_has_no_room_for_messages():
     hand = Hand(record=MembersRecord("c", FORMED, 5))
     for peer, disk in (("n2", "d2"), ("n3", "d3")):
         hand.membership.heard_hello(peer, hand.hello(peer, disk, hand.record))
-    hand.membership.is_disk_low = True
+    hand.membership.disk_depth = Depth.RESERVE
     assert hand.membership.disks_low() == []
     hand.membership.lost("n3")
     assert hand.membership.disks_low() == ["n1"], "without n1 there would be no majority"
-    hand.membership.is_disk_low = False
+    hand.membership.disk_depth = Depth.WITHIN
     assert hand.membership.disks_low() == []
 
 

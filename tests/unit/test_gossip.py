@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from falconq_cluster.broker.jobs.workers import WorkerRegistry
+from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
 from falconq_cluster.node.events import EVENTS_MAX
 from falconq_cluster.node.gossip import REPORT_MS, Bulletins
@@ -32,7 +33,10 @@ class Members:
         self.mailboxes = {name: Mailbox() for name in NAMES}
         self.pulling: dict[str, set[tuple[str, str]]] = {name: set() for name in NAMES}
         self.workers = {
-            name: Workers(self.pulling[name].copy, WorkerRegistry(name, self.clock, 10), self.clock) for name in NAMES
+            name: Workers(
+                self.pulling[name].copy, WorkerRegistry(name, self.clock, 10), RoomWaits(self.clock), self.clock
+            )
+            for name in NAMES
         }
         self.sent: list[tuple[str, int]] = []
         for name in NAMES:

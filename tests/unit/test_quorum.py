@@ -36,7 +36,7 @@ class Members:
         node, clock = host.node.node, host.process.clock
         history = History(host.name, clock, lambda event, **_: None, lambda: (0, 0))
         vitals = Vitals(node, Metrics(CollectorRegistry(), shard=FIRST_SHARD), clock, None)
-        mailbox, workers = node.driver.core.mailbox, Workers(dict, node.engine.workers, clock)
+        mailbox, workers = node.driver.core.mailbox, Workers(dict, node.engine.workers, node.engine.room_waits, clock)
         bulletins = Bulletins(history, mailbox, send=node.raft.send, report=vitals.report, workers=workers, clock=clock)
         history.watch(node.raft)
         bulletins.start()

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from falconq_cluster.broker.jobs.workers import WorkerRegistry
+from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.machine.commands.append import AppendMany, Part
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.deliver import SettleKind
@@ -24,7 +25,7 @@ class Watched(Node):
     def __init__(self, rig: Rig) -> None:
         self.rig, self.clock = rig, ManualClock()
         self.raft = SimpleNamespace(is_serving=True, elapsed_ms=lambda: self.elapsed_ms)
-        self.workers = Workers(set, WorkerRegistry("n1", self.clock, 0), self.clock)
+        self.workers = Workers(set, WorkerRegistry("n1", self.clock, 0), RoomWaits(self.clock), self.clock)
         self.sampler = Sampler(
             lambda: self.machine, self.raft, self.workers, self.clock, series_max=8, long_job_ms=300_000
         )

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Rate, Start
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Start
+from falconq_cluster.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.machine.views.consumers import ConsumerView
 
 
@@ -16,10 +17,7 @@ class ConsumerRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     topic: str
     consumer: str
     given: ConsumerSettings
-    messages_per_key: int | None = None
-    rate: Rate | None = None
-    key_rate: Rate | None = None
-    """None leaves each of these three as it is."""
+    later: LaterConsumerSettings = LaterConsumerSettings()
     is_change: bool = False
     """Whether the consumer must exist."""
     deadline_ms: int

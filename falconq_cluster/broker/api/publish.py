@@ -82,6 +82,10 @@ class PublishBatch(msgspec.Struct):
     has_binary: bool = False
     may_create: bool = True
     """Whether a missing topic is created, provided that the node's settings allow it."""
+    uses_reserve: bool = False
+    """Whether it is accepted work (machine/room.py)."""
+    settles: tuple[str, str, list[tuple[int, int, bytes]]] | None = None
+    """The topic, the consumer and the leases of a forward."""
 
     def add(
         self,

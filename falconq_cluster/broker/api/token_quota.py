@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.room import Claim
 
 KeyName = tuple[str, bool]
 """(idempotency key or producer id, whether it is a producer's)."""
@@ -31,11 +32,11 @@ class TokenLimits:
 class KeyQuota(Protocol):
     """The limit on the deduplication keys that a token's topics remember."""
 
-    def try_reserve(self, topic: str, names: Collection[KeyName]) -> Release | None:
+    def try_reserve(self, topic: str, names: Collection[KeyName], claim: Claim) -> Release | None:
         """Reserves room for the keys as if all were new. Returns None if they do not fit."""
 
     def reserve_new(
-        self, topic: str, names: Collection[KeyName], done: Callable[[Release | FalconQError], None]
+        self, topic: str, names: Collection[KeyName], claim: Claim, done: Callable[[Release | FalconQError], None]
     ) -> None:
         """Looks the keys up and reserves room for the new ones. `done` is called later, perhaps with quota_exceeded."""
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from falconq_cluster.broker.api.sqs_queues import QueueSummary
-from falconq_cluster.broker.api.topic_settings import DEFAULTS, UNCHANGED, LaterSettings
-from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
 
 
 class TopicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -18,7 +18,7 @@ class TopicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     if_version: int = 0
     """As in `machine.commands.topics.SetTopic`."""
     given: TopicSettings = msgspec.field(default_factory=TopicSettings)
-    later: LaterSettings = UNCHANGED
+    later: LaterTopicSettings = LaterTopicSettings()
     deadline_ms: int
 
 
@@ -42,9 +42,23 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Both are totals over all levels and partitions."""
     delayed_count: int = 0
     outcome_bytes: int = 0
-    later: LaterSettings = DEFAULTS
+    lost_dead_letter_count: int = 0
+    may_drop_dead_letters: bool = False
+    """Whether its dead-letter topic drops letters for size."""
+    fill: float | None = None
+    """The used share of its tightest limit that refuses publishes, or None if it has none."""
+    later: LaterTopicSettings = TOPIC_DEFAULTS
     queue: QueueSummary | None = None
     """None unless the topic is an SQS queue."""
+
+
+class TopicBefore(msgspec.Struct, frozen=True, gc=False):
+    """What a change of a topic's settings is compared with."""
+
+    retention: Retention
+    default_level: int = 0
+    has_ordered_consumer: bool = False
+    is_work_queue: bool = False
 
 
 class TopicPurge(msgspec.Struct, frozen=True, gc=False):

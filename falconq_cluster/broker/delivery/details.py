@@ -1,7 +1,8 @@
 """Prepares the results and tracebacks of a settlement for the log.
 
 A job whose acknowledgement fails runs again. So a result that can't be stored is replaced by a sentence that says why.
-The results of one request fit into one operation, because `body_bytes_max` is smaller than that.
+A result may use the whole reserve of low disks. The results of one request fit into one operation, because
+`body_bytes_max` is smaller than that.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ from falconq_cluster.broker.api.settlements import LeaseAction
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.machine.delivery.failures import shortened_traceback
 from falconq_cluster.machine.format.job_rows import NO_RESULT
+from falconq_cluster.machine.room import Depth
 
 
 def details_of(actions: Sequence[LeaseAction], engine: BrokerEngine) -> list[bytes]:
     """Returns `SettleWithDetails.details` for the items with these actions."""
-    limits, disks_low = engine.limits, engine.raft.disks_low()
+    limits, disks_low = engine.limits, engine.raft.disks_low(Depth.LAST_RESERVE)
     details: list[bytes] = []
     for action in actions:
         size, error = len(action.result), action.result_error

@@ -86,8 +86,12 @@ class PullPlanner:
 
     def _propose(self, key: Hashable | None, poll: Poll) -> _PlannedPull:
         planned, version = _PlannedPull(key, poll), self._engine.views().version
+        waits = self._engine.room_waits
         planned.waiter = self._engine.submit(
-            poll.operation(version), deadline_ms=poll.request.deadline_ms, done=partial(self._applied, planned)
+            poll.operation(version),
+            deadline_ms=poll.request.deadline_ms,
+            done=partial(self._applied, planned),
+            uses_reserve=bool(waits.known) and waits.is_relieved_by(poll.request.topic),
         )
         if key is not None and version >= LeaseEach.since:
             self._latest[key] = planned

@@ -13,7 +13,6 @@ from msgspec.structs import astuple, replace
 from falconq_cluster.broker.api.deliveries import EMPTY, IN_FLIGHT_FULL, PAUSED, DeliveredSlice, Deliveries, lease_id
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, PeekRequest, ReplayRequest
-from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.api.topics import PartitionInfo, TopicInfo
 from falconq_cluster.broker.delivery.lease_ids import joint_lease_ids
 from falconq_cluster.broker.publish.partitioner import level_of
@@ -260,7 +259,7 @@ def topic_info(topic: TopicView | TopicSet, index: int) -> TopicInfo:
         retained_count=topic.retained_count,
         retained_bytes=topic.retained_bytes,
         delayed_count=topic.delayed_count,
-        later=LaterSettings.of(topic),
+        later=topic.later,
     )
 
 

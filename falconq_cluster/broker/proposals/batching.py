@@ -3,7 +3,7 @@
 Rules:
 - Single appends are merged only if they differ in nothing but their records and expire at the same time, so that one
   decision of the machine is right for each of them. So delayed ones are merged only far from their limits.
-- Deduplicated and unique appends are never merged.
+- Deduplicated and unique appends are never merged, nor are those that may use the reserve.
 - Messages of one (topic, partition, level) keep the order of their submission.
 """
 
@@ -18,7 +18,7 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.waiters import Waiter
 from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, AppendManyKept, AppendUnique, Part
 from falconq_cluster.machine.commands.base import TopicRequest
-from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
+from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, WithinCapacity
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.limits import MachineLimits
@@ -43,7 +43,7 @@ _OWN_LIMITS = WithinCapacity(Capacity())
 class BatchedOperation:
     """An operation of a command, with the waiters for its result."""
 
-    operation: ClientOperation | WithinCapacity
+    operation: ClientOperation | WithinCapacity | UseReserve
     waiters: list[Waiter]
     """One, or one for each message of a merged append; none for the node's own limits."""
 
@@ -100,11 +100,15 @@ def batch_operations(
     # Only the last append of each place may grow: an earlier one would change the order.
     open_merges: dict[_Place, _Merge] = {}
     merges: list[_Merge] = []
+    uses_reserve = False
     for waiter in waiters:
+        if waiter.uses_reserve is not uses_reserve:
+            uses_reserve = waiter.uses_reserve
+            batched.append(BatchedOperation(UseReserve(limits.reserve_percent if uses_reserve else 0), []))
         remaining_ms = max(0, waiter.deadline_ms - now_ms) + limits.expiry_allowance_ms
         not_after_ms = -(-(log_time_ms + remaining_ms) // EXPIRY_GRAIN_MS) * EXPIRY_GRAIN_MS
         operation = waiter.operation
-        single = None if waiter.keeps_route else _single(operation)
+        single = None if waiter.keeps_route or uses_reserve else _single(operation)
         if single is None or (
             isinstance(single, Part) and any(_timing(single)) and not may_delay_many(operation.topic)
         ):
@@ -152,7 +156,7 @@ def _timing(part: Part) -> tuple[int, int, int, int]:
     return part.delay_ms, part.ttl_ms, part.due_ms, part.expires_ms
 
 
-def _keep_ms(operation: ClientOperation | WithinCapacity) -> int:
+def _keep_ms(operation: ClientOperation | WithinCapacity | UseReserve) -> int:
     """Returns for how long the outcome of a single message is kept."""
     return operation.keeps_ms[0] if isinstance(operation, AppendManyKept) else 0
 

@@ -82,6 +82,7 @@ class Waiter:
         "request_count",
         "size_bytes",
         "submitted_ms",
+        "uses_reserve",
     )
 
     def __init__(
@@ -108,6 +109,8 @@ class Waiter:
         """It stays true when the operation is replaced by one that serves several workers."""
         self.keeps_route = False
         """Its submitter chooses other partitions by itself when the topic has got some (P16)."""
+        self.uses_reserve = False
+        """Whether the machine is to treat it as accepted work (machine/room.py)."""
         self.request_count = 1
         """The number of requests that share the operation."""
         self.is_sequenced = False

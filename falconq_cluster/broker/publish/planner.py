@@ -18,11 +18,11 @@ import msgspec
 from msgspec.structs import asdict, astuple
 
 from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Priority, PublishBatch
-from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.limits import BrokerLimits, keeps_too_long
 from falconq_cluster.broker.proposals.batching import TIMED_BYTES_MAX, TIMED_COUNT_MAX
 from falconq_cluster.broker.publish.gate import Gate
 from falconq_cluster.broker.publish.partitioner import RoundRobin, level_of, partition_of_key
-from falconq_cluster.errors import FalconQError, bad_field, detached
+from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.append import (
     KEYED_COUNT_MAX,
     Append,
@@ -166,7 +166,8 @@ class Plan:
         batch, config = self._batch, self.config
         priorities, all_options, is_atomic = batch.priorities, batch.options, batch.is_atomic
         has_one_partition = config.partitions == 1
-        usual = self._planner.plain if batch.idempotency_key is None else self._shape(NO_OPTIONS)
+        is_plain = batch.idempotency_key is None and not self.topic.later.keep_outcome_ms
+        usual = self._planner.plain if is_plain else self._shape(NO_OPTIONS)
         if has_one_partition and not all_options and priorities.count(priorities[0]) == len(indexes) == len(priorities):
             # Fast path: most batches are one run.
             try:
@@ -236,10 +237,10 @@ class Plan:
     def _new_shape(self, options: Options, timing: Timing, *, is_alone: bool) -> _Shape:
         batch, planner = self._batch, self._planner
         count_max, bytes_max = planner.plain.count_max, planner.plain.bytes_max
-        keep_ms, keep_ms_max = options.keep_outcome_ms, planner.limits.keep_outcome_ms_max
-        if keep_ms > keep_ms_max:
-            text = f"'keepOutcomeMs' is {keep_ms}; this node allows at most {keep_ms_max} (keep_outcome_ms_max)"
-            raise bad_field("keepOutcomeMs", text)
+        if (keep_ms := options.keep_outcome_ms) > planner.limits.keep_outcome_ms_max:
+            raise keeps_too_long(keep_ms, planner.limits)
+        if not keep_ms and batch.settles is None:  # The machine compares the default with what a step inherits.
+            keep_ms = self.topic.later.keep_outcome_ms or 0
         if batch.is_atomic:
             return _Shape(timing, True, None, count_max, bytes_max, keep_ms)
         keyed_as: type[AppendKeyed | AppendEach] | None = None

@@ -10,19 +10,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from falconq_cluster.broker.api.publish import PublishBatch
+from falconq_cluster.broker.api.publish import PublishBatch, PublishResult
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.publish.coalescer import Coalescer, PendingPublish
 from falconq_cluster.broker.publish.submission import Done, Wrap
 from falconq_cluster.broker.quotas.token_quotas import Account
+from falconq_cluster.broker.room.claims import claim_of_batch
 from falconq_cluster.errors import FalconQError, detached
+from falconq_cluster.machine.room import NEW_WORK, Claim
 
 
 class Publisher:
     """Admits the publishes of one node."""
 
     def __init__(self, engine: BrokerEngine) -> None:
-        self._outbox = engine.outbox
+        self._engine, self._outbox = engine, engine.outbox
         self._coalescer = Coalescer(engine)
 
     def check_room(self, size: int, account: Account | None = None) -> None:
@@ -30,7 +32,7 @@ class Publisher:
         self._outbox.check_wait()
         self._outbox.check_room(1, size)
         if account is not None and account.usage is not None:
-            account.usage.check(0)
+            account.usage.check_rates()
 
     def publish(
         self,
@@ -46,22 +48,37 @@ class Publisher:
         Raises: overloaded, quota_exceeded. Nothing is stored or charged then, and `done` is not called.
         """
         self._outbox.check_wait()
+        if batch.uses_reserve:
+            done = partial(self._note_waits, batch, done)
         pending = PendingPublish(batch, deadline_ms, done, wrap)
         if account is None or (account.usage is None and account.token_quota is None):
             self._coalescer.add(pending)  # Fast path: without a token there is nothing to charge.
             return pending
         keys = None if account.token_quota is None else account.token_quota.keys
         if keys is not None and (names := set(batch.dedupe_keys())):
-            pending.release = keys.try_reserve(batch.topic, names)
+            claim = Claim(self._engine.limits.reserve_percent) if batch.uses_reserve else NEW_WORK
+            pending.release = keys.try_reserve(batch.topic, names, claim)
             if pending.release is None:
-                keys.reserve_new(batch.topic, names, partial(self._reserved, pending, account))
+                keys.reserve_new(batch.topic, names, claim, partial(self._reserved, pending, account))
                 return pending
         try:
             self._admit(pending, account)
-        except FalconQError:
+        except FalconQError as error:
             pending.cancel()
+            if batch.uses_reserve:
+                self._note_wait(batch, error)
             raise
         return pending
+
+    def _note_waits(self, batch: PublishBatch, done: Done, result: PublishResult | FalconQError) -> None:
+        """Passes on the result of accepted work, whose sender will wait if it has found no room."""
+        error = result if isinstance(result, FalconQError) else next(iter(result.errors.values()), None)
+        if error is not None:
+            self._note_wait(batch, error)
+        done(result)
+
+    def _note_wait(self, batch: PublishBatch, error: FalconQError) -> None:
+        self._engine.room_waits.note(batch.topic, error, None if batch.settles is None else batch.settles[:2])
 
     def _reserved(
         self, pending: PendingPublish, account: Account | None, release: Callable[[], None] | FalconQError
@@ -79,7 +96,13 @@ class Publisher:
 
     def _admit(self, pending: PendingPublish, account: Account | None) -> None:
         if account is not None and account.usage is not None:
-            size = pending.batch.payload_bytes
-            account.usage.check(size)
-            account.usage.take(len(pending.batch.records), size)
+            usage, batch = account.usage, pending.batch
+            usage.check_rates()
+            if not usage.has_room(size := batch.payload_bytes):
+                views = self._engine.views()
+                claim = claim_of_batch(views, batch, self._engine.limits.reserve_percent)
+                # The credit counts whole records, so the messages must too, or many small ones would gain room.
+                added = sum(map(len, batch.records)) if claim.freed_bytes else size
+                usage.check_stored(added, claim, views.backlog_bytes(batch.topic))
+            usage.take(len(batch.records), size)
         self._coalescer.add(pending)

@@ -145,7 +145,13 @@ class Submission:
             operation = self._wrap(append) if self._wrap is not None and isinstance(append, AppendMany) else append
             done = partial(self._applied, indexes)
             try:
-                waiter = self._engine.submit(operation, deadline_ms=self._deadline_ms, done=done, is_promised=True)
+                waiter = self._engine.submit(
+                    operation,
+                    deadline_ms=self._deadline_ms,
+                    done=done,
+                    is_promised=True,
+                    uses_reserve=self._batch.uses_reserve,
+                )
             except FalconQError as error:
                 self._engine.outbox.withdraw(1)
                 if error.code.code == "not_ready" and not self._waiters:

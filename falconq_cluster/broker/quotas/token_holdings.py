@@ -22,6 +22,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import Settle
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT, REMEMBERED_KEYS
+from falconq_cluster.machine.room import NEW_WORK, Claim, count_that_fits, leases_that_fit
 from falconq_cluster.machine.views.quota_usage import QuotaUsage
 
 SUM_MS = 1000
@@ -92,12 +93,12 @@ class _KeyQuota(_SummedQuota):
         self._expiry_ms = 0
         """Elapsed time at which the next keys are forgotten; unknown if it is past."""
 
-    def try_reserve(self, topic: str, names: Collection[KeyName]) -> Release | None:
+    def try_reserve(self, topic: str, names: Collection[KeyName], claim: Claim) -> Release | None:
         wanted = [(topic, name) for name in names]
         new_count = sum(each not in self._reserved for each in wanted)
         if new_count:
             self._recount(topic)
-            if self._total + len(self._reserved) + new_count > self._most:
+            if new_count > count_that_fits(self._most, self._total + len(self._reserved), claim):
                 return None
         self._reserved.update(wanted)
         return partial(self._release, topic, wanted)
@@ -108,13 +109,13 @@ class _KeyQuota(_SummedQuota):
         self._recount(topic)
 
     def reserve_new(
-        self, topic: str, names: Collection[KeyName], done: Callable[[Release | FalconQError], None]
+        self, topic: str, names: Collection[KeyName], claim: Claim, done: Callable[[Release | FalconQError], None]
     ) -> None:
         def decide(new: Collection[KeyName]) -> None:
-            done(self.try_reserve(topic, new) or self._refusal(len(new)))
+            done(self.try_reserve(topic, new, claim) or self._refusal(len(new)))
 
         def try_locally(new: Collection[KeyName]) -> None:
-            if (release := self.try_reserve(topic, new)) is not None:
+            if (release := self.try_reserve(topic, new, claim)) is not None:
                 done(release)
             else:
                 # The first attempt of a retried publish may have gone through another node a moment ago.
@@ -187,10 +188,10 @@ class _InFlightQuota(_SummedQuota):
             # No operation asks for redeliveries alone, so the scheduler may choose new messages in their place.
             # Without a limit on this excess, a worker that never acknowledges would fill the table of all.
             excess_max = views.held_per_consumer_max(self._engine.limits.capacity)
-            again_count = ready_count - self._reserved[topic, consumer]
+            room, again_count = self._room_for(topic, consumer, views), ready_count - self._reserved[topic, consumer]
             if new_count:
                 again_count = min(again_count, self._room + excess_max)
-            count = min(count, max(self._room, again_count))
+            count = min(count, max(room, again_count))
         if count < 1:
             self._show_use(topic, consumer, views.elapsed_ms)
             advice = f"{self._most - self._room} messages of its topics are in flight; settle some"
@@ -198,6 +199,13 @@ class _InFlightQuota(_SummedQuota):
         self._reserved[topic, consumer] += count
         self._reserved_count += count
         return count
+
+    def _room_for(self, topic: str, consumer: str, views: QuotaUsage) -> int:
+        """Jobs that wait for room may hold the whole quota, so the consumers that can free that room get a reserve."""
+        is_awaited = self._engine.room_waits.is_relieved_by(topic)
+        claim = Claim(self._engine.limits.reserve_percent) if is_awaited else NEW_WORK
+        own_count = views.leased_count(topic, consumer) + self._reserved[topic, consumer]
+        return leases_that_fit(self._most, self._most - self._room, claim, own_count)
 
     def _show_use(self, topic: str, consumer: str, elapsed_ms: int) -> None:
         """A refused pull never reaches the log, so an empty settlement keeps its consumer from expiring as idle."""

@@ -19,6 +19,9 @@ from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
+from falconq_cluster.machine.room import NEW_WORK, Claim, fits
+from falconq_cluster.machine.room import Usage as RoomUsage
+from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 
 REQUESTS, CONNECTIONS = "requests", "connections"
@@ -29,6 +32,10 @@ STORED_MS = 1000
 """How old the sum of stored bytes may be: it visits each topic of the token."""
 TOKENS_MAX = 4096
 """Tokens whose usage is remembered; issuers of web tokens may name any number."""
+
+
+StoredBytes = Callable[[Sequence[str]], tuple[int, int]]
+"""Takes patterns of topics, as in roles, and returns what `Views.stored_bytes` does."""
 
 
 def whose_of(name: str, *, is_web_token: bool) -> str:
@@ -42,6 +49,7 @@ class Usage:
     __slots__ = (
         "_limiter",
         "_now_ms",
+        "_remains_bytes",
         "_stored_bytes",
         "_stored_ms",
         "_stored_now",
@@ -53,8 +61,8 @@ class Usage:
         "whose",
     )
 
-    def __init__(self, whose: str, now_ms: Callable[[], int], stored_bytes: Callable[[Sequence[str]], int]) -> None:
-        """`whose` is such as "token 'billing'"; `stored_bytes` is of topics by their patterns, as in roles."""
+    def __init__(self, whose: str, now_ms: Callable[[], int], stored_bytes: StoredBytes) -> None:
+        """`whose` is such as "token 'billing'"."""
         self.whose = whose
         self.requests = 0
         """In progress."""
@@ -65,7 +73,7 @@ class Usage:
         """None without quotas on keys, messages in flight and polls."""
         self._now_ms = now_ms
         self._stored_now = stored_bytes
-        self._stored_bytes = 0
+        self._stored_bytes = self._remains_bytes = 0
         self._stored_ms: int | None = None
         """When they were summed up."""
         self._topics: Sequence[str] = ()
@@ -85,19 +93,35 @@ class Usage:
         """Returns how long its rates allow no publish."""
         return self._limiter.wait_ms(self._now_ms())
 
-    def check(self, size: int) -> None:
-        """Raises: quota_exceeded if no messages of `size` bytes may be published now."""
+    def check_rates(self) -> None:
+        """Raises: quota_exceeded if its rates allow no publish now."""
         self._limiter.check(self._now_ms())
+
+    def check(self, size: int) -> None:
+        """Raises: quota_exceeded if no new work of `size` bytes may be published now."""
+        self.check_rates()
         self.check_stored(size)
 
-    def check_stored(self, size: int) -> None:
-        """Raises: quota_exceeded if the token's topics have no room for `size` more bytes."""
-        if most := self.quotas.stored_bytes:
-            now_ms = self._now_ms()
-            if self._stored_ms is None or now_ms - self._stored_ms >= STORED_MS:
-                self._stored_bytes, self._stored_ms = self._stored_now(self._topics), now_ms
-            if self._stored_bytes + size > most:
-                raise refusal(self.whose, STORED_BYTES, most, no_room(self._stored_bytes, size))
+    def has_room(self, size: int) -> bool:
+        """Whether the token's topics have room for `size` more bytes of new work."""
+        if not (most := self.quotas.stored_bytes):
+            return True
+        now_ms = self._now_ms()
+        if self._stored_ms is None or now_ms - self._stored_ms >= STORED_MS:
+            (self._stored_bytes, self._remains_bytes), self._stored_ms = self._stored_now(self._topics), now_ms
+        return self._stored_bytes + size <= most
+
+    def check_stored(self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0) -> None:
+        """Raises: quota_exceeded if the token's topics have no room for `size` more bytes with this claim.
+
+        `backlog_bytes` is the size of the messages in the topic that is written.
+        """
+        if self.has_room(size):
+            return
+        usage = RoomUsage(self.quotas.stored_bytes, self._stored_bytes, backlog_bytes, self._remains_bytes)
+        claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
+        if not fits(usage, size, claim, claim.freed_bytes):
+            raise refusal(self.whose, STORED_BYTES, usage.most, no_room(self._stored_bytes, size))
 
     def take(self, count: int, size: int) -> None:
         """Counts `count` published messages of `size` bytes in total."""
@@ -131,7 +155,7 @@ class Usages:
         defaults: Quotas,
         requests_max: int,
         now_ms: Callable[[], int],
-        stored_bytes: Callable[[Sequence[str]], int],
+        stored_bytes: StoredBytes,
         *,
         admission: AdmissionControl | None = None,
         connections_max: int = 0,

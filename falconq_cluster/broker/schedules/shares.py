@@ -1,7 +1,7 @@
 """Holds the runs of schedules to the quotas of the tokens that set them.
 
 - Every run takes one publish of its token's rate, whatever comes of it. So the rate also bounds the leader's CPU time.
-- The runs of a token that is over its rate wait, which costs nothing. Beyond `storedBytes` they are refused.
+- The runs of a token that is over its rate wait, which costs nothing. Beyond `storedBytes` they wait for room.
 - Runs go before the token's own publishes at the leader, which get what is left of the rate.
 - A schedule keeps the quotas that its token had, for the time after the token has expired or was revoked.
 """
@@ -15,7 +15,7 @@ from falconq_cluster.broker.api.schedules import OwnerQuotas
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.quotas.token_quotas import TOKENS_MAX, Usage, whose_of, with_defaults
 from falconq_cluster.clock import Clock
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.schedules import ScheduleOwner
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.stored_settings import Quotas
@@ -61,15 +61,15 @@ class Shares:
         self._shares[owner].rests_until_ms = self._clock.monotonic_ms() + max(wait_ms, REST_MS_MIN)
         return False
 
-    def spend(self, owner: ScheduleOwner | None, recorded: OwnerQuotas | None, size: int) -> str:
-        """Counts an admitted run with a message of this size, or 0. Returns the error code if that doesn't fit."""
-        usage, refusal = self._usage(owner, recorded), ""
+    def spend(self, owner: ScheduleOwner | None, recorded: OwnerQuotas | None, size: int) -> FalconQError | None:
+        """Counts an admitted run with a message of this size, or 0. Returns the refusal if that doesn't fit."""
+        usage, refusal = self._usage(owner, recorded), None
         if usage is not None:
             try:
                 if size:
                     usage.check(size)
             except FalconQError as error:
-                size, refusal = 0, error.code.code
+                size, refusal = 0, detached(error)
             usage.take(1, size)
             self.charge(usage.whose, 1, size)
         return refusal

@@ -14,15 +14,20 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.limits import BrokerLimits, disk_low
+from falconq_cluster.broker.proposals.waiters import error_of
+from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.schedules.rewinds import rewind_of
 from falconq_cluster.broker.schedules.runs import due_runs, stored_message
 from falconq_cluster.broker.schedules.shares import Shares
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.codec import Command, encode_command
 from falconq_cluster.machine.commands.schedules import DueRun, Rewind, RewindSchedules, RunDueSchedules, ScheduleOwner
+from falconq_cluster.machine.events import SchedulesRan
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.operations.last_run import CHECKS_MAX, check_count
+from falconq_cluster.machine.operations.schedules import is_waiting_for
+from falconq_cluster.machine.versions import RESERVE_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.raft.ports import RaftView
 
@@ -31,6 +36,8 @@ ScheduleName = tuple[str, str]
 
 WAIT_MS_MAX = 1_000
 """The next run is looked up again after this time, because clocks drift and a paused family may be served again."""
+ROOM_REST_MS = 1_000
+"""A run that has found no room is tried again after this time."""
 WORK_MAX = 100
 """An entry ends after this many runs."""
 MISSED_PER_WORK = 10
@@ -46,8 +53,12 @@ CATCH_UP_CHECK_COUNT, CATCH_UP_CHECK_EVERY_MS = 100, 20
 class ScheduleRunner:
     """Proposes `RunDueSchedules` and `RewindSchedules` on the leader, and is idle elsewhere."""
 
-    def __init__(self, *, raft: RaftView, views: Callable[[], Views], clock: Clock, limits: BrokerLimits) -> None:
-        self._raft, self._views, self._clock, self._limits = raft, views, clock, limits
+    def __init__(
+        self, *, raft: RaftView, views: Callable[[], Views], clock: Clock, limits: BrokerLimits, waits: RoomWaits
+    ) -> None:
+        self._raft, self._views, self._clock, self._limits, self._waits = raft, views, clock, limits, waits
+        self._resting: dict[tuple[ScheduleOwner | None, str], int] = {}
+        """By owner and topic, the monotonic time until which runs that have found no room are not tried again."""
         self.shares = Shares(views, clock, limits)
         self._proposed_term = 0
         """The term in which the entry that is not applied yet was proposed, or 0 without one."""
@@ -76,9 +87,13 @@ class ScheduleRunner:
         self._proposed_term = self._raft.term
         return [encode_command(Command("", 0, 0, [operation]))]
 
-    def applied(self) -> None:
+    def applied(self, event: SchedulesRan) -> None:
         """Allows the next entry."""
         self._proposed_term = 0
+        for topic, owner, refusal in event.waiting if self._raft.is_leader else ():
+            self._rest(owner, topic)
+            if refusal.detail:
+                self._waits.note(topic, error_of(refusal))
         self.consider()
 
     def resume(self) -> None:
@@ -104,7 +119,8 @@ class ScheduleRunner:
     def _due_runs(self) -> list[DueRun]:
         """Returns runs that are due, one of each owner in turn."""
         views, now_ms, limits, shares = self._views(), self._raft.log_time_ms(), self._limits, self.shares
-        refusal = "disk_low" if self._raft.disks_low() else ""
+        low_disks = self._raft.disks_low()
+        self._resting = {name: at_ms for name, at_ms in self._resting.items() if at_ms > self._clock.monotonic_ms()}
         turns, until_ms = self._turns(now_ms), self._clock.monotonic_ms() + STEP_MS_MAX
         runs: list[DueRun] = []
         work = checks = size = 0
@@ -118,10 +134,16 @@ class ScheduleRunner:
                 self._wake_in(shares.rest_ms(owner))
                 continue
             *missed, run = due_runs(topic, name, message, now_ms=now_ms, late_ms_max=limits.schedule_late_ms_max)
-            if run.part is not None and refusal:
-                run = replace(run, part=None, refusal=refusal)
-            if code := shares.spend(owner, message.quotas, 0 if run.part is None else len(run.part.records)):
-                run = replace(run, part=None, refusal=code)
+            refusal = disk_low(low_disks) if low_disks and run.part is not None else None
+            own_size = 0 if run.part is None or refusal else len(run.part.records)
+            if (refusal := shares.spend(owner, message.quotas, own_size) or refusal) is not None:
+                run = replace(run, part=None, refusal=refusal.code.code)
+                self._waits.note(topic.name, refusal)
+                if not missed and views.version >= RESERVE_VERSION and is_waiting_for(row, run.refusal):
+                    self._rest(owner, topic.name)  # An entry would change nothing.
+                    work += 1
+                    turns.append((owner, names))
+                    continue
             for each in (*missed, run):
                 runs.append(each)
                 work += 1 + (each.missed_count // MISSED_PER_WORK if row.timing.cron else 0)
@@ -130,7 +152,12 @@ class ScheduleRunner:
             if self._clock.monotonic_ms() >= until_ms:
                 break
             turns.append((owner, names))
+        if turns:
+            self._wake_in(1)
         return runs
+
+    def _rest(self, owner: ScheduleOwner | None, topic: str) -> None:
+        self._resting[owner, topic] = self._clock.monotonic_ms() + ROOM_REST_MS
 
     def _turns(self, now_ms: int) -> deque[tuple[ScheduleOwner | None, Iterator[ScheduleName]]]:
         """Returns the owners whose runs have waited longest, each with its due schedules."""
@@ -152,7 +179,7 @@ class ScheduleRunner:
             if first_ms > now_ms:
                 self._wake_in(first_ms - now_ms)
                 return
-            if misplaced(state, topic) is None:
+            if (owner, topic) not in self._resting and misplaced(state, topic) is None:
                 for (due_ms, _), name in state.schedules.of_topics[topic][owner].next_runs.in_order():
                     if due_ms > now_ms:
                         break

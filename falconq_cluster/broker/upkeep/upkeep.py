@@ -8,6 +8,7 @@ from typing import get_args
 import structlog
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
+from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
 from falconq_cluster.broker.upkeep.delayed import DelayedRelease
 from falconq_cluster.broker.upkeep.retention import RetentionSweep
@@ -62,6 +63,7 @@ class Upkeep:
         limits: BrokerLimits,
         metrics: BrokerMetrics,
         freeze: Freeze,
+        room_waits: RoomWaits,
     ) -> None:
         self._freeze = freeze
         self._raft = raft
@@ -72,7 +74,7 @@ class Upkeep:
         self._retention = RetentionSweep(raft=raft, machine=machine, clock=clock, limits=limits)
         self._expiry = ExpirySweep(raft=raft, machine=machine, clock=clock, limits=limits)
         self._delayed = DelayedRelease(raft=raft, state=lambda: machine().state, clock=clock)
-        self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits)
+        self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits, waits=room_waits)
         self.schedule_shares = self._schedules.shares
         self.ticks = Ticks(raft=raft, machine=machine, clock=clock)
 
@@ -115,7 +117,7 @@ class Upkeep:
                 case ScheduleChanged() | DirectoryChanged():
                     self._schedules.consider()
                 case SchedulesRan():
-                    self._schedules.applied()
+                    self._schedules.applied(event)
                     self._count_runs(event)
                 case ExpireApplied():
                     self._expiry.applied()

@@ -46,7 +46,7 @@ _LEFT_TO_AIOHTTP = frozenset(
 """These headers change how the request or the connection is read."""
 _SINGLE = SINGLETON_HEADERS | {"connection"}
 _OF_BROWSERS = frozenset(("origin", "sec-fetch-site"))
-_PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate"))
+_PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate", "falconq-use-reserve"))
 """Routes read these headers, but the lane's own publish handles them too."""
 
 
@@ -138,6 +138,6 @@ def _check_names(operation: HttpOperation, listed: str) -> bool | None:
         return None
     if _LEFT_TO_AIOHTTP.intersection(names) or any(names.count(name) > 1 for name in _SINGLE):
         return None
-    checked = ({name.lower() for name in operation.readable_headers} - _PLAIN) | _OF_BROWSERS
+    checked = {name.lower() for name in operation.readable_headers} | _OF_BROWSERS
     prefixes = ("falconq-", operation.header_prefix or "falconq-")
-    return not any(name in checked or name.startswith(prefixes) for name in names)
+    return not any(name in checked or name.startswith(prefixes) for name in names if name not in _PLAIN)

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from collections.abc import Callable
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.parsing.query import read_time_ms
-from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerSettings, Ordering, Rate, Start, StartKind
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
+from falconq_cluster.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.machine.operations.consumers import (
     EXPIRE_AFTER_MS_MAX,
     EXPIRE_AFTER_MS_MIN,
-    MESSAGES_PER_KEY_MAX,
     RATE_MESSAGES_MAX,
     RATE_PERIOD_MS_MAX,
     START_MAX,
 )
-from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX
-from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
+from falconq_cluster.machine.stored_settings import IN_FLIGHT_MAX, LEASE_MS_MAX, LEASE_MS_MIN, NO_RATE, Rate
 
 ORDERS: dict[Ordering, Literal["none", "key", "partition"]] = {
     Ordering.NONE: "none",
@@ -56,7 +56,70 @@ class RateBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="
     ] = None
 
 
-class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
+def _unchanged(value: Any) -> Any:
+    return value
+
+
+def _read_rate(body: RateBody | None) -> Rate:
+    return NO_RATE if body is None else Rate(body.messages, body.per_ms, body.burst or 0)
+
+
+def _show_rate(rate: Rate) -> RateBody | None:
+    return None if rate == NO_RATE else RateBody(rate.messages, rate.per_ms, rate.burst or None)
+
+
+class _Later(NamedTuple):
+    """A field of `LaterConsumerSettings`, which declares its name and its range."""
+
+    field: str
+    kind: Any
+    """Its type in a body and in a response."""
+    text: str
+    read: Callable[[Any], Any] = _unchanged
+    show: Callable[[Any], Any] = _unchanged
+
+
+_LATER = (
+    _Later(
+        "messages_per_key",
+        int,
+        "With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.",
+    ),
+    _Later(
+        "rate", RateBody | None, "Limit of all its deliveries; null, the default, means none.", _read_rate, _show_rate
+    ),
+    _Later(
+        "key_rate",
+        RateBody | None,
+        "Limit of each key's deliveries; null, the default, means none.",
+        _read_rate,
+        _show_rate,
+    ),
+)
+"""The body, the response and their schemas follow from this table."""
+
+
+def _later_struct(name: str, *, is_body: bool) -> Any:
+    annotated: Any = Annotated
+    fields = []
+    for each in _LATER:
+        declared, kind = LaterConsumerSettings.declared()[each.field], each.kind
+        if is_body and declared.bounds is not None:
+            kind = annotated[kind, msgspec.Meta(ge=declared.bounds[0], le=declared.bounds[1])]
+        field = msgspec.field(name=declared.name, default=msgspec.UNSET if is_body else msgspec.NODEFAULT)
+        fields.append(
+            (each.field, annotated[kind | msgspec.UnsetType if is_body else kind, describe(each.text)], field)
+        )
+    return msgspec.defstruct(name, fields, frozen=True, kw_only=True)
+
+
+_LaterBody = _later_struct("LaterBody", is_body=True)
+LaterAnswer = _later_struct("LaterAnswer", is_body=False)
+"""The base class of `ConsumerAnswer`."""
+
+
+# mypy can't see a generated base class.
+class ConsumerBody(_LaterBody, forbid_unknown_fields=True, frozen=True, rename="camel"):  # type: ignore[misc,valid-type,call-arg]
     """Some or all settings of a consumer. Omitted settings keep their values, or take their defaults on creation."""
 
     start: Annotated[
@@ -76,16 +139,6 @@ class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
     ordering: Annotated[
         Literal["none", "key", "partition"] | msgspec.UnsetType,
         describe("Scope in which messages are delivered one at a time: `key`, `partition`, or `none` (default)."),
-    ] = msgspec.UNSET
-    messages_per_key: Annotated[
-        Annotated[int, msgspec.Meta(ge=1, le=MESSAGES_PER_KEY_MAX)] | msgspec.UnsetType,
-        describe("With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default."),
-    ] = msgspec.UNSET
-    rate: Annotated[
-        RateBody | msgspec.UnsetType | None, describe("Limit of all its deliveries; null, the default, means none.")
-    ] = msgspec.UNSET
-    rate_per_key: Annotated[
-        RateBody | msgspec.UnsetType | None, describe("Limit of each key's deliveries; null, the default, means none.")
     ] = msgspec.UNSET
     expire_after_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=EXPIRE_AFTER_MS_MAX)] | msgspec.UnsetType,
@@ -110,11 +163,15 @@ def read_consumer_settings(body: ConsumerBody) -> ConsumerSettings:
     )
 
 
-def read_rate(body: RateBody | msgspec.UnsetType | None) -> Rate | None:
-    """Converts a rate, where omitting it keeps its value and null removes it."""
-    if body is msgspec.UNSET:
-        return None
-    return NO_RATE if body is None else Rate(body.messages, body.per_ms, body.burst or 0)
+def read_later_settings(body: ConsumerBody) -> LaterConsumerSettings:
+    """Returns the later settings that a body names."""
+    named = (each for each in _LATER if getattr(body, each.field) is not msgspec.UNSET)
+    return LaterConsumerSettings(**{each.field: each.read(getattr(body, each.field)) for each in named})
+
+
+def shown_later_settings(settings: LaterConsumerSettings) -> dict[str, Any]:
+    """Returns the fields of `LaterAnswer`."""
+    return {each.field: each.show(getattr(settings, each.field)) for each in _LATER}
 
 
 def _given(value: int | msgspec.UnsetType | None, of_topic: int) -> int | None:

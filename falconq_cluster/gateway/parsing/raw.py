@@ -16,8 +16,8 @@ from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import Number, Text
 from falconq_cluster.gateway.parsing.fields import CURL_SAYS_FORM, FORM, media_type
 from falconq_cluster.gateway.parsing.query import read_number, read_time_ms
-from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
+from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.text import EncodingError, to_utf8
 
 if TYPE_CHECKING:  # `Client.apply` uses this module where aiohttp is not installed.

@@ -13,8 +13,8 @@ from falconq_cluster.gateway.parsing.bodies import read_body, utf8_body
 from falconq_cluster.gateway.parsing.publish import HEADER_COUNT_MAX, PARTITION_KEY_CHARS_MAX, stored_headers
 from falconq_cluster.gateway.parsing.units import without_units
 from falconq_cluster.machine.commands.schedules import ScheduleOptions, Timing
-from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
+from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 
 EVERY_MS_MIN = 1_000
 EXAMPLE = {"cron": "30 2 * * *", "timeZone": "Europe/Berlin", "message": {"job": "report"}}

@@ -1,7 +1,7 @@
 """The settings of a topic, as the HTTP API has them.
 
 `SETTINGS` is their only declaration. The validation of PUT and PATCH bodies, the JSON Schema of requests and responses,
-and the values that a response shows are all derived from it. machine/stored_settings.py says how to store one.
+and the values that a response shows are all derived from it. machine/later_settings.py says how to add one.
 
 A refused body gets one sentence for each mistake. An unknown setting is a mistake and is never ignored.
 """
@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 import falconq_cluster.machine.stored_settings as stored
-from falconq_cluster.broker.api.topic_settings import LaterSettings, TopicBefore
 from falconq_cluster.broker.api.topics import TopicInfo
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NAME_SCHEMA, Schema
@@ -26,9 +25,11 @@ from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.quotas import QUOTA_MAX, TopicQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.parsing.setting_values import Member, Pairs, ValueType, WrongValueError, whole_number
 from falconq_cluster.gateway.parsing.units import without_units
+from falconq_cluster.machine.later_settings import LaterTopicSettings, Mistake
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations import topics as bounds
-from falconq_cluster.machine.operations.topics import Mistake, config_mistakes
+from falconq_cluster.machine.operations.topics import config_mistakes
+from falconq_cluster.machine.operations.work_queues import changed_retention
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.stored_settings import (
     FACTOR_ONE,
@@ -39,14 +40,12 @@ from falconq_cluster.machine.stored_settings import (
     TopicConfig,
     TopicSettings,
 )
-from falconq_cluster.units import DAY_MS
 
 SQS_QUEUE = "sqsQueue"
 """This field of a topic is no setting. Older clients take it for one and send it back, so it is ignored in a body."""
 WARNINGS = "warnings"
 """The same holds for this one."""
 WORK_QUEUE = "workQueue"
-"""This is short for `retention.acked` and the overflow `reject`. It is not stored, and responses show those instead."""
 OF_WORK_QUEUE = Retention(acked=True)
 """`read_settings` returns this very object for a work queue whose request has no `retention`."""
 _MISTAKES_MAX = 20
@@ -60,7 +59,7 @@ class Setting(Member):
     """One setting of a topic."""
 
     attribute: str = dataclasses.field(kw_only=True)
-    """Its field in `TopicConfig` or, if it came after cluster version 1, in `LaterSettings`."""
+    """Its field in `TopicConfig` or, if it came after cluster version 1, in `LaterTopicSettings`."""
 
     @property
     def is_in_config(self) -> bool:
@@ -189,6 +188,14 @@ _QUOTAS = ValueType(
     lambda quotas: msgspec.to_builtins(shown_quotas(quotas, TopicQuotas)),
 )
 
+
+def _later_number(attribute: str) -> ValueType:
+    """Returns the type of a number whose range the machine declares."""
+    limits = LaterTopicSettings.declared()[attribute].bounds
+    assert limits is not None
+    return whole_number(*limits)
+
+
 _DECLARED = (
     Setting(
         "partitions",
@@ -226,7 +233,7 @@ _DECLARED = (
     ),
     Setting(
         "maxInFlight",
-        whole_number(1, bounds.IN_FLIGHT_MAX),
+        whole_number(1, stored.IN_FLIGHT_MAX),
         "Maximum number of messages in flight per consumer, unless the consumer sets its own.",
         attribute="in_flight_max",
     ),
@@ -238,7 +245,7 @@ _DECLARED = (
     ),
     Setting(
         "maxInFlightPerKey",
-        whole_number(0, bounds.IN_FLIGHT_MAX),
+        _later_number("in_flight_per_key_max"),
         "Maximum number of unsettled messages of one `partitionKey` per consumer; 0 means no limit.",
         attribute="in_flight_per_key_max",
     ),
@@ -260,13 +267,35 @@ _DECLARED = (
         "Delay before redelivery after a failed delivery, unless the nack sets one.",
         attribute="retry",
     ),
-    Setting("retention", _RETENTION, "Retention limits. A missing limit means no limit.", attribute="retention"),
+    Setting(
+        WORK_QUEUE,
+        values.FLAG,
+        "Whether it is a work queue, which removes finished jobs and drops no unfinished or dead one. `true` sets "
+        "`retention.acked` and the `overflow` `reject`, and ends the age limit, unless `retention` names one or the "
+        "topic has `acked` already. `false` changes no other setting.",
+        is_always_shown=False,  # Earlier releases refuse the value false.
+        attribute="is_work_queue",
+    ),
+    Setting(
+        "retention",
+        _RETENTION,
+        "Retention limits. A missing limit means no limit. But a work queue keeps the limits that are not named, "
+        "unless the request also has `workQueue` or `acked`, or names no limit at all.",
+        attribute="retention",
+    ),
     Setting(
         "overflow",
         values.choice(stored.OVERFLOWS),
         "What a full topic drops: its oldest messages, the new message, or the oldest of the least urgent level, but "
         "never one more urgent than the new message.",
         attribute="overflow",
+    ),
+    Setting(
+        "keepOutcomeMs",
+        _later_number("keep_outcome_ms"),
+        "How long the outcome of a job is kept if its publish names no `keepOutcomeMs`, in ms; 0 means not at all.",
+        is_always_shown=False,  # Earlier releases refuse it.
+        attribute="keep_outcome_ms",
     ),
     Setting(
         "dedupeWindowMs",
@@ -289,21 +318,12 @@ _DECLARED = (
     Setting("quotas", _QUOTAS, "The topic's quotas. A missing quota means no limit.", attribute="quotas"),
 )
 SETTINGS = {setting.name: setting for setting in _DECLARED}
-NAMES = (*SETTINGS, WORK_QUEUE)
+NAMES = tuple(SETTINGS)
 SETTINGS_SCHEMA: Schema = {
     "title": "TopicSettings",
     "description": "All or some settings of a topic.",
     "type": "object",
-    "properties": {name: setting.schema for name, setting in SETTINGS.items()}
-    | {
-        WORK_QUEUE: {
-            "type": "boolean",
-            "const": True,
-            "description": "Makes it a work queue, which removes finished jobs and drops no unfinished one. This sets "
-            "`retention.acked` and the `overflow` `reject`, and ends the age limit, unless `retention` names one "
-            "or the topic has `acked` already.",
-        }
-    },
+    "properties": {name: setting.schema for name, setting in SETTINGS.items()},
     "additionalProperties": False,
 }
 NamedSettings: Any = values.response_struct(
@@ -320,7 +340,7 @@ def shown_settings(topic: TopicInfo) -> dict[str, object]:
     return {name: value for name, value in shown.items() if value or SETTINGS[name].is_always_shown}
 
 
-def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterSettings]:
+def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterTopicSettings]:
     """Returns the settings that a body names. Raises: bad_request, unknown_field."""
     pairs = _read_object(without_units(data), depth_max) if data else []
     names = [name for name, _ in pairs]
@@ -345,21 +365,23 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterS
                 mistakes.append((name, str(error)))
     if (priority := others.get("default_priority")) and not is_name(priority):
         mistakes.append(("defaultPriority", f"{quoted(priority)} can't be the name of a level."))
-    if WORK_QUEUE in names:
-        mistakes += _make_work_queue(dict(pairs), in_config)
+    retention = dict(pairs).get("retention")
+    ends_acked = isinstance(retention, Pairs) and dict(retention).get("acked") is False
+    if others.get("is_work_queue"):
+        mistakes += _make_work_queue(in_config, ends_acked=ends_acked)
+    elif ends_acked:
+        others["is_work_queue"] = False
     mistakes += config_mistakes(TopicConfig(**in_config), partitions_max=DEFAULT_LIMITS.partitions_per_topic_max)
     if mistakes:
         raise _refusal(mistakes, code)
-    return TopicSettings(**in_config), LaterSettings(**others)
+    return TopicSettings(**in_config), LaterTopicSettings(**others)
 
 
-def _make_work_queue(given: dict[str, Any], in_config: dict[str, Any]) -> list[Mistake]:
-    """Adds the settings that the word stands for."""
-    if given[WORK_QUEUE] is not True:
-        return [(WORK_QUEUE, f"'{WORK_QUEUE}' can only be true; to undo it, set 'retention' and 'overflow'.")]
+def _make_work_queue(in_config: dict[str, Any], *, ends_acked: bool) -> list[Mistake]:
+    """Adds the settings that a work queue needs."""
     if (overflow := in_config.setdefault("overflow", stored.REJECT)) != stored.REJECT:
         return [("overflow", f"'overflow' is {overflow!r}, but a work queue drops no job; leave out one of the two.")]
-    if "retention" in in_config and dict(given["retention"]).get("acked") is False:
+    if ends_acked:
         return [("retention", "'retention.acked' is false, but a work queue needs it; leave out one of the two.")]
     in_config["retention"] = replace(in_config["retention"], acked=True) if "retention" in in_config else OF_WORK_QUEUE
     return []
@@ -370,39 +392,11 @@ def of_work_queue(retention: Retention) -> Retention:
     return retention if retention.acked else replace(retention, ms=0, acked=True)
 
 
-def warnings_of(given: TopicSettings, before: TopicBefore, config: TopicConfig, default_priority: str) -> list[str]:
-    """Returns what in a request is valid, but hardly means what was wanted. The last two arguments are its result."""
-    warnings = _warnings_of_retention(given, before.retention, config)
-    if before.has_ordered_consumer and config.levels.index(default_priority or config.levels[0]) > before.default_level:
-        warnings.append(
-            "Messages without a priority now overtake those that were published before, even with the same key of an "
-            "ordered consumer. To keep their order, raise 'defaultPriority' only while none of them waits."
-        )
-    return warnings
-
-
-def _warnings_of_retention(given: TopicSettings, before: Retention, config: TopicConfig) -> list[str]:
-    retention, warnings = config.retention, []
-    if before.acked and not retention.acked:
-        return [f"The new 'retention' has no 'acked', so finished jobs stay. To remove them, also set '{WORK_QUEUE}'."]
-    is_limited = retention.bytes or retention.messages
-    if retention.acked or not is_limited or (given.retention, given.overflow) == (None, None):
-        return []
-    if config.overflow == stored.REJECT:
-        warnings.append(
-            "Finished jobs count toward 'retention', so the topic will refuse publishes although all jobs are done. "
-            f"Set '{WORK_QUEUE}' to remove them."
-        )
-    if before.ms and not retention.ms:
-        warnings.append(
-            f"The new 'retention' replaces the age limit of {_age_text(before.ms)}, so only their size now "
-            "removes messages. To have both limits, name both, such as 14d,10GB."
-        )
-    return warnings
-
-
-def _age_text(ms: int) -> str:
-    return f"{ms / DAY_MS:g} days" if ms > DAY_MS else f"{ms / 1000:g} seconds"
+def retention_of_work_queue(shown: dict[str, Any], given: dict[str, Any]) -> object:
+    """Returns the retention that a work queue would have after a request. All three are valid JSON values."""
+    if given.get("acked") is False:
+        return given
+    return _RETENTION.show(changed_retention(Retention(**shown), Retention(**given)))
 
 
 def mean_the_same(name: str, one: object, other: object) -> bool:

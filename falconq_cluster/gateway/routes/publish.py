@@ -25,6 +25,7 @@ from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
     PROBLEMS_OF_WRITES,
     Body,
+    Choice,
     HttpOperation,
     HttpReply,
     Text,
@@ -78,6 +79,12 @@ KEY = "FalconQ-Key"
 RAW_HEADERS = (PRIORITY, KEY, DELAY.name, TTL.name, DUE.name, EXPIRES.name, KEEP.name)
 """A JSON body has fields in place of these headers."""
 CONTENT_TYPE_CHARS_MAX = 256
+USE_RESERVE = Choice(
+    name="FalconQ-Use-Reserve",
+    text="`true` says that a job which is already running needs this publish in order to end. Like a forward, it may "
+    "then use the reserve of a limit that refuses new work.",
+    choices=("false", "true"),
+)
 
 PUBLISH_EXAMPLE = {"message": {"order": 17}, "priority": "high", "partitionKey": "customer-4"}
 PROBLEMS_OF_PUBLISHES = (
@@ -106,7 +113,7 @@ BASIC_PUBLISH = HttpOperation(
     creates_topic=True,
     is_hot=True,
     text="A missing topic is created unless `auto_create` is off.",
-    headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX),
+    headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, USE_RESERVE),
     body=Body(content={JSON: PublishBody}, examples={JSON: PUBLISH_EXAMPLE}),
     replies=(
         HttpReply(
@@ -140,6 +147,7 @@ PUBLISH = HttpOperation(
         TRACEPARENT,
         TRACESTATE,
         MIN_INDEX,
+        USE_RESERVE,
     ),
     header_prefix=PREFIX,
     body=Body(
@@ -260,7 +268,9 @@ class PublishRoutes(ReplayRoutes):
             read_binary(batch, attributes, body, depth_max, timing)
 
 
-_KEY, _TRACEPARENT, _TRACESTATE = (istr(each.name) for each in (IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE))
+_KEY, _TRACEPARENT, _TRACESTATE, _USE_RESERVE = (
+    istr(each.name) for each in (IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, USE_RESERVE)
+)
 
 
 class LanePublishes:
@@ -283,6 +293,8 @@ class LanePublishes:
             batch.traceparent = read_traceparent(headers.getall(_TRACEPARENT))
         if _TRACESTATE in headers:
             batch.tracestate = read_tracestate(headers.getall(_TRACESTATE))
+        if _USE_RESERVE in headers:
+            batch.uses_reserve = _uses_reserve(headers.getall(_USE_RESERVE))
         read_message(batch, data, self._depth_max, key=key)
         return self._service.begin_publish(batch, account=request.caller, deadline_ms=request.deadline_ms, done=done)
 
@@ -298,12 +310,19 @@ def _is_json_publish(topic: str, content_type: str | None) -> bool:
 
 
 def traced_batch(request: Request) -> PublishBatch:
-    """Returns an empty batch with the request's topic and trace context."""
+    """Returns an empty batch with the request's topic, trace context and claim to the reserve. Raises: bad_request."""
     return PublishBatch(
         request.topic,
         traceparent=read_traceparent(request.headers(TRACEPARENT.name)),
         tracestate=read_tracestate(request.headers(TRACESTATE.name)),
+        uses_reserve=_uses_reserve(request.headers(USE_RESERVE.name)),
     )
+
+
+def _uses_reserve(values: Sequence[str]) -> bool:
+    if values and (len(values) > 1 or values[0] not in USE_RESERVE.choices):
+        raise bad_field(USE_RESERVE.name, f"header '{USE_RESERVE.name}' must be given once, as true or false")
+    return bool(values) and values[0] == "true"
 
 
 def refuse_raw_headers(request: Request, names: Sequence[str] = RAW_HEADERS) -> None:

@@ -64,6 +64,7 @@ from falconq_cluster.gateway.routes.publish import (
     PROBLEMS_OF_PUBLISHES,
     PUBLISH_EXAMPLE,
     RAW_HEADERS,
+    USE_RESERVE,
     refuse_raw_headers,
     traced_batch,
 )
@@ -124,7 +125,7 @@ BATCH = HttpOperation(
     text="Messages of one partition and level are appended in their order. With an `Idempotency-Key`, a retried "
     "batch appends no message twice. The key of a batch is never that of a single message.",
     parameters=(ATOMIC, PRIORITY),
-    headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, PREFER),
+    headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, PREFER, USE_RESERVE),
     refused_headers=RAW_HEADERS,
     body=Body(
         content={

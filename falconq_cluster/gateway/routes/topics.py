@@ -44,8 +44,8 @@ from falconq_cluster.gateway.parsing.topic_settings import (
     of_work_queue,
     read_settings,
     shown_settings,
-    warnings_of,
 )
+from falconq_cluster.gateway.parsing.topic_warnings import warnings_of
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
@@ -66,6 +66,16 @@ class StoredAnswer(msgspec.Struct, frozen=True, rename="camel"):
     bytes: Annotated[int, describe("Their size, in bytes.")]
     delayed: Annotated[int, describe("Number of delayed messages, which `messages` and `bytes` leave out.")]
     outcome_bytes: Annotated[int, describe("Size of the results and histories of jobs, which `bytes` leaves out.")]
+    lost_dead_letters: Annotated[
+        int, describe("Number of dead letters that retention has dropped from its dead-letter topic, or from itself.")
+    ]
+    fill: Annotated[
+        float | msgspec.UnsetType,
+        describe(
+            "The used share of its tightest limit that refuses publishes, where 1 is full. Accepted work can take it "
+            "beyond 1. It is absent if the topic has no such limit."
+        ),
+    ] = msgspec.UNSET
 
 
 class OutcomesDeletedAnswer(msgspec.Struct, frozen=True):
@@ -296,17 +306,16 @@ class TopicRoutes(Routes):
         before = self._service.topic_before(topic)
         if given.retention is OF_WORK_QUEUE:
             given = replace(given, retention=of_work_queue(before.retention))
-        info = await self._service.set_topic(
-            TopicRequest(
-                topic=topic,
-                is_change=is_change,
-                if_version=if_version,
-                given=given,
-                later=later,
-                deadline_ms=request.deadline_ms,
-            )
+        asked = TopicRequest(
+            topic=topic,
+            is_change=is_change,
+            if_version=if_version,
+            given=given,
+            later=later,
+            deadline_ms=request.deadline_ms,
         )
-        return _shown(info, warnings_of(given, before, info.config, info.later.default_priority or ""))
+        info = await self._service.set_topic(asked)
+        return _shown(info, warnings_of(asked, before, info))
 
     async def _may_name(self, request: Request, topic: str, name: str) -> bool:
         """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.
@@ -369,7 +378,14 @@ def shown_topic(topic: TopicInfo) -> TopicAnswer:
         **shown_settings(topic),
         created_at=rfc3339(topic.created_ms),
         version=topic_version(topic),
-        stored=StoredAnswer(topic.retained_count, topic.retained_bytes, topic.delayed_count, topic.outcome_bytes),
+        stored=StoredAnswer(
+            topic.retained_count,
+            topic.retained_bytes,
+            topic.delayed_count,
+            topic.outcome_bytes,
+            topic.lost_dead_letter_count,
+            msgspec.UNSET if topic.fill is None else topic.fill,
+        ),
         dead_letter_count=topic.dead_letter_count,
         is_dead_letters=topic.is_dead_letters,
         queue=msgspec.UNSET if topic.queue is None else QueueSummaryAnswer(**msgspec.structs.asdict(topic.queue)),

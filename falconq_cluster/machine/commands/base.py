@@ -2,7 +2,8 @@
 
 Rules:
 - A released operation is frozen. An older member would silently drop a field that was added to it, and apply the
-  entry differently. To change one, add an operation with a new tag and `since`. A tag is never reused.
+  entry differently. To change one, add an operation with a new tag and `since`. A tag is never reused. Only the
+  settings in machine/later_settings.py can grow.
 - An operation that clients ask for says how much it weighs and how many keys it may write (P12).
 """
 
@@ -30,6 +31,11 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
     """It may write a row for each partition, so it shares its command with no other operation."""
     is_of_worker: ClassVar[bool] = False
     """Workers send many of it, each for few messages, so it may wait a moment for others."""
+
+    @property
+    def needed_version(self) -> int:
+        """The first cluster version that has the operation with all that it carries."""
+        return self.since
 
 
 class PullReach(NamedTuple):

@@ -9,12 +9,14 @@ Rules:
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import ClassVar
 
 import msgspec
 
 from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
+from falconq_cluster.machine.versions import RESERVE_VERSION
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -56,6 +58,14 @@ class WithinCapacity(Operation, frozen=True, tag=50):
     capacity: Capacity
     retention_default_ms: int = RETENTION_DEFAULT_MS
     """For topics that they create; 0 keeps everything."""
+
+
+class UseReserve(Operation, frozen=True, tag=191):
+    """Treat the operations after this one in its command as accepted work, or again as new work (machine/room.py)."""
+
+    since: ClassVar[int] = RESERVE_VERSION
+    percent: int
+    """The size of each limit's reserve, or 0 for new work."""
 
 
 def capacity_of(limits: dict[str, int], own: MachineLimits) -> Capacity:

@@ -32,7 +32,7 @@ from falconq_cluster.machine.commands.append import (
     ReleaseDelayed,
 )
 from falconq_cluster.machine.commands.base import Done, Refused, Unsupported
-from falconq_cluster.machine.commands.capacity import WithinCapacity
+from falconq_cluster.machine.commands.capacity import UseReserve, WithinCapacity
 from falconq_cluster.machine.commands.cluster import (
     CountMember,
     DropMember,
@@ -153,6 +153,7 @@ NodeOperation = (
     | Expire
     | ReleaseDelayed
     | WithinCapacity
+    | UseReserve
     | Unsupported
 )
 AnyOperation = ClientOperation | NodeOperation

@@ -9,9 +9,11 @@ import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES, OpenStream, StreamOpened
+from falconq_cluster.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.stored_settings import Rate
 from falconq_cluster.machine.times import DurationMs
-from falconq_cluster.machine.versions import JOBS_VERSION, KEY_QUEUES_VERSION, RATES_VERSION
+from falconq_cluster.machine.versions import JOBS_VERSION, KEY_QUEUES_VERSION, LATER_SETTINGS_VERSION, RATES_VERSION
 
 _MOVED_MAX = MachineLimits().move_count_max
 _PARTITIONS_MAX = MachineLimits().partitions_per_topic_max
@@ -91,6 +93,11 @@ class SetConsumer(TopicRequest, frozen=True, tag=22):
     is_change: bool = False
     """The consumer must exist."""
 
+    def later_settings(self) -> LaterConsumerSettings:
+        """Returns the later settings that it names. The older operations have them as fields with the same names."""
+        fields = msgspec.structs.asdict(self)
+        return LaterConsumerSettings(**{name: fields.get(name) for name in LaterConsumerSettings.__struct_fields__})
+
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.consumer) + 160 + len(self.offsets) * LEASE_BYTES
 
@@ -109,18 +116,6 @@ class SetBatchingConsumer(SetConsumer, frozen=True, kw_only=True, tag=46):
         return cls(**msgspec.structs.asdict(change), messages_per_key=messages_per_key)
 
 
-class Rate(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A limit of deliveries. It is no limit if `messages` is 0."""
-
-    messages: int = 0
-    per_ms: DurationMs = 0
-    burst: int = 0
-    """The most deliveries at once after a pause. With 0, that is one, or those of a tenth of a second."""
-
-
-NO_RATE = Rate()
-
-
 class SetRatedConsumer(SetConsumer, frozen=True, kw_only=True, tag=121):
     """A `SetConsumer` with the settings that came later. None keeps a setting's value."""
 
@@ -128,6 +123,20 @@ class SetRatedConsumer(SetConsumer, frozen=True, kw_only=True, tag=121):
     messages_per_key: int | None = None
     rate: Rate | None = None
     key_rate: Rate | None = None
+
+
+class ConfigureConsumer(SetConsumer, frozen=True, kw_only=True, tag=190):
+    """A `SetConsumer` with any later settings. It replaces the two operations above, and needs no successor."""
+
+    since: ClassVar[int] = LATER_SETTINGS_VERSION
+    later: LaterConsumerSettings
+
+    @property
+    def needed_version(self) -> int:
+        return max(self.since, self.later.since)
+
+    def later_settings(self) -> LaterConsumerSettings:
+        return self.later
 
 
 class DeleteConsumer(TopicRequest, frozen=True, tag=23):
@@ -210,7 +219,9 @@ def with_consumer_settings(config: ConsumerConfig, given: ConsumerSettings) -> C
     return msgspec.structs.replace(config, **values)
 
 
-ConsumerOperation = SetConsumer | SetBatchingConsumer | SetRatedConsumer | DeleteConsumer | Seek | PauseConsumer
+ConsumerOperation = (
+    SetConsumer | SetBatchingConsumer | SetRatedConsumer | ConfigureConsumer | DeleteConsumer | Seek | PauseConsumer
+)
 QueueOperation = OpenStream | Redrive | RedriveToFailed
 
 

@@ -7,11 +7,13 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
-from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import (
     DEFAULT_PRIORITY_VERSION,
     ERASURE_GAPS_VERSION,
     KEY_QUEUES_VERSION,
+    LATER_SETTINGS_VERSION,
     OUTCOME_ROOM_VERSION,
     OVERFLOW_VERSION,
     PURGE_DELAYED_VERSION,
@@ -40,6 +42,11 @@ class SetTopic(TopicRequest, frozen=True, tag=10):
     @property
     def linked_topic(self) -> str:
         return self.given.dead_letter_topic or ""
+
+    def later_settings(self) -> LaterTopicSettings:
+        """Returns the later settings that it names. The older operations have them as fields with the same names."""
+        fields = msgspec.structs.asdict(self)
+        return LaterTopicSettings(**{name: fields.get(name) for name in LaterTopicSettings.__struct_fields__})
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160 + _settings_bytes(self.given)
@@ -79,6 +86,23 @@ class SetTopicWithDefault(SetFairTopic, frozen=True, kw_only=True, tag=188):
         return super().size_bytes() + len(self.default_priority)
 
 
+class ConfigureTopic(SetTopic, frozen=True, kw_only=True, tag=189):
+    """A `SetTopic` with any later settings. It replaces the three operations above, and needs no successor."""
+
+    since: ClassVar[int] = LATER_SETTINGS_VERSION
+    later: LaterTopicSettings
+
+    @property
+    def needed_version(self) -> int:
+        return max(self.since, self.later.since)
+
+    def later_settings(self) -> LaterTopicSettings:
+        return self.later
+
+    def size_bytes(self) -> int:
+        return super().size_bytes() + len(msgspec.msgpack.encode(self.later))
+
+
 class DeleteTopic(TopicRequest, frozen=True, tag=11):
     """Delete a topic; its messages are erased later (P12)."""
 
@@ -113,10 +137,8 @@ class TopicSet(msgspec.Struct, frozen=True, tag=True):
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
-    quotas: Quotas = NO_QUOTAS
     delayed_count: int = 0
-    fairness: Fairness = NO_FAIRNESS
-    default_priority: str = ""
+    later: LaterTopicSettings = TOPIC_DEFAULTS
 
 
 class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -258,6 +280,7 @@ TopicOperation = (
     | SetLimitedTopic
     | SetFairTopic
     | SetTopicWithDefault
+    | ConfigureTopic
     | DeleteTopic
     | Purge
     | PurgeWithDelayed

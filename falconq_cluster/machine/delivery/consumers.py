@@ -29,10 +29,12 @@ from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import ConsumerState, TopicState, consumer_of_row
 from falconq_cluster.machine.stored_settings import LATEST, Retry
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
+from falconq_cluster.machine.versions import IDLE_CONSUMERS_VERSION, JOINED_GAPS_VERSION
 
 USED_GRAIN_MS = 60_000
 """Precision of a consumer's last use, since each update writes a key."""
+PAUSE_MS_MIN = 3 * 86_400_000
+"""A consumer has paused its work if it was unused for this long, which is more than a weekend."""
 _AT_ONCE = Retry(0, 0)
 
 
@@ -86,6 +88,7 @@ def create_consumer(tx: Transaction, topic: TopicState, name: str) -> ConsumerSt
 def new_consumer(tx: Transaction, topic: TopicState, name: str, *, created_ms: int) -> ConsumerState:
     """A consumer with a new number that has received nothing. The caller adds it to the topic."""
     row = ConsumerRow(tx.next_number(), created_ms, last_partition=-1, used_ms=tx.elapsed_ms)
+    _note_resumed(tx, topic, row)
     if topic.history_count:
         row.replays_below = max(partition.next_offset for partition in topic.partitions)
     return consumer_of_row(tx.state, topic, name, row)
@@ -94,8 +97,15 @@ def new_consumer(tx: Transaction, topic: TopicState, name: str, *, created_ms: i
 def used(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
     """Record a use of the consumer, which postpones its expiry."""
     if tx.elapsed_ms - consumer.used_ms >= USED_GRAIN_MS:
+        if tx.elapsed_ms - consumer.used_ms >= PAUSE_MS_MIN:
+            _note_resumed(tx, topic, consumer)
         consumer.used_ms = tx.elapsed_ms
         tx.consumer_changed(topic, consumer)
+
+
+def _note_resumed(tx: Transaction, topic: TopicState, row: ConsumerRow) -> None:
+    if topic.config.retention.acked and tx.state.cluster.version >= IDLE_CONSUMERS_VERSION:
+        row.resumed_ms = tx.elapsed_ms
 
 
 def leave_run(tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int]) -> bool:

@@ -32,6 +32,8 @@ from falconq_cluster.machine.transaction import Transaction
 Messages = tuple[int, int, int]
 """A partition, an offset and a count."""
 NO_NOTES = NotesRow()
+ERROR_CHARS_WITHOUT_ROOM = 64
+"""While the outcomes fill their topic's limit, notes have only this much of an error, and no progress."""
 _OF_CONSUMERS = keys.JOB_ENDS, keys.JOB_TRIES
 
 
@@ -187,6 +189,10 @@ def _notes(tx: Transaction, topic: TopicState, consumer: str, job: JobRun) -> No
 
 
 def _write_notes(tx: Transaction, topic: TopicState, consumer: str, job: JobRun, notes: NotesRow) -> None:
+    if notes != NO_NOTES and tx.forgets_singly:
+        notes = replace(notes, is_counted=True)
+        if not has_room_for_outcomes(tx, topic):
+            notes = NotesRow(notes.error[:ERROR_CHARS_WITHOUT_ROOM], steps=notes.steps)
     if notes == _notes(tx, topic, consumer, job):
         return
     key = keys.job_key(keys.JOB_NOTES, topic.number, job.log_index, job.number, consumer)

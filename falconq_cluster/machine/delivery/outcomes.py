@@ -12,7 +12,8 @@ The facts beside these, such as a job's key and its tries, are in `facts.py`.
 Rules (P12, P25):
 - Nothing is in memory but three numbers for each topic. A topic without such messages reads no page.
 - A purge marks no page. A message that is gone without a removal was purged, and its erasure records that.
-- A result is deleted when its time is over, and a page that long after its last message has left.
+- A result is deleted when its time is over, and the rest of an outcome that long after its message has left. If the
+  message stays for longer, the outcome stops counting at its time (machine/operations/forgetting_jobs.py).
 - Nothing here can refuse a settlement: a result that does not fit is left out.
 """
 
@@ -42,8 +43,6 @@ from falconq_cluster.machine.format.keys import Kept, KeptKind, RecordBatch
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
-
-KEEP_MS_MAX = 366 * 86_400_000
 
 
 def keep_outcomes(tx: Transaction, topic: TopicState, run: JobRun) -> None:
@@ -94,6 +93,9 @@ def note_acked(
             end = End(0, ending, tries, tx.log_time_ms, until_ms)
             note_end(tx, topic, consumer, (run.log_index, number, same_count), end)
             number += same_count
+        if not (topic.config.retention.acked and len(topic.consumers) == 1) and tx.forgets_singly:
+            for page, _, _ in pages_of(run.number + skipped, count):
+                set_timer(tx, topic, Kept(until_ms, KeptKind.ENDS, run.log_index, page, consumer))
 
 
 def note_end(tx: Transaction, topic: TopicState, consumer: str, ids: tuple[int, int, int], end: End) -> None:
@@ -136,7 +138,10 @@ def note_removed(tx: Transaction, topic: TopicState, ids: tuple[int, int, int], 
         tx.count_outcomes(topic, -run.count, 0)
         page = run.number >> PAGE_BITS
         row = _jobs_page(tx, topic, run.log_index, page)
-        row.until_ms = max(row.until_ms, tx.elapsed_ms + run.keep_ms)
+        until_ms = tx.elapsed_ms + run.keep_ms
+        row.until_ms = max(row.until_ms, until_ms)
+        if (len(row.runs) > 1 or row.dead_count) and tx.forgets_singly:
+            _forget_singly(tx, topic, row, run, until_ms)
         announce(tx, topic, run.log_index, page)
         _forget_later(tx, topic, row)
 
@@ -145,6 +150,9 @@ def count_dead(tx: Transaction, topic: TopicState, log_index: int, number: int, 
     """Counts a `DeadRow` of a message whose outcome is kept, so that its page stays as long as that row."""
     row = _jobs_page(tx, topic, log_index, number >> PAGE_BITS)
     row.dead_count += change
+    if change < 0 and tx.forgets_singly and (job := row.job(number)) is not None and job.removal:
+        until_ms = max(row.kept_until_ms(job.members), tx.elapsed_ms + 1)
+        set_timer(tx, topic, Kept(until_ms, KeptKind.PAGE, log_index, number >> PAGE_BITS))
     _forget_later(tx, topic, row)
 
 
@@ -219,6 +227,15 @@ def _note_timers(tx: Transaction, topic: TopicState, until_ms: int, count: int) 
         tx.topic_changed(topic)
         if tx.state.topics.get(topic.name) is topic:
             tx.state.watch(topic)
+
+
+def _forget_singly(tx: Transaction, topic: TopicState, row: JobsRow, run: JobRun, until_ms: int) -> None:
+    """Gives removed messages a time of their own, because others in their page may stay for much longer."""
+    if row.expiries and row.expiries[-1][1] == until_ms:
+        row.expiries = (*row.expiries[:-1], (row.expiries[-1][0] | run.members, until_ms))
+    else:
+        row.expiries += ((run.members, until_ms),)
+        set_timer(tx, topic, Kept(until_ms, KeptKind.PAGE, run.log_index, run.number >> PAGE_BITS))
 
 
 def _forget_later(tx: Transaction, topic: TopicState, row: JobsRow) -> None:

@@ -9,13 +9,13 @@ is *throttled*: it leaves the rings of turns until another timer, so it delays n
 
 from __future__ import annotations
 
-from falconq_cluster.machine.commands.consumers import NO_RATE, Rate
 from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import DeliveryLimits, Timer, UsageRow, decode_row, encode_row
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.key_store import KeyEntry
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.stored_settings import NO_RATE, Rate
 from falconq_cluster.machine.transaction import Transaction
 
 MESSAGE = 1_000_000

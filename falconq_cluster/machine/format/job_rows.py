@@ -61,15 +61,46 @@ class JobRun(msgspec.Struct, array_like=True, gc=False):
         offset = self.offset if self.offset < 0 else self.offset + skipped
         return msgspec.structs.replace(self, number=self.number + skipped, count=count, offset=offset)
 
+    @property
+    def members(self) -> int:
+        """Bit i is set for the i-th id of its page. The run must lie in one page."""
+        return (1 << self.count) - 1 << self.number % PAGE_SIZE
+
 
 class JobsRow(Row, frozen=False):  # type: ignore[misc]
     """A page of ids. It outlives its messages by the time for which their outcomes are kept."""
 
+    written_count: ClassVar[int] = 3
     runs: list[JobRun] = msgspec.field(default_factory=list)
     until_ms: ElapsedMsOrZero = 0
-    """The outcomes of the removed messages are kept until this time."""
+    """The outcomes of the removed messages are kept until this time, unless they have an earlier one in `expiries`."""
     dead_count: int = 0
     """The page also stays as long as any of this many `DeadRow`s of its messages does."""
+    expiries: tuple[tuple[int, ElapsedMs], ...] = ()
+    """Each has the members that were removed without the others, and the time until which their outcomes are kept."""
+    uncounted: int = 0
+    """The members whose outcomes have had their time. They stay, and count with their messages from then on."""
+    forgotten: int = 0
+    """The members that have left `runs`. The ends and tries of some consumers may still name them."""
+
+    @property
+    def members(self) -> int:
+        return sum(run.members for run in self.runs)
+
+    @property
+    def counted_bytes(self) -> int:
+        return OUTCOME_BYTES * (sum(run.count for run in self.runs) - self.uncounted.bit_count())
+
+    def kept_until_ms(self, member: int) -> int:
+        """Returns the time until which the outcome of this removed member, which is given as its bit, is kept."""
+        return next((until_ms for members, until_ms in self.expiries if members & member), self.until_ms)
+
+    def over_at(self, elapsed_ms: int) -> int:
+        """Returns the members that were removed, and whose time is over."""
+        members = sum(run.members for run in self.runs if run.removal)
+        if self.until_ms <= elapsed_ms:
+            return members
+        return members & sum(own for own, until_ms in self.expiries if until_ms <= elapsed_ms)
 
     @property
     def is_finished(self) -> bool:
@@ -174,10 +205,13 @@ class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class NotesRow(Row, frozen=True):
     """What the workers of one consumer have reported of a kept job. Most jobs have no such row."""
 
+    written_count: ClassVar[int] = 4
     error: str = ""
     traceback: str = ""
     progress: bytes = b""
     steps: Steps | None = None
+    is_counted: bool = True
+    """It is false once the outcome has had its time. Only the steps are left then, which count with the message."""
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -250,7 +284,11 @@ class StartRow(Row, frozen=True):
 
 
 def page_size(_key: bytes, value: bytes) -> int:
-    return OUTCOME_BYTES * sum(run.count for run in decode_row(value, JobsRow).runs)
+    return decode_row(value, JobsRow).counted_bytes
+
+
+def notes_size(key: bytes, value: bytes) -> int:
+    return len(key) + len(value) if decode_row(value, NotesRow).is_counted else 0
 
 
 def within_page(_key: bytes, _value: bytes) -> int:

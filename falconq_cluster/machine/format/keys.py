@@ -202,7 +202,14 @@ JOB_TRIES = _table(
     size=job_rows.within_page,
 )
 JOB_NOTES = _table(
-    0x4C, "notes of a job", Owner.TOPIC, "index:Q number:I consumer", job_rows.NotesRow, since=11, room=Room.OUTCOMES
+    0x4C,
+    "notes of a job",
+    Owner.TOPIC,
+    "index:Q number:I consumer",
+    job_rows.NotesRow,
+    since=11,
+    room=Room.OUTCOMES,
+    size=job_rows.notes_size,
 )
 UNIQUE = _table(
     0x4D, "unique key", Owner.TOPIC, "key", job_rows.UniqueRow, since=11, room=Room.OUTCOMES, size=job_rows.unique_size
@@ -343,6 +350,8 @@ class KeptKind(IntEnum):
     PAGE = 3
     UNIQUE_KEY = 4
     """The timer has the key in place of a consumer."""
+    ENDS = 5
+    """The time of some of a consumer's ends in a page is over, although their messages may stay."""
 
 
 class Kept(NamedTuple):

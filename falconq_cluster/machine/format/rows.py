@@ -21,18 +21,25 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerConfig, Ordering, Rate
+from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.directory import CopyState, Entry
 from falconq_cluster.machine.commands.imports import StagedTopic
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, ScheduleOwner, Span, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
+from falconq_cluster.machine.later_settings import (
+    CONSUMER_DEFAULTS,
+    TOPIC_DEFAULTS,
+    LaterConsumerSettings,
+    LaterTopicSettings,
+)
+from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, NO_RATE, Fairness, Quotas, Rate, TopicConfig
 from falconq_cluster.machine.times import DurationMs, ElapsedMs, ElapsedMsOrZero, LogTimeMs, TimeKind
 from falconq_cluster.machine.versions import FIRST_VERSION
 
 ROW_VERSION = 1
 
+_DOUBTED_MS_MAX = 7 * 86_400_000
 _VERSION_BYTE = bytes((ROW_VERSION,))
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
@@ -160,6 +167,14 @@ class ClockRow(Row, frozen=True):
         for start_ms, end_ms in self.jumps:
             age_ms -= max(end_ms - max(start_ms, since_ms), 0)
         return age_ms
+
+    def trusted_ms(self, now_ms: int) -> int:
+        """Returns the log time without the recent jumps, which a step back may still undo.
+
+        A jump is recent for as long as it is large, and for a week at most.
+        """
+        spans = ((end_ms - start_ms, now_ms - end_ms) for start_ms, end_ms in self.jumps)
+        return now_ms - sum(jump_ms for jump_ms, since_ms in spans if since_ms < min(jump_ms, _DOUBTED_MS_MAX))
 
 
 class DirectoryRow(Row, frozen=True):
@@ -296,7 +311,7 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     removed_ms: LogTimeMs = 0
     """It deletes the outcomes from before this moment. If both are 0, it deletes only needless histories and keys."""
     at: tuple[ElapsedMsOrZero, int, int, int, str] = (0, 0, 0, 0, "")
-    """This is the next `keys.Kept`. Without a time, it is the next history or unique key."""
+    """This is the next `keys.Kept`. Without a time, it is the next history, unique key, page or row of ends."""
     has_deleted: bool = False
 
 
@@ -355,6 +370,25 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The part of `outcomes.size_bytes` that results take. It is too low while some are from before version 11."""
     unique_bytes: int = 0
     """The part of `outcomes.size_bytes` that its `UniqueRow`s take."""
+    later: LaterTopicSettings = LaterTopicSettings()
+    """The later settings that have no field above, and differ from their defaults."""
+    lost_count: int = 0
+    """The dead letters or jobs that retention has dropped while no consumer was there to count them as lost."""
+
+    @property
+    def later_settings(self) -> LaterTopicSettings:
+        """All later settings, with their defaults."""
+        fairness = self.fairness
+        own = LaterTopicSettings(self.quotas, fairness.policy, fairness.in_flight_per_key_max, self.default_priority)
+        return TOPIC_DEFAULTS.updated(self.later).updated(own)
+
+    def store_later(self, settings: LaterTopicSettings) -> None:
+        """Takes all later settings."""
+        rest = settings.without_defaults().named
+        self.quotas = rest.pop("quotas", NO_QUOTAS)
+        self.fairness = Fairness(rest.pop("fairness", NO_FAIRNESS.policy), rest.pop("in_flight_per_key_max", 0))
+        self.default_priority = rest.pop("default_priority", "")
+        self.later = LaterTopicSettings(**rest)
 
 
 class DeletionRow(Row, frozen=True):
@@ -620,6 +654,23 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     """No expiry key of its stored retries is below this one. It is None if there is none."""
     replays_below: int = 0
     """A message below this offset may have died before the consumer's start or last seek (delivery/replays.py)."""
+    later: LaterConsumerSettings = LaterConsumerSettings()
+    """The later settings that have no field above, and differ from their defaults."""
+    resumed_ms: ElapsedMsOrZero = 0
+    """When it was created, or was used again after a long pause, if its topic had `retention.acked` then."""
+
+    @property
+    def later_settings(self) -> LaterConsumerSettings:
+        """All later settings, with their defaults."""
+        rates = self.rates or DeliveryLimits()
+        own = LaterConsumerSettings(self.messages_per_key, rates.total, rates.per_key)
+        return CONSUMER_DEFAULTS.updated(self.later).updated(own)
+
+    def store_later(self, settings: LaterConsumerSettings) -> None:
+        """Takes all later settings but the rates, which `set_rates` stores together with their usage."""
+        rest = replace(settings, rate=None, key_rate=None).without_defaults().named
+        self.messages_per_key = rest.pop("messages_per_key", 1)
+        self.later = LaterConsumerSettings(**rest)
 
 
 class CursorPosition(Row, frozen=True):

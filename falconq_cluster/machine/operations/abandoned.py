@@ -4,9 +4,11 @@ Rules (P15):
 - A consumer expires when it was not used for its `expire_after_ms`, by elapsed time, and none of its leases is open.
 - Nobody has asked for the default of a week, so it must not repeat work. The next pull would create the consumer again,
   at the topic's first message. So such a consumer stays until the topic keeps no message that it has finished.
-- With `retention.acked`, unused consumers may be what keeps those messages. If all others have settled them, the
-  consumer expires, and the topic removes them.
-- That never makes a topic refuse a new consumer, because a topic with half of the allowed ones keeps none for longer.
+- With `retention.acked`, the topic removes what only the expired consumer needed. So one that shares its topic
+  expires only after another has worked for a week without it, and all others have settled what it has finished.
+- In a work queue, the default expiry does not apply, and no consumer expires while it has unfinished jobs.
+- That hardly ever makes a topic refuse a new consumer, because a topic with half of the allowed ones keeps none for
+  longer, except for the unfinished jobs of a work queue.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import Cursor, LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import LATEST
-from falconq_cluster.machine.versions import KEPT_CONSUMERS_VERSION
+from falconq_cluster.machine.versions import IDLE_CONSUMERS_VERSION, KEPT_CONSUMERS_VERSION
 
 _DRIFT_MS_MAX = 86_400_000
 """Log time and elapsed time are assumed to drift apart by less than this while a consumer is unused."""
@@ -50,12 +52,22 @@ class Expiry:
         may_stay = (
             self.state.cluster.version >= KEPT_CONSUMERS_VERSION
             and consumer.config.expire_after_ms == EXPIRE_AFTER_MS
-            and topic.config.consumer_start != LATEST
             and 2 * len(topic.consumers) <= self.consumers_max
         )
-        if not may_stay or not (ends := self._finished_ends(topic, consumer)):
+        if topic.later.is_work_queue:
+            return not may_stay and not _has_unfinished(topic, consumer)
+        if may_stay and self._awaits_others(topic, consumer):
+            return False
+        if not may_stay or topic.config.consumer_start == LATEST or not (ends := self._finished_ends(topic, consumer)):
             return True
         return topic.config.retention.acked and self._have_others_settled(topic, ends)
+
+    def _awaits_others(self, topic: TopicState, consumer: ConsumerState) -> bool:
+        """Whether its topic removes settled messages, and no other consumer has worked for a week without it."""
+        if not topic.config.retention.acked or self.state.cluster.version < IDLE_CONSUMERS_VERSION:
+            return False
+        worked_ms = (each.used_ms - max(each.resumed_ms, consumer.used_ms) for each in topic.consumers.values())
+        return len(topic.consumers) > 1 and all(ms < EXPIRE_AFTER_MS for ms in worked_ms)
 
     def _finished_ends(self, topic: TopicState, consumer: ConsumerState) -> dict[_LevelId, int]:
         """Returns the offsets below which levels may keep messages that the consumer has settled or a seek passed."""
@@ -90,6 +102,17 @@ class Expiry:
             if needed_by(self.rows, topic, other, (partition, number), offset) < end:
                 return False
         return bool(others)
+
+
+def _has_unfinished(topic: TopicState, consumer: ConsumerState) -> bool:
+    if consumer.unsettled_count or topic.delayed_count:
+        return True
+    for partition in topic.partitions:
+        cursors = consumer.cursors.get(partition.number, [])
+        for number, level in enumerate(partition.levels):
+            if cursors[number].left_count(level) if number < len(cursors) else level.retained_count:
+                return True
+    return False
 
 
 def _passed_count(cursor: Cursor, level: LevelState) -> int:

@@ -35,13 +35,14 @@ from falconq_cluster.machine.commands.append import (
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.facts import note_published
 from falconq_cluster.machine.delivery.key_index import INDEX_AFTER_COUNT
-from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX, keep_outcomes, note_moved
+from falconq_cluster.machine.delivery.outcomes import keep_outcomes, note_moved
 from falconq_cluster.machine.events import LevelGrew, TopicOverfull
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import JobRun
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, BatchHeader, RecordError, pack_batch, record_keys
 from falconq_cluster.machine.format.rows import PlacedRow
+from falconq_cluster.machine.operations.admission import refusal_of_full
 from falconq_cluster.machine.operations.dedupe import (
     DIGEST_BYTES,
     KEY_REUSED,
@@ -55,12 +56,12 @@ from falconq_cluster.machine.operations.dedupe import (
     results_of_repeats,
 )
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, refusal_of_delays
-from falconq_cluster.machine.operations.retention import is_over_size, needs_room, note_expiring, refusal_of_full
+from falconq_cluster.machine.operations.retention import is_over_size, needs_room, note_expiring
 from falconq_cluster.machine.operations.sqs.fifo_delays import fifo_due_ms
 from falconq_cluster.machine.operations.topics import create_topic, new_config, no_room, refusal_of_reserved
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.stored_settings import KEEP_MS_MAX, TopicConfig
 from falconq_cluster.machine.transaction import Transaction
 
 _DEFAULTS = TopicConfig()

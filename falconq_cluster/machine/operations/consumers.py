@@ -18,18 +18,14 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.consumers import (
     CREATED_CONFIG,
-    NO_RATE,
     ConsumerConfig,
     ConsumerOperation,
     ConsumerSet,
     DeleteConsumer,
     Ordering,
     PauseConsumer,
-    Rate,
     Seek,
-    SetBatchingConsumer,
     SetConsumer,
-    SetRatedConsumer,
     Start,
     StartKind,
     with_consumer_settings,
@@ -50,18 +46,16 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.format.rows import DeletionRow, DeliveryLimits
-from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX, Mistake
+from falconq_cluster.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings, Mistake
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
+from falconq_cluster.machine.stored_settings import IN_FLIGHT_MAX, LEASE_MS_MAX, LEASE_MS_MIN, NO_RATE, Rate
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import QUEUE_ENDS_VERSION
 
 EXPIRE_AFTER_MS_MIN = 600_000
 EXPIRE_AFTER_MS_MAX = 315_360_000_000
 """Ten years."""
-MESSAGES_PER_KEY_MAX = 400
-"""As many as one pull may lease."""
 RATE_MESSAGES_MAX = 1_000_000_000
 RATE_PERIOD_MS_MAX = 31 * 86_400_000
 START_MAX = (1 << 63) - 1
@@ -126,11 +120,13 @@ def consumer_mistakes(config: ConsumerConfig) -> list[Mistake]:
     return mistakes + start_mistakes(config.start)
 
 
-def per_key_mistakes(count: int) -> list[Mistake]:
-    """One sentence if the number of messages that a pull takes of one key is invalid."""
-    if 1 <= count <= MESSAGES_PER_KEY_MAX:
-        return []
-    return [("messagesPerKey", f"'messagesPerKey' is {count}; it must be from 1 to {MESSAGES_PER_KEY_MAX}.")]
+def later_mistakes(later: LaterConsumerSettings, ordering: Ordering) -> list[Mistake]:
+    """One sentence for each invalid setting of a consumer with this ordering."""
+    mistakes = [*later.range_mistakes(), *rate_mistakes("rate", later.rate)]
+    mistakes += rate_mistakes("ratePerKey", later.key_rate)
+    if (later.messages_per_key or 1) > 1 and ordering is Ordering.NONE:
+        mistakes.append(("messagesPerKey", "'messagesPerKey' needs an ordering; set 'ordering' to key or partition."))
+    return mistakes
 
 
 def rate_mistakes(name: str, rate: Rate | None) -> list[Mistake]:
@@ -179,16 +175,11 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
     if consumer is None and operation.is_change:
         return _missing(topic, operation.consumer)
     config = with_consumer_settings(CREATED_CONFIG if consumer is None else consumer.config, operation.given)
-    # The option ends with the ordering that it belongs to.
-    per_key = 1 if consumer is None or config.ordering is Ordering.NONE else consumer.messages_per_key
-    if isinstance(operation, SetBatchingConsumer | SetRatedConsumer) and operation.messages_per_key is not None:
-        per_key = operation.messages_per_key
-    mistakes = consumer_mistakes(config) + per_key_mistakes(per_key)
-    if isinstance(operation, SetRatedConsumer):
-        mistakes += rate_mistakes("rate", operation.rate) + rate_mistakes("ratePerKey", operation.key_rate)
-    if per_key > 1 and config.ordering is Ordering.NONE:
-        mistakes.append(("messagesPerKey", "'messagesPerKey' needs an ordering; set 'ordering' to key or partition."))
-    if mistakes:
+    later = before = CONSUMER_DEFAULTS if consumer is None else consumer.later_settings
+    if config.ordering is Ordering.NONE:
+        later = replace(later, messages_per_key=1)  # The option ends with the ordering that it belongs to.
+    later = later.updated(operation.later_settings())
+    if mistakes := consumer_mistakes(config) + later_mistakes(later, config.ordering):
         return Refused("bad_request", " ".join(sentence for _, sentence in mistakes))
     is_new = consumer is None
     if consumer is None:
@@ -196,27 +187,28 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
         if refusal is not None:
             return refusal
         consumer = create_consumer(tx, topic, operation.consumer)
-        consumer.config, consumer.messages_per_key = config, per_key
+        consumer.config = config
+        consumer.store_later(later)
         place(tx, topic, consumer, config.start, operation.offsets)
         note_start(tx, topic, consumer)
-    elif config != consumer.config or per_key != consumer.messages_per_key:
+    elif config != consumer.config or replace(later, rate=before.rate, key_rate=before.key_rate) != before:
         if config.start != consumer.config.start:
             text = f"consumer {consumer.name!r} already exists with a different 'start'"
             return Refused("already_exists", f"{text}; move it with seek, or leave 'start' out")
         if config.ordering != consumer.config.ordering and consumer.unsettled_count:
             text = f"consumer {consumer.name!r} has messages in flight, so its ordering can't change; settle them first"
             return Refused("bad_request", text)
-        consumer.config, consumer.messages_per_key = config, per_key
+        consumer.config = config
+        consumer.store_later(later)
         tx.consumer_changed(topic, consumer)
-    if isinstance(operation, SetRatedConsumer):
-        _change_rates(tx, topic, consumer, operation)
+    _change_rates(tx, topic, consumer, later)
     tx.events.append(InFlightChanged(topic.name, consumer.name))
     return ConsumerSet(topic.name, consumer.name, is_new)
 
 
-def _change_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: SetRatedConsumer) -> None:
+def _change_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, later: LaterConsumerSettings) -> None:
     before = consumer.rates or DeliveryLimits()
-    total, per_key = operation.rate or before.total, operation.key_rate or before.per_key
+    total, per_key = later.rate or before.total, later.key_rate or before.per_key
     if per_key != before.per_key and before.next_unthrottle is not None:
         drop_index(tx, topic, consumer)
     if (total, per_key) != (before.total, before.per_key):
@@ -234,7 +226,7 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     # The object is new too: changes that this entry made before the move are written under the old number.
     moved = new_consumer(tx, topic, consumer.name, created_ms=consumer.created_ms)
     moved.config, moved.is_paused = consumer.config, consumer.is_paused
-    moved.messages_per_key = consumer.messages_per_key
+    moved.store_later(consumer.later_settings)
     if (rates := consumer.rates) is not None:  # The usage of the keys is erased with the old number.
         moved.rates = DeliveryLimits(rates.total, rates.per_key, rates.usage)
     # An open stream continues, and no delivery number is used twice.

@@ -36,6 +36,7 @@ from falconq_cluster.machine.events import KeysExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import DedupeRow, DeletionRow, decode_row, encode_row
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_keys
+from falconq_cluster.machine.room import count_that_fits
 from falconq_cluster.machine.state.dedupe_table import GENERATIONS_MAX, Generation, weight_of
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import TopicConfig
@@ -293,7 +294,10 @@ def make_room(tx: Transaction, topic: TopicState | None, count: int) -> int:
     drops_left = 1 if count == 1 else DROPPED_MAX
     while (room := _room(tx, topic)) < count and drops_left and _drop_one(tx, _number(topic)):
         drops_left -= 1
-    return min(count, room)
+    if room < count:
+        own = tx.state.dedupe.count(_number(topic))
+        room = count_that_fits(own + room, own, tx.claim)
+    return max(min(count, room), 0)
 
 
 def _drop_one(tx: Transaction, topic: int) -> bool:
@@ -308,7 +312,7 @@ def _drop_one(tx: Transaction, topic: int) -> bool:
 
 
 def _room(tx: Transaction, topic: TopicState | None) -> int:
-    """How many more names the topic can remember: it may remember as much as is left for all others.
+    """How many more names the topic can remember, or has too many: it may have as many as are left for all others.
 
     So one busy topic gets a half, and each of n busy ones gets 1 of n + 1 parts: there is always room for another
     (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998).
@@ -317,7 +321,7 @@ def _room(tx: Transaction, topic: TopicState | None) -> int:
     own, quota = table.count(_number(topic)), _quota(topic)
     # Each name that is added leaves one less for the others, too.
     fair = (limits.dedupe_max - len(table) - own + 1) // 2
-    return max(0, min(limits.dedupe_per_topic_max - own, fair, quota - own if quota else fair))
+    return min(limits.dedupe_per_topic_max - own, fair, quota - own if quota else fair)
 
 
 def refusal_of_names(tx: Transaction, name: str, topic: TopicState | None) -> Refused:

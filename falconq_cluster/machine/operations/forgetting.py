@@ -9,6 +9,8 @@ begins one when an eighth of a topic's histories and keys may have become needle
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.base import Done, Refused
@@ -17,10 +19,11 @@ from falconq_cluster.machine.delivery.outcomes import set_timer
 from falconq_cluster.machine.events import TopicOverfull
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
-    OUTCOME_BYTES,
     PAGE_BITS,
+    Ending,
     EndsRow,
     FactsRow,
+    JobRun,
     JobsRow,
     Removal,
     TriesRow,
@@ -29,6 +32,7 @@ from falconq_cluster.machine.format.keys import Kept, KeptKind
 from falconq_cluster.machine.format.rows import Sweep
 from falconq_cluster.machine.operations.dead_letters.history import check_history, drop_needless
 from falconq_cluster.machine.operations.delayed.waiting import note_jobs_gone
+from falconq_cluster.machine.operations.forgetting_jobs import SEEK_KEYS, forget_members, release_ended
 from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.unique_rows import check_row, drop_needless_row
 from falconq_cluster.machine.state.state import State, TopicState
@@ -39,13 +43,15 @@ BEHIND_MS = 5000
 """The leader is behind if a timer has been due for this long."""
 _KEYS_PER_TIMER = 8
 """This is more than any timer takes, apart from one key for each consumer."""
-_SEEK_KEYS = 3
-"""A seek near the last one takes as long as deleting this many keys."""
 _HISTORY_KEYS = 6
 """Checking a history reads and writes a few rows, and may look for its dead letter by two seeks."""
 _BYTES_PER_KEY = 4096
 _FACTS_KEYS = 10
 """The facts and tries of a page add this much to a timer."""
+_SOON_MS = 2000
+"""Jobs are not forgotten singly if their whole page goes within this time."""
+_PAGE_KEYS = 100
+"""One step of a sweep deletes at most this many notes of a page."""
 _SWEEP_SHARE = 8
 _SHORT_SHARE = 4
 """Room is short if the outcomes take a quarter of a limit."""
@@ -87,6 +93,8 @@ def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
         elif timer.kind == KeptKind.UNIQUE_KEY:
             check_row(tx, topic, timer)
             keys_left -= _HISTORY_KEYS
+        elif timer.kind == KeptKind.ENDS:
+            keys_left -= _release_ends(tx, topic, timer, ended_ms=-1)
         elif (keys_left := _forget_page(tx, topic, timer, keys_left)) < 1:
             break  # The timer stays, because ends may be left.
         tx.put_outcome(topic, key, None)
@@ -94,26 +102,37 @@ def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
         key = rows.first_key(key, stop)
     topic.outcomes = replace(topic.outcomes, next_ms=0 if key is None else keys.read_kept_key(key).until_ms)
     tx.topic_changed(topic)
-    return keys_left - _SEEK_KEYS
+    return keys_left - SEEK_KEYS
 
 
 def _forget_page(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int) -> int:
     """Deletes the page and then its ends, which mean nothing without it. Returns how many keys are left."""
     page = topic.number, timer.log_index, timer.number
     row = tx.job_pages.read(key := keys.job_key(keys.JOBS, *page), JobsRow)
-    if not row.is_finished or row.until_ms > tx.elapsed_ms:
-        return keys_left  # The page has a later timer, or will get one.
-    count = sum(run.count for run in row.runs)
-    tx.count_outcomes(topic, 0, -OUTCOME_BYTES * count)
-    note_jobs_gone(tx, topic, count)
-    tx.job_pages.change(key, JobsRow).runs = []
+    if not row.is_finished or (row.until_ms > tx.elapsed_ms and row.over_at(tx.elapsed_ms) != row.members):
+        # The page has a later timer, or will get one.
+        if not tx.forgets_singly or (row.is_finished and row.until_ms <= tx.elapsed_ms + _SOON_MS):
+            return keys_left
+        return forget_members(tx, topic, page[1:], row.over_at(tx.elapsed_ms), keys_left)
+    tx.count_outcomes(topic, 0, -row.counted_bytes)
+    note_jobs_gone(tx, topic, sum(run.count for run in row.runs))
+    row = tx.job_pages.change(key, JobsRow)
+    row.runs, row.expiries, row.uncounted, row.forgotten = [], (), 0, 0
     for key in tx.reader.scan_keys(*keys.job_range(keys.JOB_ENDS, *page)):
         tx.job_pages.change(key, EndsRow).ends.clear()
         if (keys_left := keys_left - 1) < 1:
             return 0
     if tx.keeps_facts and (keys_left := _forget_facts(tx, topic, timer, keys_left)) < 1:
         return 0
-    return max(keys_left - _SEEK_KEYS, 1)
+    return max(keys_left - SEEK_KEYS, 1)
+
+
+def _release_ends(tx: Transaction, topic: TopicState, at: Kept, ended_ms: int) -> int:
+    """Stops counting the jobs of a page whose time is over for one consumer, or that it had ended by this log time."""
+    key = keys.job_key(keys.JOB_ENDS, topic.number, at.log_index, at.number, at.consumer)
+    ends = (end for end in tx.job_pages.read(key, EndsRow).ends if end.ending < Ending.DEAD)
+    members = sum(end.members for end in ends if end.until_ms <= tx.elapsed_ms or end.at_ms <= ended_ms)
+    return release_ended(tx, topic, (at.log_index, at.number), at.consumer, members)
 
 
 def _forget_facts(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int) -> int:
@@ -132,7 +151,7 @@ def _forget_facts(tx: Transaction, topic: TopicState, timer: Kept, keys_left: in
         tx.job_pages.change(key, TriesRow).tries.clear()
         if (keys_left := keys_left - 1) < 1:
             return 0
-    return max(keys_left - 1 - _SEEK_KEYS, 1)
+    return max(keys_left - 1 - SEEK_KEYS, 1)
 
 
 def delete_outcomes(tx: Transaction, operation: DeleteOutcomes) -> Done | Refused:
@@ -180,7 +199,7 @@ def sweep_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
     at: Kept | None = Kept(*sweep.at)
     has_deleted = sweep.has_deleted
     while at is not None and keys_left > 0:
-        step = _sweep_timer if at.until_ms else _sweep_key if at.kind == KeptKind.UNIQUE_KEY else _sweep_history
+        step = _sweep_timer if at.until_ms else _SWEEPS.get(at.kind, _sweep_history)
         at, cost, is_deleted = step(tx, topic, sweep, at)
         keys_left, has_deleted = keys_left - cost, has_deleted or is_deleted
     if at is not None:
@@ -192,7 +211,7 @@ def sweep_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
     else:
         topic.sweep = None
     tx.topic_changed(topic)
-    return keys_left - _SEEK_KEYS
+    return keys_left - SEEK_KEYS
 
 
 def _awaits_erasure(tx: Transaction, topic: TopicState, sweep: Sweep) -> bool:
@@ -218,7 +237,7 @@ def _sweep_key(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tu
     if (key := tx.key_store.rows.first_key(keys.unique_key(topic.number, at.consumer), stop)) is None:
         return Kept(tx.elapsed_ms + 1, 0, 0, 0) if sweep.ended_ms else None, 1, False
     name = key.removeprefix(first).decode()
-    return at._replace(consumer=name + "\0"), _SEEK_KEYS + _HISTORY_KEYS, drop_needless_row(tx, topic, name)
+    return at._replace(consumer=name + "\0"), SEEK_KEYS + _HISTORY_KEYS, drop_needless_row(tx, topic, name)
 
 
 def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
@@ -226,8 +245,8 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
     rows = tx.key_store.rows
     key = rows.first_key(keys.kept_key(topic.number, at), keys.topic_range(keys.KEPT, topic.number)[1])
     if key is None:
-        return None, 1, False
-    timer, cost, is_deleted = keys.read_kept_key(key), _SEEK_KEYS, False
+        return Kept(0, KeptKind.PAGE, 0, 0) if tx.forgets_singly else None, 1, False
+    timer, cost, is_deleted = keys.read_kept_key(key), SEEK_KEYS, False
     page = timer.number if timer.kind == KeptKind.PAGE else timer.number >> PAGE_BITS
     row = tx.job_pages.read(page_key := keys.job_key(keys.JOBS, topic.number, timer.log_index, page), JobsRow)
     if timer.kind == KeptKind.RESULT:
@@ -235,12 +254,49 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
         is_deleted = job is None or timer.until_ms - job.keep_ms <= sweep.ended_ms
         cost += len(rows.get(key) or b"") // _BYTES_PER_KEY
     elif timer.kind == KeptKind.PAGE and row.runs and row.is_finished and timer.until_ms > tx.elapsed_ms:
-        # Before cluster version 11 a purge left no time, so its jobs have that of their erasure.
-        timed = (run for run in row.runs if run.removal is not Removal.PURGED or topic.purged_ms)
-        is_deleted = all(run.removed_ms <= sweep.removed_ms for run in timed)
+        is_deleted = all(_was_removed_before(topic, run, sweep) for run in row.runs)
         if is_deleted:
             tx.job_pages.change(page_key, JobsRow).until_ms = 0
             set_timer(tx, topic, timer._replace(until_ms=tx.elapsed_ms))
     if is_deleted:
         tx.put_outcome(topic, key, None)
     return timer._replace(consumer=timer.consumer + "\0"), cost, is_deleted
+
+
+def _was_removed_before(topic: TopicState, run: JobRun, sweep: Sweep) -> bool:
+    # Before cluster version 11 a purge left no time, so its jobs have that of their erasure.
+    is_untimed = run.removal is Removal.PURGED and not topic.purged_ms
+    return run.removal is not Removal.NONE and (is_untimed or run.removed_ms <= sweep.removed_ms)
+
+
+def _sweep_page(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
+    """Forgets the removed jobs of the next page that must stay for others."""
+    start, stop = (
+        keys.job_key(keys.JOBS, topic.number, at.log_index, at.number),
+        keys.topic_range(keys.JOBS, topic.number)[1],
+    )
+    if (key := tx.key_store.rows.first_key(start, stop)) is None:
+        return Kept(0, KeptKind.ENDS, 0, 0), 1, False
+    (log_index, number), row = keys.read_job_key(key), tx.job_pages.read(key, JobsRow)
+    before, members = row.members, sum(run.members for run in row.runs if _was_removed_before(topic, run, sweep))
+    if not members or (members == before and row.is_finished):  # Its timer takes a page that can go as a whole.
+        return Kept(0, KeptKind.PAGE, log_index, number + 1), SEEK_KEYS, False
+    keys_left = forget_members(tx, topic, (log_index, number), members, _PAGE_KEYS)
+    return Kept(0, KeptKind.PAGE, log_index, number + (keys_left > 0)), _PAGE_KEYS - keys_left, row.members != before
+
+
+def _sweep_ends(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
+    """Stops counting the ended jobs whose messages stay, for the next page and consumer."""
+    start = keys.job_key(keys.JOB_ENDS, topic.number, at.log_index, at.number, at.consumer)
+    if (key := tx.key_store.rows.first_key(start, keys.topic_range(keys.JOB_ENDS, topic.number)[1])) is None:
+        return None, 1, False
+    at = Kept(0, KeptKind.ENDS, *keys.read_job_key(key), keys.read_job_consumer(key))
+    return at._replace(consumer=at.consumer + "\0"), SEEK_KEYS + _release_ends(tx, topic, at, sweep.removed_ms), False
+
+
+_SWEEPS: Mapping[int, Callable[[Transaction, TopicState, Sweep, Kept], tuple[Kept | None, int, bool]]] = {
+    KeptKind.UNIQUE_KEY: _sweep_key,
+    KeptKind.PAGE: _sweep_page,
+    KeptKind.ENDS: _sweep_ends,
+}
+"""A sweep takes histories and keys. An operator's goes on with timers, pages and ends."""

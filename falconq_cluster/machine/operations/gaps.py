@@ -1,6 +1,6 @@
 """Gaps: with `retention.acked`, settled messages leave the store although an older message is unsettled.
 
-So do expired and cancelled messages in any topic that needs room, even if no consumer has passed them yet.
+So do expired and cancelled messages in any topic, even if no consumer has passed them yet.
 
 Cursors count the messages of a level, so a removed message must stay countable. A *gap* is a record batch without
 records or size, which stands for successive messages of its level. Readers skip it like a cancelled message.

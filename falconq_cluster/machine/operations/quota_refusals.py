@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.room import NEW_WORK, Claim, Usage, fits, leases_that_fit
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import BOUNDED_MOVES_VERSION
+from falconq_cluster.machine.versions import BOUNDED_MOVES_VERSION, RESERVE_VERSION
 
 QUOTA_EXCEEDED = "quota_exceeded"
 STORED_BYTES, REMEMBERED_KEYS, IN_FLIGHT = "storedBytes", "rememberedKeys", "inFlight"
@@ -30,10 +31,19 @@ def no_room(stored_bytes: int, size: int) -> str:
     return f"{stored_bytes} bytes are stored, and {size} more don't fit; remove messages or shorten retention"
 
 
-def refusal_of_stored(topic: TopicState, size: int) -> Refused | None:
+def stored_usage(topic: TopicState) -> Usage:
+    """Returns what counts toward the topic's quota `storedBytes`."""
+    backlog, stored_bytes = topic.retained_bytes + topic.delayed_bytes, topic.stored_bytes
+    return Usage(topic.quotas.stored_bytes, stored_bytes, backlog, stored_bytes - backlog)
+
+
+def refusal_of_stored(topic: TopicState, size: int, claim: Claim = NEW_WORK) -> Refused | None:
     """The refusal if `size` more bytes exceed the topic's quota; else None."""
-    most, stored_bytes = topic.quotas.stored_bytes, topic.stored_bytes
-    if not most or stored_bytes + size <= most:
+    if not topic.quotas.stored_bytes:
+        return None
+    most, stored_bytes, _, _ = usage = stored_usage(topic)
+    claim = claim.under(covers_source=claim.source == topic.name)
+    if fits(usage, size, claim, claim.freed_bytes):
         return None
     advice = no_room(stored_bytes, size)
     if kept_bytes := topic.outcomes.size_bytes:
@@ -42,8 +52,16 @@ def refusal_of_stored(topic: TopicState, size: int) -> Refused | None:
 
 
 def refusal_of_moved(tx: Transaction, topic: TopicState, size: int) -> Refused | None:
-    """The same for a message that a redrive or a change stores again."""
+    """The same for a message that a move or a change stores again."""
     return refusal_of_stored(topic, size) if tx.state.cluster.version >= BOUNDED_MOVES_VERSION else None
+
+
+def refusal_of_redriven(tx: Transaction, topic: TopicState, size: int) -> Refused | None:
+    """The same for dead letters that return. The histories of dead jobs must not keep those jobs from their retry."""
+    most, _, backlog, _ = stored_usage(topic)
+    if tx.state.cluster.version >= RESERVE_VERSION and topic.history_count and backlog + size <= most:
+        return None
+    return refusal_of_moved(tx, topic, size)
 
 
 def refusal_of_keys(topic: str, most: int, retry: dict[str, int]) -> Refused:
@@ -52,10 +70,10 @@ def refusal_of_keys(topic: str, most: int, retry: dict[str, int]) -> Refused:
     return _refused(topic, REMEMBERED_KEYS, most, advice, retry)
 
 
-def in_flight_left(topic: TopicState) -> int | None:
-    """How many more messages may be in flight; None without a quota."""
+def in_flight_left(topic: TopicState, claim: Claim, own_count: int) -> int | None:
+    """How many more messages a consumer with `own_count` of them may have in flight; None without a quota."""
     most = topic.quotas.in_flight
-    return most - topic.held_count.value if most else None
+    return leases_that_fit(most, topic.held_count.value, claim, own_count) if most else None
 
 
 def refusal_of_in_flight(topic: TopicState) -> Refused:

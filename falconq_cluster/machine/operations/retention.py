@@ -13,17 +13,14 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import heapify, heappop, heapreplace
 from itertools import islice
 from operator import attrgetter
 
-from msgspec.structs import replace
-
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -35,12 +32,12 @@ from falconq_cluster.machine.commands.topics import (
     RetentionScan,
 )
 from falconq_cluster.machine.delivery.consumers import drop_if_trimmed
-from falconq_cluster.machine.delivery.outcomes import has_room_for_outcomes, has_room_for_results, note_batch_removed
+from falconq_cluster.machine.delivery.outcomes import note_batch_removed
 from falconq_cluster.machine.delivery.retries import lowest_retry, recall
 from falconq_cluster.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.machine.events import Erased, TopicPurged
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES, Removal
+from falconq_cluster.machine.format.job_rows import Removal
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import record_ends
 from falconq_cluster.machine.operations.consumers import refusal_of_deletion
@@ -52,11 +49,10 @@ from falconq_cluster.machine.operations.forgetting import (
     needs_sweep,
     sweep_outcomes,
 )
-from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, REJECT, Retention
 from falconq_cluster.machine.transaction import Transaction, index_of
 from falconq_cluster.machine.versions import (
     EXACT_SIZES_VERSION,
@@ -64,6 +60,7 @@ from falconq_cluster.machine.versions import (
     OVERFLOW_VERSION,
     SEEK_BUDGET_VERSION,
     SETTLED_GAPS_VERSION,
+    WORK_QUEUES_VERSION,
 )
 
 _KEYS_LEAST = 3
@@ -92,59 +89,7 @@ _LevelId = tuple[int, int]
 """(partition, level)."""
 
 
-def refusal_of_full(
-    tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int = 0
-) -> Refused | None:
-    """Why the topic is too full for these messages, of which `kept_count` have their outcomes kept."""
-    retention, overflow = topic.config.retention, topic.config.overflow
-    count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
-    refusal = refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES)
-    if refusal is not None:
-        return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
-    if not retention.bytes and not retention.messages:
-        return None
-    if retention.bytes and size > retention.bytes:
-        text = f"the messages have {size} bytes together, topic {topic.name!r} keeps at most {retention.bytes}"
-        return Refused("body_too_large", text)
-    counted = topic.retained_count - _settled_count(tx.state, topic, count)
-    count_over = counted + count - retention.messages if retention.messages else 0
-    bytes_over = topic.retained_bytes + size - retention.bytes if retention.bytes else 0
-    is_within = count_over <= 0 and bytes_over <= 0
-    # Only a topic that drops nothing lets outcomes take the room of messages.
-    if overflow == REJECT and is_within:
-        if topic.outcomes.size_bytes and not has_room_for_outcomes(tx, topic, topic.retained_bytes + size):
-            return _refusal_of_outcomes(topic)
-    elif kept_count and not has_room_for_results(topic):
-        return _refusal_of_outcomes(topic)
-    if is_within or overflow == DROP_OLDEST:
-        return None
-    if overflow == DROP_LOWEST and _may_give_way(topic, parts, counted):
-        return None
-    text = f"topic {topic.name!r} holds {counted} messages of {topic.retained_bytes} bytes"
-    why = "is its retention limit" if overflow == REJECT else "can't be dropped for less urgent ones"
-    advice = "settle some" if retention.acked else "settling frees no room unless its retention has 'acked'; add it"
-    return Refused("topic_full", f"{text}, which {why}; {advice}, or raise the limit", _until_room(tx, topic))
-
-
-def _refusal_of_outcomes(topic: TopicState) -> Refused:
-    text = (
-        f"topic {topic.name!r} holds {topic.outcomes.size_bytes} bytes of outcomes and unique keys and "
-        f"{topic.retained_bytes} bytes of messages, and its retention allows {topic.config.retention.bytes}"
-    )
-    return Refused("topic_full", f"{text}; raise the limit, {freeing_outcomes(topic)}")
-
-
-def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:
-    """`retryAfterMs`: when the oldest message is removed by its age; empty if that is not known."""
-    retention = topic.config.retention
-    # Where settled or expired messages go at once, there may be room at any moment.
-    if not retention.ms or not topic.retained_count or retention.acked or topic.has_expiring:
-        return {}
-    oldest_ms = min(level.first_ms for _, level in _levels(topic) if level.retained_count)
-    return {"retryAfterMs": max(0, retention.ms - tx.state.clock.age_ms(oldest_ms, tx.log_time_ms))}
-
-
-def _settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int:
+def settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int:
     """Returns how many retained messages are settled for certain, if the topic would otherwise have too many.
 
     The leader removes them only a moment later. The result is exact for one consumer, and too low for several.
@@ -173,6 +118,8 @@ def note_expiring(tx: Transaction, topic: TopicState) -> None:
     if not topic.has_expiring and tx.state.cluster.version >= EXPIRED_GAPS_VERSION:
         topic.has_expiring = True
         tx.topic_changed(topic)
+        if tx.state.topics.get(topic.name) is topic:
+            tx.state.watch(topic)
 
 
 def note_older_expiring(tx: Transaction) -> None:
@@ -210,25 +157,6 @@ def needs_room(state: State, topic: TopicState) -> bool:
         or 0 < retention.bytes <= 2 * (topic.retained_bytes + topic.outcomes.size_bytes)
         or 0 < topic.quotas.stored_bytes <= 2 * topic.stored_bytes
     )
-
-
-def _may_give_way(topic: TopicState, parts: Sequence[Append | Part], count_all: int) -> bool:
-    """Whether dropping messages of the same or lower levels makes room for each part, after the parts before it."""
-    retention, bytes_all = topic.config.retention, topic.retained_bytes
-    counts, sizes = [0] * len(topic.config.levels), [0] * len(topic.config.levels)
-    for (_, number), level in _levels(topic):
-        counts[number] += level.retained_count
-        sizes[number] += level.retained_bytes
-    for part in parts:
-        count_all, bytes_all = count_all + part.count, bytes_all + len(part.records)
-        lower = slice(part.level + 1)
-        if retention.messages and count_all - retention.messages > sum(counts[lower]):
-            return False
-        if retention.bytes and bytes_all - retention.bytes > sum(sizes[lower]):
-            return False
-        counts[part.level] += part.count
-        sizes[part.level] += len(part.records)
-    return True
 
 
 def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
@@ -315,13 +243,13 @@ def is_over(state: State, topic: TopicState, now_ms: int, elapsed_ms: int) -> bo
         return True
     retention = topic.config.retention
     return retention.ms > 0 and any(
-        _is_over_age(state, level, retention, now_ms) for _, level in _levels(topic) if level.retained_count
+        _is_over_age(state, level, retention, now_ms) for _, level in levels_of(topic) if level.retained_count
     )
 
 
 def is_over_size(state: State, topic: TopicState) -> bool:
     """Whether the topic exceeds its limit of bytes or messages, and may drop some."""
-    return topic.config.overflow != REJECT and any(_over_size(topic, _settled_count(state, topic), 0))
+    return topic.config.overflow != REJECT and any(_over_size(topic, settled_count(state, topic), 0))
 
 
 def is_far_over_size(topic: TopicState) -> bool:
@@ -378,7 +306,7 @@ class Work:
         return self.keys_left >= _KEYS_LEAST and self.bytes_left > 0 and self.erase_seeks_left > 0
 
 
-def _levels(topic: TopicState) -> Iterator[tuple[_LevelId, LevelState]]:
+def levels_of(topic: TopicState) -> Iterator[tuple[_LevelId, LevelState]]:
     for partition in topic.partitions:
         for number, level in enumerate(partition.levels):
             yield (partition.number, number), level
@@ -500,7 +428,7 @@ class Trimming:
         state, retention, now_ms = self._tx.state, self._topic.config.retention, self._tx.log_time_ms
         aged = [
             each
-            for each in _levels(self._topic)
+            for each in levels_of(self._topic)
             if each[1].retained_count and _is_over_age(state, each[1], retention, now_ms)
         ]
         if self._tx.state.cluster.version >= SEEK_BUDGET_VERSION:
@@ -508,7 +436,7 @@ class Trimming:
             aged.sort(key=lambda each: each[1].first_ms)
         for level_id, level in aged:
             while level.retained_count and _is_over_age(state, level, retention, now_ms) and self._may_drop(level_id):
-                self.drop(level_id, level, level.appended_count)
+                self._drop_unsettled(level_id, level, level.appended_count)
         if not drops_by_scan(self._tx.state, self._topic):
             self.trim_to_size(0, 0)
         elif not removes_settled(state, self._topic) and is_far_over_size(self._topic):
@@ -555,26 +483,40 @@ class Trimming:
         if not is_over_size(self._tx.state, self._topic) or not self._measure_heads():
             return
         order = [
-            (*self._rank(level_id, level), level_id) for level_id, level in _levels(self._topic) if level.retained_count
+            (*self._rank(level_id, level), level_id)
+            for level_id, level in levels_of(self._topic)
+            if level.retained_count
         ]
         heapify(order)
-        spared_count = max(spared_count, _settled_count(self._tx.state, self._topic))
+        spared_count = max(spared_count, settled_count(self._tx.state, self._topic))
         while order and self._may_drop(order[0][-1]):
             count_over, bytes_over = _over_size(self._topic, spared_count, spared_bytes)
             level_id = order[0][-1]
             level = self._topic.partitions[level_id[0]].levels[level_id[1]]
             if not (count_over or bytes_over) or not self._may_cut(level, self.first_batch(level_id, level)):
                 return
-            self.drop(level_id, level, max(count_over, self._count_of(level_id, level, bytes_over)))
+            self._drop_unsettled(level_id, level, max(count_over, self._count_of(level_id, level, bytes_over)))
             if level.retained_count:
                 heapreplace(order, (*self._rank(level_id, level), level_id))
             else:
                 heappop(order)
 
+    def _drop_unsettled(self, level_id: _LevelId, level: LevelState, count: int) -> None:
+        """Drops messages for their age or size. Consumers count their own losses, and without any the topic does."""
+        tx, topic = self._tx, self._topic
+        before_count, batch = topic.retained_count, self.first_batch(level_id, level)
+        self.drop(level_id, level, count)
+        is_owed = topic.is_dead_letters or topic.later.is_work_queue
+        if is_owed and not topic.consumers and not (batch.is_cancelled or batch.is_expired(tx.log_time_ms)):
+            tx.state.lost_count.value += before_count - topic.retained_count
+            if tx.state.cluster.version >= WORK_QUEUES_VERSION:
+                topic.lost_count += before_count - topic.retained_count
+                tx.topic_changed(topic)
+
     def _measure_heads(self) -> bool:
         """Corrects what was trimmed by averages before there was a limit; returns whether the command had room."""
         has_limit = self._topic.config.retention.bytes and self._has_byte_limit
-        for level_id, level in _levels(self._topic) if has_limit else ():
+        for level_id, level in levels_of(self._topic) if has_limit else ():
             if level.trimmed_base < level.trimmed_to and level.retained_count and not level.head_bytes:
                 if not self._may_drop(level_id) or not self._may_cut(level, self.first_batch(level_id, level)):
                     return False

@@ -2,6 +2,8 @@
 
 A run names the version and the time that its proposer saw. One that comes twice, or late from a deposed leader, finds
 another time and changes nothing. A shard runs only the schedules of the topics that it serves.
+
+A run that finds no room stays due, so the schedule goes on as it does after an outage.
 """
 
 from __future__ import annotations
@@ -26,12 +28,12 @@ from falconq_cluster.machine.commands.schedules import (
     RunOutcome,
     RunSchedule,
     ScheduleOperation,
+    ScheduleOwner,
     ScheduleSet,
     SetKeptSchedule,
     SetOwnedSchedule,
     SetSchedule,
 )
-from falconq_cluster.machine.delivery.outcomes import KEEP_MS_MAX
 from falconq_cluster.machine.events import ScheduleChanged, SchedulesRan
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import LastRun, ScheduleRow
@@ -41,10 +43,12 @@ from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.operations.last_run import CHECKS_MAX, check_count, is_settled, last_id
 from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
+from falconq_cluster.machine.room import NO_ROOM
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import SCHEDULE_HISTORY_VERSION
+from falconq_cluster.machine.versions import RESERVE_VERSION, SCHEDULE_HISTORY_VERSION
 
 _CHANGED = Refused("precondition_failed", "the schedule was changed during the request; retry it")
 
@@ -139,7 +143,7 @@ def _refusal_of_owned(tx: Transaction, row: ScheduleRow | None, operation: SetOw
 
 def run_due(tx: Transaction, operation: RunDueSchedules) -> None:
     done, has_history = [], tx.state.cluster.version >= SCHEDULE_HISTORY_VERSION
-    checks_left = CHECKS_MAX
+    checks_left, waiting = CHECKS_MAX, list[tuple[str, ScheduleOwner | None, Refused]]()
     for run in operation.runs[:RUNS_MAX]:
         topic = tx.state.topics.get(run.topic)
         row = None if topic is None else topic.schedules.get(run.name)
@@ -153,13 +157,25 @@ def run_due(tx: Transaction, operation: RunDueSchedules) -> None:
                 break  # The leader proposes the other runs again.
             checks_left -= check_count(topic, row)
             row = replace(row, last_id=last_id(tx, topic, row))
-        if (after := _run(tx, topic, row, run)) is not None:
+        after = _run(tx, topic, row, run)
+        if isinstance(after, Refused):
+            waiting.append((topic.name, row.owner, after))
+            if not is_waiting_for(row, after.code):
+                _store(tx, topic, run.name, _ended(tx, row, RunOutcome.REFUSED, after.code))
+                done.append((topic.name, run.name, RunOutcome.REFUSED, 0))
+        elif after is not None:
             assert after.last is not None
             outcome, after = after.last.outcome, _counted(after, RunOutcome.MISSED, run.missed_count)
             after = _remembered(after, run, outcome) if has_history else after
             _store(tx, topic, run.name, replace(after, next_ms=run.next_ms))
             done.append((topic.name, run.name, outcome, run.missed_count))
-    tx.events.append(SchedulesRan(tuple(done)))
+    tx.events.append(SchedulesRan(tuple(done), tuple(waiting)))
+
+
+def is_waiting_for(row: ScheduleRow, code: str) -> bool:
+    """Whether the schedule shows that its due run was refused with this code."""
+    last = row.last
+    return last is not None and (last.outcome, last.detail) == (RunOutcome.REFUSED, code) and last.at_ms >= row.next_ms
 
 
 def _remembered(row: ScheduleRow, run: DueRun, outcome: RunOutcome) -> ScheduleRow:
@@ -184,10 +200,10 @@ def rewind(tx: Transaction, operation: RewindSchedules) -> None:
     tx.events.append(SchedulesRan(()))
 
 
-def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> ScheduleRow | None:
-    """Returns the row with the run's outcome, or None if the run must be proposed again."""
+def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> ScheduleRow | Refused | None:
+    """Returns the row with the run's outcome, or why it waits for room, or None if it must be proposed again."""
     if run.part is None:
-        return _ended(tx, row, RunOutcome.REFUSED if run.refusal else RunOutcome.MISSED, run.refusal)
+        return _refused(tx, row, Refused(run.refusal, "")) if run.refusal else _ended(tx, row, RunOutcome.MISSED)
     if row.options.skips_while_unsettled:
         verdict = is_settled(tx, topic, row)
         if isinstance(verdict, str):
@@ -197,9 +213,14 @@ def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> S
             return _ended(tx, row, RunOutcome.SKIPPED)
     result = _append(tx, topic, row, run.part, run.routed_by)
     if isinstance(result, Refused):
-        return None if result.code == PARTITIONS_CHANGED else _ended(tx, row, RunOutcome.REFUSED, result.code)
+        return None if result.code == PARTITIONS_CHANGED else _refused(tx, row, result)
     assert isinstance(result, Appended)
     return _published(tx, topic, row, result)
+
+
+def _refused(tx: Transaction, row: ScheduleRow, refusal: Refused) -> ScheduleRow | Refused:
+    waits = refusal.code in NO_ROOM and tx.state.cluster.version >= RESERVE_VERSION
+    return refusal if waits else _ended(tx, row, RunOutcome.REFUSED, refusal.code)
 
 
 def _dedupe_id(operation: RunSchedule) -> DedupeId | None:
@@ -213,7 +234,8 @@ def _append(
     if part.count != 1 or part.delay_ms or part.due_ms or part.expires_ms:
         return Refused("bad_request", "a run of a schedule publishes one message, without a delay or an expiry time")
     fields = NO_DEADLINE, topic.name, [part], False, (), dedupe_id, routed_by
-    result = append_many(tx, AppendManyKept(*fields, keeps_ms=[row.keep_ms]) if row.keep_ms else AppendMany(*fields))
+    keep_ms = row.keep_ms or topic.later.keep_outcome_ms
+    result = append_many(tx, AppendManyKept(*fields, keeps_ms=[keep_ms]) if keep_ms else AppendMany(*fields))
     assert isinstance(result, Appended | Duplicate | Refused)
     return result
 

@@ -18,16 +18,20 @@ from falconq_cluster.machine.commands.topics import (
     EXISTING_VERSION,
     MISSING_VERSION,
     DeleteTopic,
-    SetFairTopic,
-    SetLimitedTopic,
     SetTopic,
-    SetTopicWithDefault,
     TopicSet,
 )
 from falconq_cluster.machine.events import TopicChanged, TopicDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import AdditionRow, DeletionRow, TopicRow
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings, Mistake
 from falconq_cluster.machine.operations.homes import not_beside
+from falconq_cluster.machine.operations.work_queues import (
+    dead_letters_of,
+    for_work_queue,
+    protect_dead_letters,
+    work_queue_mistakes,
+)
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import State, TopicState, new_topic
 from falconq_cluster.machine.stored_settings import (
@@ -36,16 +40,13 @@ from falconq_cluster.machine.stored_settings import (
     DEAD_SUFFIX,
     FACTOR_ONE,
     FAIRNESS_POLICIES,
+    IN_FLIGHT_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
-    NO_FAIRNESS,
-    NO_QUOTAS,
     OVERFLOWS,
     RETURN_MS_MAX,
     STRICT,
     WEIGHTED,
-    Fairness,
-    Quotas,
     Retention,
     Retry,
     Scheduler,
@@ -57,10 +58,11 @@ from falconq_cluster.machine.stored_settings import (
 )
 from falconq_cluster.machine.transaction import Transaction
 
+TOPICS_MAX = "topicsMax"
+"""This member tells a refusal at `topics_max` from other overloads."""
 LEVELS_MAX = 16
 WEIGHT_MAX = 1000
 MAX_WAIT_MS_MAX = 604_800_000
-IN_FLIGHT_MAX = 50_000
 DELIVERIES_MAX = 1000
 DEDUPE_WINDOW_MS_MIN = 1_000
 """A window shorter than a client's first timeout would be useless."""
@@ -75,9 +77,6 @@ RETENTION_COUNT_MAX = 2**53 - 1
 """The largest that every JSON reader keeps exact (RFC 8259 section 6)."""
 _SHOWN_CHARS_MAX = 80
 
-Mistake = tuple[str, str]
-"""(setting, sentence)."""
-
 
 def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     """Creates or changes the topic, or changes nothing. Equal settings keep their version."""
@@ -85,88 +84,67 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     refusal = _refused_early(tx, operation, topic)
     if refusal is not None:
         return refusal
-    config = with_settings(_default(tx, operation.topic) if topic is None else topic.config, operation.given)
+    given, later = operation.given, operation.later_settings()
+    if topic is not None and topic.later.is_work_queue:
+        given, later = for_work_queue(topic, given, later)
+    before = TOPIC_DEFAULTS if topic is None else topic.later_settings
+    later = before.updated(later)
+    config = with_settings(_default(tx, operation.topic) if topic is None else topic.config, given)
     if topic is not None and not topic.config.dead_letter_topic:
         # An answer shows the name in full; giving it back is no change.
         config = with_default_names(operation.topic, config)
     # A node that allows fewer partitions than the topic has still changes other settings.
     partitions_max = max(tx.limits.partitions_per_topic_max, 0 if topic is None else len(topic.partitions))
     mistakes = config_mistakes(config, partitions_max=partitions_max) + unknown_level_mistakes(config)
-    fairness = _with_fairness(NO_FAIRNESS if topic is None else topic.fairness, operation)
-    mistakes += fairness_mistakes(fairness)
-    priority = "" if topic is None else topic.default_priority
-    if isinstance(operation, SetTopicWithDefault):
-        priority = operation.default_priority
-        mistakes += default_priority_mistakes(priority, config.levels)
+    mistakes += _later_mistakes(later, config, operation.later_settings().default_priority)
     if config.dead_letter_topic == operation.topic:
         mistakes.append(("deadLetterTopic", "'deadLetterTopic' is the topic itself; dead letters need another topic."))
     if not mistakes and topic is not None:
         mistakes = change_mistakes(topic.config, config)
     if mistakes:
         return Refused("bad_request", " ".join(sentence for _, sentence in mistakes))
-    if named := operation.given.dead_letter_topic:
-        refusal = not_beside(tx.state, operation.topic, named) or _claim_dead_letter_topic(tx, config)
+    if named := given.dead_letter_topic:
+        refusal = not_beside(tx.state, operation.topic, named) or _claim_dead_letter_topic(tx, config, later)
     if refusal is not None:
         return refusal
-    quotas = NO_QUOTAS if topic is None else topic.quotas
-    if isinstance(operation, SetLimitedTopic | SetFairTopic) and operation.quotas is not None:
-        quotas = operation.quotas
+    is_new = topic is None
     if topic is None:
         is_dead_letters = _owner(tx, operation.topic) is not None
-        topic = create_topic(
-            tx,
-            operation.topic,
-            config,
-            is_dead_letters=is_dead_letters,
-            quotas=quotas,
-            fairness=fairness,
-            default_priority=priority,
-        )
-        return _answer(tx, topic, is_new=True)
-    if (config, quotas, fairness, priority) != (topic.config, topic.quotas, topic.fairness, topic.default_priority):
+        topic = create_topic(tx, operation.topic, config, is_dead_letters=is_dead_letters, later=later)
+    elif (config, later) != (topic.config, before):
         if config.partitions > topic.config.partitions:
             _note_addition(tx, topic)
         topic.configure(config, tx.next_number())
-        topic.quotas, topic.fairness, topic.default_priority = quotas, fairness, priority
+        topic.store_later(later)
         tx.state.watch(topic)
         tx.put(keys.topic_key(topic.name), topic.row())
         tx.events.append(TopicChanged(topic.name))
-    return _answer(tx, topic, is_new=False)
+    if later.is_work_queue and not before.is_work_queue:
+        protect_dead_letters(tx, topic)
+    return _answer(tx, topic, is_new=is_new)
 
 
-def _with_fairness(fairness: Fairness, operation: SetTopic) -> Fairness:
-    if not isinstance(operation, SetFairTopic):
-        return fairness
-    policy, limit = operation.fairness, operation.in_flight_per_key_max
-    return Fairness(
-        fairness.policy if policy is None else policy, fairness.in_flight_per_key_max if limit is None else limit
-    )
-
-
-def fairness_mistakes(fairness: Fairness) -> list[Mistake]:
-    """One sentence for each invalid setting."""
-    mistakes: list[Mistake] = []
-    if fairness.policy not in FAIRNESS_POLICIES:
-        text = f"'fairness' is {fairness.policy[:_SHOWN_CHARS_MAX]!r}; it must be {' or '.join(FAIRNESS_POLICIES)}."
+def _later_mistakes(later: LaterTopicSettings, config: TopicConfig, named_priority: str | None) -> list[Mistake]:
+    """One sentence for each invalid setting. `named_priority` is the default priority of the request."""
+    mistakes = list(later.range_mistakes())
+    if (policy := later.fairness or "") not in FAIRNESS_POLICIES:
+        text = f"'fairness' is {policy[:_SHOWN_CHARS_MAX]!r}; it must be {' or '.join(FAIRNESS_POLICIES)}."
         mistakes.append(("fairness", text))
-    if not 0 <= (limit := fairness.in_flight_per_key_max) <= IN_FLIGHT_MAX:
-        text = f"'maxInFlightPerKey' is {limit}; it must be from 1 to {IN_FLIGHT_MAX}, or 0 for no limit."
-        mistakes.append(("maxInFlightPerKey", text))
-    return mistakes
-
-
-def default_priority_mistakes(priority: str, levels: Sequence[str]) -> list[Mistake]:
-    """One sentence if the default priority is none of the levels."""
-    if not priority or priority in levels:
-        return []
-    text = f"'defaultPriority' is {priority[:_SHOWN_CHARS_MAX]!r}; the topic's levels are {_listed(levels)}."
-    return [("defaultPriority", text)]
+    if named_priority and named_priority not in config.levels:
+        shown, levels = named_priority[:_SHOWN_CHARS_MAX], _listed(config.levels)
+        mistakes.append(("defaultPriority", f"'defaultPriority' is {shown!r}; the topic's levels are {levels}."))
+    return mistakes + (work_queue_mistakes(config) if later.is_work_queue else [])
 
 
 def _default(tx: Transaction, name: str) -> TopicConfig:
     """The default settings of a new topic."""
     owner = _owner(tx, name)
-    return new_config(tx) if owner is None else dead_letter_config(owner.config.levels)
+    return new_config(tx) if owner is None else default_of_dead_letters(owner)
+
+
+def default_of_dead_letters(owner: TopicState) -> TopicConfig:
+    """The default settings of the topic's dead-letter topic."""
+    return dead_letter_config(owner.config.levels, of_work_queue=bool(owner.later.is_work_queue))
 
 
 def _owner(tx: Transaction, name: str) -> TopicState | None:
@@ -177,7 +155,7 @@ def _owner(tx: Transaction, name: str) -> TopicState | None:
     return topic
 
 
-def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig) -> Refused | None:
+def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig, later: LaterTopicSettings) -> Refused | None:
     """Makes the topic that the setting names a dead-letter topic, or says why it can't be one."""
     name = config.dead_letter_topic
     found = tx.state.topics.get(name)
@@ -186,7 +164,8 @@ def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig) -> Refused | 
     if found is None:
         refusal = no_room(tx)
         if refusal is None:
-            create_topic(tx, name, dead_letter_config(config.levels), is_dead_letters=True)
+            default = dead_letter_config(config.levels, of_work_queue=bool(later.is_work_queue))
+            create_topic(tx, name, default, is_dead_letters=True)
         return refusal
     if found.sqs is not None:
         return Refused("bad_request", f"'deadLetterTopic' is {name!r}, an SQS queue; name another topic")
@@ -253,14 +232,12 @@ def create_topic(
     config: TopicConfig,
     *,
     is_dead_letters: bool = False,
-    quotas: Quotas = NO_QUOTAS,
-    fairness: Fairness = NO_FAIRNESS,
-    default_priority: str = "",
+    later: LaterTopicSettings = TOPIC_DEFAULTS,
 ) -> TopicState:
     """Adds a topic with a new number. The caller has validated name, settings and room."""
     topic = new_topic(name, TopicRow(tx.next_number(), tx.log_time_ms, config), tx.state.held_count)
-    topic.is_dead_letters, topic.quotas, topic.fairness = is_dead_letters, quotas, fairness
-    topic.default_priority = default_priority
+    topic.is_dead_letters = is_dead_letters
+    topic.store_later(later)
     tx.state.topics[name] = topic
     tx.state.watch(topic)
     tx.put(keys.topic_key(name), topic.row())
@@ -274,7 +251,7 @@ def no_room(tx: Transaction) -> Refused | None:
     if count < most:
         return None
     text = f"there are {count} topics, including those being deleted, and topics_max is {most}"
-    return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes")
+    return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes", {TOPICS_MAX: most})
 
 
 def config_mistakes(config: TopicConfig, *, partitions_max: int) -> list[Mistake]:
@@ -407,8 +384,8 @@ def _listed(levels: Sequence[str]) -> str:
 
 def dead_letter_count(state: State, topic: TopicState) -> int:
     """Number of messages in its dead-letter topic."""
-    found = None if topic.is_dead_letters else state.topics.get(dead_letter_topic(topic.name, topic.config))
-    return found.retained_count - found.tombstone_count if found is not None and found.is_dead_letters else 0
+    found = dead_letters_of(state, topic)
+    return 0 if found is None else found.retained_count - found.tombstone_count
 
 
 def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:
@@ -422,10 +399,8 @@ def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:
         dead_letter_count=dead_letter_count(tx.state, topic),
         retained_count=topic.retained_count,
         retained_bytes=topic.retained_bytes,
-        quotas=topic.quotas,
         delayed_count=topic.delayed_count,
-        fairness=topic.fairness,
-        default_priority=topic.default_priority,
+        later=topic.later_settings,
     )
 
 

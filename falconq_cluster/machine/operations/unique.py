@@ -29,7 +29,7 @@ from falconq_cluster.machine.delivery.facts import has_been_tried, is_being_forg
 from falconq_cluster.machine.delivery.outcomes import keep_longer, note_moved
 from falconq_cluster.machine.delivery.replays import note_edited
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import UNIQUE_BYTES, JobRun, UniqueRow
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, UNIQUE_BYTES, JobRun, JobsRow, UniqueRow
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import (
     BATCH_HEADER_BYTES,
@@ -41,18 +41,21 @@ from falconq_cluster.machine.format.records import (
     skip_records,
 )
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.machine.operations.admission import refusal_of_full
 from falconq_cluster.machine.operations.append import append_many, refusal_of_many, store
 from falconq_cluster.machine.operations.clock import SHIFTING
 from falconq_cluster.machine.operations.dedupe import remember
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, take_out
 from falconq_cluster.machine.operations.edit import blocked_consumers, cancel_message, no_room_to_edit, take_stored
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
-from falconq_cluster.machine.operations.retention import is_near_dropping, refusal_of_full
+from falconq_cluster.machine.operations.retention import SLACK_BYTES, SLACK_COUNT, is_near_dropping
 from falconq_cluster.machine.operations.splitting import StoredMessage
 from falconq_cluster.machine.operations.unique_rows import locate, read_row, write_row
+from falconq_cluster.machine.room import Claim
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, STRICT
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import RESERVE_VERSION
 
 _BEHIND = Refused("overloaded", "the topic is still freeing the room of earlier jobs; retry a little later")
 
@@ -165,7 +168,9 @@ def _create(
     tx: Transaction, operation: AppendUnique, topic: TopicState | None, earlier: tuple[int, ...]
 ) -> AppendedUnique | Refused:
     # A row leaves only after its message, so a topic that drops messages would never get out of refusing for rows.
-    refusal = None if topic is None else refusal_of_stored(topic, len(operation.parts[0].records) + UNIQUE_BYTES)
+    refusal = (
+        None if topic is None else refusal_of_stored(topic, len(operation.parts[0].records) + UNIQUE_BYTES, tx.claim)
+    )
     result = refusal or append_many(tx, replace(operation, dedupe_id=None))
     if isinstance(result, Refused):
         return result
@@ -183,7 +188,7 @@ def _merge(
     if keep_ms and is_being_forgotten(tx, topic, *job_id):
         return _BEHIND
     if operation.replaces:
-        if (refusal := _take(tx, topic, part, found, is_kept=keep_ms > 0)) is not None:
+        if (refusal := _take(tx, topic, part, found, job_id, is_kept=keep_ms > 0)) is not None:
             return refusal
         position, record = _put(tx, topic, part, job_id), part.records
         first_ms = min(row.first_ms, tx.elapsed_ms + max(position.due_ms - tx.log_time_ms, 0))
@@ -208,12 +213,18 @@ def _merge(
 
 
 def _take(
-    tx: Transaction, topic: TopicState, part: Part, found: Waiting | StoredMessage, *, is_kept: bool
+    tx: Transaction,
+    topic: TopicState,
+    part: Part,
+    found: Waiting | StoredMessage,
+    job_id: tuple[int, int],
+    *,
+    is_kept: bool,
 ) -> Refused | None:
     """Takes the old content out of the topic, unless there is no room for the new one beside its tombstone."""
     if tx.state.clock.shift is not None:
         return SHIFTING
-    if (refusal := refusal_of_full(tx, topic, [part], int(is_kept))) is not None:
+    if (refusal := _refusal_of_replacement(tx, topic, part, found, job_id, is_kept=is_kept)) is not None:
         return refusal
     if isinstance(found, Waiting):
         if (refusal := no_room_to_edit(tx, len(part.records))) is None:
@@ -223,6 +234,30 @@ def _take(
         return _BEHIND
     taken = take_stored(tx, topic, found)
     return taken if isinstance(taken, Refused) else None
+
+
+def _refusal_of_replacement(
+    tx: Transaction,
+    topic: TopicState,
+    part: Part,
+    found: Waiting | StoredMessage,
+    job_id: tuple[int, int],
+    *,
+    is_kept: bool,
+) -> Refused | None:
+    """Why the new content doesn't fit, although it is credited with the old one."""
+    refusal, claim = refusal_of_full(tx, topic, [part], int(is_kept)), tx.claim
+    if refusal is None or tx.state.cluster.version < RESERVE_VERSION:
+        return refusal
+    size = len(_record(tx, found))
+    if 2 * topic.tombstone_count > SLACK_COUNT or topic.tombstone_count * size > SLACK_BYTES:
+        return refusal  # The credit of earlier replacements has not been collected yet.
+    page = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, job_id[0], job_id[1] >> PAGE_BITS), JobsRow)
+    # A delayed message takes no room that `retention` counts, so it frees none for one that is stored at once.
+    if isinstance(found, StoredMessage) or due_ms_of(tx, part):
+        tx.claim = Claim(claim.reserve_percent, topic.name, 1, size)
+    refusal, tx.claim = refusal_of_full(tx, topic, [part], int(is_kept and page.job(job_id[1]) is None)), claim
+    return refusal
 
 
 def _put(tx: Transaction, topic: TopicState, part: Part, job_id: tuple[int, int]) -> BatchPosition:

@@ -14,6 +14,7 @@ from falconq_cluster.machine.format.keys import Kept, KeptKind, Waiting
 from falconq_cluster.machine.format.rows import PlacedRow, decode_row, encode_row
 from falconq_cluster.machine.operations.delayed.waiting import LastKey, find_waiting
 from falconq_cluster.machine.operations.splitting import StoredMessage, find_placed, stored_at
+from falconq_cluster.machine.state.expiries import EXPIRED_KEPT_MS, SEARCH_EVERY_MS
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
@@ -21,6 +22,8 @@ CHECK_MS_MIN = 10_000
 CHECK_MS_MAX = 86_400_000
 _CHECK_FACTOR = 3
 """The next check is after this many times the job's age."""
+_GONE_MS = EXPIRED_KEPT_MS + 3 * SEARCH_EVERY_MS
+"""A message has left its topic this long after it has expired, so its row is checked then."""
 
 
 def read_row(tx: Transaction, topic: TopicState, key: str) -> UniqueRow | None:
@@ -61,6 +64,9 @@ def check_row(tx: Transaction, topic: TopicState, timer: Kept) -> None:
     """Deletes the row of this timer, or sets its next timer if it is still needed."""
     if not drop_needless_row(tx, topic, timer.consumer) and (row := read_row(tx, topic, timer.consumer)) is not None:
         wait_ms = min(max(_CHECK_FACTOR * (tx.elapsed_ms - row.first_ms), CHECK_MS_MIN), CHECK_MS_MAX)
+        found = locate(tx, topic, row, tx.last_key_of_ids) if topic.has_expiring and tx.forgets_singly else None
+        if isinstance(found, StoredMessage) and (gone_ms := found.batch.expires_ms + _GONE_MS - tx.log_time_ms) > 0:
+            wait_ms = min(wait_ms, gone_ms)
         row = replace(row, check_ms=tx.elapsed_ms + wait_ms)
         set_timer(tx, topic, _timer(timer.consumer, row))
         write_row(tx, topic, timer.consumer, row, row.due_ms)

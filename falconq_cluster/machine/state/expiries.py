@@ -1,6 +1,6 @@
 """The times at which the messages of one level expire, which tell the leader's scan where gaps may be made.
 
-Nothing here is stored or equal on all nodes. A new leader looks at the whole level once, when its topic needs room.
+Nothing here is stored or equal on all nodes. A new leader looks once at each level of a topic that has such messages.
 """
 
 from __future__ import annotations
@@ -8,6 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+EXPIRED_KEPT_MS = 20_000
+"""Unless its topic needs room, an expired message stays this long, so that a caller who waits learns of its end."""
+SEARCH_EVERY_MS = 10_000
+"""Such a topic is searched this often. Most of a busy queue's messages have left by then, and are never read."""
 SPANS_MAX = 1024
 """Beyond this number, neighbouring spans are joined. That costs the scan more reads, but loses no expiry."""
 
@@ -19,6 +23,8 @@ class Search(NamedTuple):
     log_time_ms: int
     appended: tuple[int, int]
     """`TopicState.appended` at that time. What has arrived since was not yet there when the others were still live."""
+    is_urgent: bool = True
+    """Whether the topic needed room. Otherwise the time is `EXPIRED_KEPT_MS` earlier."""
 
 
 @dataclass(slots=True)

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
-from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.format.rows import MoveStatus
 from falconq_cluster.machine.state.leases_in_flight import InFlight, Phase
 from falconq_cluster.machine.state.levels import LevelState
@@ -40,7 +39,7 @@ def _broken(state: State, topics: Iterable[TopicState]) -> Iterator[str]:
 def _broken_topic(topic: TopicState) -> Iterator[str]:
     if topic.delayed_count < 0 or topic.delayed_bytes < 0 or (topic.delayed_bytes and not topic.delayed_count):
         yield f"it has {topic.delayed_count} delayed messages of {topic.delayed_bytes} bytes"
-    if not 0 <= topic.outcomes.message_count * OUTCOME_BYTES <= topic.outcomes.size_bytes:
+    if topic.outcomes.message_count < 0 or topic.outcomes.size_bytes < 0:
         yield f"it keeps the outcomes of {topic.outcomes.message_count} jobs in {topic.outcomes.size_bytes} bytes"
     levels = [level for partition in topic.partitions for level in partition.levels]
     retained = sum(level.retained_count for level in levels), sum(level.retained_bytes for level in levels)

@@ -9,7 +9,6 @@ from itertools import pairwise
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
     PAGE_BITS,
-    PAGE_SIZE,
     DeadRow,
     EndsRow,
     FactsRow,
@@ -92,6 +91,8 @@ class JobReferences:
         bounds = [page << PAGE_BITS, *(number for span in spans for number in span), page + 1 << PAGE_BITS]
         if any(run.log_index != log_index for run in row.runs) or any(low > high for low, high in pairwise(bounds)):
             yield "its jobs overlap, or belong to another page"
+        if row.uncounted & ~row.members:
+            yield "it has stopped counting a job that it does not have"
         self._counts["counted deaths"] += row.dead_count
         self._counts["finished pages"] += row.is_finished
         for run in row.runs:
@@ -123,7 +124,7 @@ class JobReferences:
         if (page := self._page(log_index, number)) is None:
             yield from self._see_forgotten(log_index, number)
             return
-        unsettled = sum((1 << run.count) - 1 << run.number % PAGE_SIZE for run in page.runs)
+        unsettled = page.members | page.forgotten
         for end in row.ends:
             if end.members & ~unsettled:
                 yield "it settles a job twice, or one that its page does not have"

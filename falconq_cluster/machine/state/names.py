@@ -27,6 +27,11 @@ def is_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
 
 
+def fits_pattern(name: str, patterns: Iterable[str]) -> bool:
+    """Whether `Named.matching` would yield the name."""
+    return any(name.startswith(each[:-1]) if each.endswith("*") else name == each for each in patterns)
+
+
 class Named(SortedTable[str, T]):
     """A table of values by name."""
 

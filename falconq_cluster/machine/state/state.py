@@ -153,9 +153,11 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     """The (partition, level) at which the next scan resumes erasure. It is not stored, and only guides scans."""
     search: Search | None = None
     """The leader's unfinished search for expired messages. It only guides scans too."""
+    next_search_ms: int = 0
+    """The elapsed time from which the leader searches again, even if the topic needs no room."""
 
     def __eq__(self, other: object) -> bool:
-        return _is_same(self, other, ignored=("change_count", "last_erased", "search"))
+        return _is_same(self, other, ignored=("change_count", "last_erased", "search", "next_search_ms"))
 
     @property
     def receipt_number(self) -> int:
@@ -328,7 +330,9 @@ class State:
 
     def watch(self, topic: TopicState) -> None:
         """Update `trimmable` after the topic or its settings have changed."""
-        has_deadlines = topic.config.retention != Retention() or topic.outcomes.next_ms or topic.sweep
+        has_deadlines = (
+            topic.config.retention != Retention() or topic.outcomes.next_ms or topic.sweep or topic.has_expiring
+        )
         if has_deadlines or topic.tombstone_count or topic.has_unerased or topic.may_have_trimmed_in_flight:
             self.trimmable[topic.name] = None
         else:

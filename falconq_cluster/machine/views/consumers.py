@@ -12,12 +12,13 @@ from itertools import islice
 
 import msgspec
 
-from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerConfig, Rate
+from falconq_cluster.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
 from falconq_cluster.machine.delivery.failures import last_errors
 from falconq_cluster.machine.format.keys import OFFSET_MAX, batch_key, read_retry_key, retry_due_key, retry_key
 from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.format.rows import LastError
+from falconq_cluster.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import offset_at
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -52,15 +53,13 @@ class ConsumerView(msgspec.Struct, frozen=True, gc=False):
     """Messages in flight that are not leased."""
     lost: list[int]
     """By level, messages that were trimmed before the consumer settled them."""
-    messages_per_key: int = 1
+    later: LaterConsumerSettings = CONSUMER_DEFAULTS
     failed_count: int = 0
     """Deliveries that ended in a nack, a rejection or an expired lease."""
     errors: tuple[LastError, ...] = ()
     """The last different errors that its workers gave, the newest first."""
     error_positions: tuple[tuple[int, int] | None, ...] = ()
     """The partition and the offset of the last message with each error, if they are known."""
-    rate: Rate = NO_RATE
-    key_rate: Rate = NO_RATE
 
 
 class ConsumerViews:
@@ -221,10 +220,8 @@ def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *
         leased_count=in_flight.leased_count,
         returned_count=consumer.unsettled_count - in_flight.leased_count,
         lost=lost,
-        messages_per_key=consumer.messages_per_key,
+        later=consumer.later_settings,
         failed_count=consumer.failed_count,
         errors=tuple(error for error, _ in errors),
         error_positions=tuple(position for _, position in errors),
-        rate=NO_RATE if consumer.rates is None else consumer.rates.total,
-        key_rate=NO_RATE if consumer.rates is None else consumer.rates.per_key,
     )

@@ -166,6 +166,17 @@ class MessageViews:
         rows = () if value is None else (row := decode_row(value, UniqueRow), row.of_earlier())
         return [(each.log_index, each.number) for each in rows if each is not None]
 
+    def positions_of_key(self, topic: TopicState, unique_key: str) -> Iterator[tuple[tuple[int, int], MessagePosition]]:
+        """Yields the id of the key's latest job with each position that it may have."""
+        if (value := self._reader.get(keys.unique_key(topic.number, unique_key))) is None:
+            return
+        row = decode_row(value, UniqueRow)
+        if (moved := self.known(topic, row.log_index, row.number)) is not None:
+            yield (row.log_index, row.number), moved
+            return
+        for level in range(len(topic.config.levels)) if row.offset >= 0 else ():
+            yield (row.log_index, row.number), MessagePosition(row.partition, level, row.offset)
+
     def delayed_from(self, name: str, log_index: int, number: int) -> Iterator[MessageView]:
         """The topic's delayed messages from this id on, in the order of their ids. The topic must exist."""
         topic = self._state.topics[name]
@@ -199,7 +210,7 @@ class MessageViews:
 
 def kept_run(reader: Reader, topic: TopicState, log_index: int, number: int) -> JobRun | None:
     """Returns what is known of this one message, if its outcome is kept."""
-    if not topic.outcomes.size_bytes:
+    if not topic.outcomes.message_count and not topic.outcomes.next_ms:  # Every other page has a timer.
         return None
     value = reader.get(keys.job_key(keys.JOBS, topic.number, log_index, number >> PAGE_BITS))
     return None if value is None else decode_row(value, JobsRow).job(number)

@@ -49,6 +49,12 @@ class QuotaUsage:
         topic = self._topics.get(name)
         return 0 if topic is None else topic.held_count.value
 
+    def leased_count(self, name: str, consumer: str) -> int:
+        """The consumer's messages whose leases have not ended."""
+        topic = self._topics.get(name)
+        state = None if topic is None else topic.consumers.get(consumer)
+        return 0 if state is None else state.in_flight.leased_count_at(self.elapsed_ms)
+
     def ready_count(self, name: str, consumer: str, level_min: int) -> int:
         """The consumer's messages in flight that may be delivered now, of this level and more urgent ones."""
         topic = self._topics.get(name)

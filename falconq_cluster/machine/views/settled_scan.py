@@ -4,8 +4,8 @@ The scan looks only where messages were settled lately (machine/state/settlement
 Most messages are trimmed in their order within a second and never need a gap, so it waits that long, unless the topic
 needs room. It also names the gaps beside what it finds, so that they are joined.
 
-In a topic that needs room, an expired or cancelled message counts as settled unless a consumer holds it. The scan looks
-for those where they are due (machine/state/expiries.py).
+An expired or cancelled message counts as settled unless a consumer holds it. The scan looks for those where they are
+due (machine/state/expiries.py): at once in a topic that needs room, and otherwise a little later.
 
 The rules of machine/views/retention_scan.py hold here too.
 """
@@ -24,12 +24,12 @@ from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.gaps import Budget, cuts_of, removes_expired
 from falconq_cluster.machine.operations.retention import is_far_over_size, needs_room, removes_settled
-from falconq_cluster.machine.state.expiries import Expiries, Search
+from falconq_cluster.machine.state.expiries import EXPIRED_KEPT_MS, SEARCH_EVERY_MS, Expiries, Search
 from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.settlements import NEAR_COUNT, Settlements
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, OWN_TIMES_VERSION
 
 WAIT_MS = 1000
 _NOTES_MAX = 5_000
@@ -142,8 +142,8 @@ class SettledScan:
         is_urgent = is_urgent or needs_room(self.machine.state, self.topic)
         due_ms = _NEVER_MS if is_urgent else self.elapsed_ms - WAIT_MS
         self._finds_settled = bool(self.consumers) and removes_settled(self.machine.state, self.topic)
-        if is_urgent and removes_expired(self.topic) and not is_far_over_size(self.topic):
-            self.search = self._take_search()
+        if removes_expired(self.topic) and not is_far_over_size(self.topic):
+            self.search = self._take_search(is_urgent=is_urgent)
         self.topic.search = None
         if not self._finds_settled and self.search is None:
             return
@@ -171,18 +171,36 @@ class SettledScan:
             if settlements.recent or settlements.unvisited or expired:
                 yield from self._see_level(partition, number, settlements, expired, (least, due_ms))
 
-    def _take_search(self) -> Search:
-        """Continues the topic's search, or begins one."""
+    def _take_search(self, *, is_urgent: bool) -> Search | None:
+        """Continues the topic's search, or begins one if it is time."""
         # An entry that is on its way may still lease what has expired by this node's reading of the time.
-        search, term, now_ms = self.topic.search, self.machine.applied_term, self.machine.log_time_ms
-        if search is None or search.term != term or search.log_time_ms > now_ms:
-            return Search(term, now_ms, self.topic.appended)
-        return search
+        topic, term, now_ms = self.topic, self.machine.applied_term, self.machine.log_time_ms
+        search = topic.search
+        if (
+            search is not None
+            and search.term == term
+            and search.log_time_ms <= now_ms
+            and search.is_urgent >= is_urgent
+        ):
+            return search
+        if is_urgent:
+            return Search(term, now_ms, topic.appended)
+        if self.machine.cluster.version < OWN_TIMES_VERSION or self.elapsed_ms < topic.next_search_ms:
+            return None
+        topic.next_search_ms = self.elapsed_ms + SEARCH_EVERY_MS
+        return Search(term, self._long_expired_ms(now_ms), topic.appended, is_urgent=False)
+
+    def _long_expired_ms(self, now_ms: int) -> int:
+        """Returns the time by which a message must have expired to be removed, although its topic needs no room."""
+        return self.machine.state.clock.trusted_ms(now_ms) - EXPIRED_KEPT_MS
 
     def awaits_entry(self, log_time_ms: int) -> bool:
         """Whether a message has expired by this reading of the time, which a quiet cluster's state has yet to reach."""
+        if self.search is None:
+            return False
+        due_ms = log_time_ms if self.search.is_urgent else self._long_expired_ms(log_time_ms)
         levels = (level for partition in self.topic.partitions for level in partition.levels if level.retained_count)
-        return self.search is not None and any(each.expiries and each.expiries.has_due(log_time_ms) for each in levels)
+        return any(each.expiries and each.expiries.has_due(due_ms) for each in levels)
 
     def _take_expired(self, partition: PartitionState, level: LevelState, least: int, search: Search) -> list[_Span]:
         """Returns the spans that may have an expired batch."""

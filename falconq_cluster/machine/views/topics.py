@@ -7,7 +7,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -18,12 +18,17 @@ from falconq_cluster.machine.delivery.rates import next_allowed_ms, total_allowe
 from falconq_cluster.machine.delivery.retries import due_retry_count, next_return_ms
 from falconq_cluster.machine.delivery.retry_index import has_unsorted
 from falconq_cluster.machine.format.keys import SCHEDULE_MESSAGE, schedule_key
+from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import TokenRow
+from falconq_cluster.machine.later_settings import LaterTopicSettings
+from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
+from falconq_cluster.machine.operations.work_queues import dead_letters_of
+from falconq_cluster.machine.room import Claim
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.stored_settings import Fairness, Quotas, TopicConfig, dead_letter_topic
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.consumers import ConsumerViews
 from falconq_cluster.machine.views.jobs import JobViews
 from falconq_cluster.machine.views.keys import deliverable_count
@@ -53,9 +58,7 @@ class TopicView(msgspec.Struct, frozen=True, gc=False):
     retained_bytes: int
     """Both are totals over all levels and partitions."""
     delayed_count: int
-    quotas: Quotas
-    fairness: Fairness
-    default_priority: str
+    later: LaterTopicSettings
 
 
 class PartitionView(msgspec.Struct, frozen=True, gc=False):
@@ -135,13 +138,44 @@ class Views(StoredMessages):
         own_count = 0 if topic is None else topic.delayed_count
         return own_count + MANY_DELAYED <= own_max and state.delays.count + MANY_DELAYED <= all_max
 
-    def stored_bytes(self, patterns: Sequence[str]) -> int:
-        """Bytes that all topics hold whose names fit one of the patterns, with their dead letters."""
-        topics = self._machine.state.topics
-        names = set(topics.matching(patterns))
-        dead = (topics.get(dead_letter_topic(name, topics[name].config)) for name in names)
-        names |= {topic.name for topic in dead if topic is not None and topic.is_dead_letters}
-        return sum(topics[name].stored_bytes for name in names)
+    def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int]:
+        """Returns the bytes of all topics whose names fit one of the patterns, with their dead letters.
+
+        The second number is the part that dead letters and outcomes take.
+        """
+        state = self._machine.state
+        topics = {name: state.topics[name] for name in state.topics.matching(patterns)}
+        dead = [dead_letters_of(state, topic) for topic in topics.values()]
+        topics |= {topic.name: topic for topic in dead if topic is not None}
+        total = sum(topic.stored_bytes for topic in topics.values())
+        return total, total - sum(self.backlog_bytes(name) for name, each in topics.items() if not each.is_dead_letters)
+
+    def backlog_bytes(self, name: str) -> int:
+        """Returns the size of the topic's stored and delayed messages."""
+        topic = self._topic(name)
+        return 0 if topic is None else topic.retained_bytes + topic.delayed_bytes
+
+    def claim_of_forward(
+        self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], reserve_percent: int
+    ) -> Claim:
+        """Returns the claim of a forward that settles these leases."""
+        if (topic := self._topic(name)) is None:
+            return Claim(reserve_percent)
+        reader, settles = self._reader, (topic, consumer, leases)
+        return claim_of_forward(self.state, reader, lambda key: reader.get(key) or b"", settles, reserve_percent)
+
+    def waiting_size(self, name: str, unique_key: str) -> int:
+        """Returns the size of the job that a publish with this unique key would keep or replace, or 0 without one."""
+        if (topic := self._topic(name)) is None or not topic.unique_count:
+            return 0
+        jobs = self.jobs(self._machine.elapsed_ms)
+        for job_id, position in self.messages.positions_of_key(topic, unique_key):
+            job = jobs.follow(name, *job_id, position)
+            states = [] if job is None else [job.together, *job.consumers]
+            is_waiting = states and all(each.status in ("waiting", "delayed") and not each.tries for each in states)
+            if is_waiting and (found := jobs.body(name, *job_id, position)) is not None:
+                return len(pack_record(found.message, found.key, found.headers))
+        return 0
 
     def partition_status(self, name: str) -> list[PartitionView]:
         """One per partition, in order; empty for an unknown topic."""
@@ -295,9 +329,7 @@ class Views(StoredMessages):
             topic.retained_count,
             topic.retained_bytes,
             topic.delayed_count,
-            topic.quotas,
-            topic.fairness,
-            topic.default_priority,
+            topic.later_settings,
         )
 
     def _topic(self, name: str) -> TopicState | None:

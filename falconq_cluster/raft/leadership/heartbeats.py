@@ -112,9 +112,9 @@ class Heartbeats:
 
     def _send_status(self) -> None:
         core = self._core
-        stamp, is_low, last = core.membership.stamp, core.membership.is_disk_low, self._last_status
+        stamp, depth, last = core.membership.stamp, core.membership.disk_depth, self._last_status
         # Only what concerns forming depends on the time.
-        if stamp is self._stamp and last and last.is_disk_low == is_low and not (last.forming or last.heard_all):
+        if stamp is self._stamp and last and last.disk_depth == depth and not (last.forming or last.heard_all):
             return
         self._stamp = stamp
         status = core.membership.status(0)

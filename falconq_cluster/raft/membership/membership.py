@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from falconq_cluster.config.shards import FIRST_SHARD
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft.frames import Hello, Status
 from falconq_cluster.raft.membership.configuration import Configuration
 from falconq_cluster.raft.membership.obstacles import Obstacles
@@ -36,7 +37,7 @@ class _Peer:
     heard_ms: int
     wall_ms: int
     heard_all: bool
-    is_disk_low: bool
+    disk_depth: Depth
     is_repairing: bool
 
 
@@ -93,8 +94,8 @@ class Membership:
         self._now_ms = now_ms
         self.versions = versions
         self.obstacles = Obstacles(now_ms)
-        self.is_disk_low = False
-        """Whether this node has no room for new messages."""
+        self.disk_depth = Depth.WITHIN
+        """How far this node's free space is below the mark."""
         self.is_repairing: Callable[[], bool] = lambda: False
         """Whether this node's store is damaged (P27)."""
         self._peers: dict[str, _Peer] = {}
@@ -181,7 +182,7 @@ class Membership:
             heard_ms=self._now_ms(),
             wall_ms=report.wall_ms,
             heard_all=heard_all,
-            is_disk_low=isinstance(report, Status) and report.is_disk_low,
+            disk_depth=report.disk_depth if isinstance(report, Status) else Depth.WITHIN,
             is_repairing=isinstance(report, Status) and report.is_repairing,
         )
 
@@ -191,12 +192,12 @@ class Membership:
         self._peers.pop(peer, None)
         self.versions.lost(peer)
 
-    def has_low_disk(self, member: str) -> bool | None:
-        """Whether the member has no room for new messages; None while it is not connected."""
+    def has_low_disk(self, member: str, allowed: Depth = Depth.WITHIN) -> bool | None:
+        """Whether the member has no room for a write that may go this deep; None while it is not connected."""
         if member == self.node_id:
-            return self.is_disk_low
+            return self.disk_depth > allowed
         peer = self._peers.get(member)
-        return None if peer is None else peer.is_disk_low
+        return None if peer is None else peer.disk_depth > allowed
 
     def is_intact(self, peer: str) -> bool:
         """Whether the peer counts, and has not said that its store is damaged."""
@@ -206,12 +207,12 @@ class Membership:
         """The connected members that have said that their stores are damaged."""
         return sorted(name for name, peer in self._peers.items() if peer.is_repairing)
 
-    def disks_low(self) -> list[str]:
-        """Members without room for new messages, if those that are known to have room are no majority.
+    def disks_low(self, allowed: Depth = Depth.WITHIN) -> list[str]:
+        """Members without room for such a write, if those that are known to have room are no majority.
 
         A member that is not connected may have ended on a full disk, and then the cluster needs what is left.
         """
-        known = {name: self.has_low_disk(name) for name in self.voters}
+        known = {name: self.has_low_disk(name, allowed) for name in self.voters}
         room_count = sum(is_low is False for is_low in known.values())
         return sorted(name for name in known if known[name]) if 2 * room_count <= len(known) else []
 
@@ -362,10 +363,11 @@ class Membership:
             record_index=own.index,
             wall_ms=wall_ms,
             heard_all=self.heard_all_forming(),
-            is_disk_low=self.is_disk_low,
+            is_disk_low=self.disk_depth > Depth.WITHIN,
             retired=own.retired,
             changes=own.changes,
             is_repairing=self.is_repairing(),
+            reserve_used=max(self.disk_depth - Depth.RESERVE, 0),
         )
 
     def hello(self, wall_ms: int, log_time_ms: int = 0, elapsed_ms: int = 0, elapsed_term: int = 0) -> Hello:

@@ -318,7 +318,7 @@ class SnapshotInstall:
         needed: list[int | None] = []
         if is_bearable:
             needed = [self.server.pinned_index(0), self._needed_index()]
-        elif not core.membership.is_disk_low:
+        elif not core.membership.disk_depth:
             fits = size_bytes <= core.replica.store.approximate_bytes(b"", KEY_SPACE_END)
             needed = [self.server.pinned_index(size_bytes), self._needed_index() if fits else None]
         index = min([index, *(each for each in needed if each is not None)])

@@ -22,7 +22,7 @@ from msgspec.structs import astuple, replace
 from falconq_cluster.broker.api.schedules import SCHEDULED_AT, MessageTemplate, OwnerQuotas
 from falconq_cluster.broker.delivery.polls import ranges_of
 from falconq_cluster.machine.commands.append import Append, Part
-from falconq_cluster.machine.commands.consumers import ConsumerSet, ConsumerSettings, Rate, SetRatedConsumer
+from falconq_cluster.machine.commands.consumers import ConsumerSet, ConsumerSettings, SetRatedConsumer
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull
 from falconq_cluster.machine.commands.schedules import (
     ANY_SCHEDULE,
@@ -42,7 +42,7 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, T
 from falconq_cluster.machine.events import SchedulesRan
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.stored_settings import Quotas, Retention, Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.workers import settlements

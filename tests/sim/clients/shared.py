@@ -24,7 +24,6 @@ from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishB
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
-from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.broker import Broker
@@ -34,15 +33,18 @@ from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerSettings, Ordering, Rate, Start, StartKind
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
 from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
+from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
+    NO_RATE,
     RETENTION_DEFAULT_MS,
     UNFAIR,
     Quotas,
+    Rate,
     Retention,
     Retry,
     TopicSettings,
@@ -267,11 +269,11 @@ class SharedTopics(Workload):
 
     def _set_fairness(self, host: Host, topic: _Topic) -> None:
         fairness, limit = self._random.choice((BY_KEY,) * 7 + (UNFAIR,)), self._random.choice((0, 0, 2))
-        self._request(host, _set_topic(topic, later=LaterSettings(None, fairness, limit)), uses=["fairness"])
+        self._request(host, _set_topic(topic, later=LaterTopicSettings(None, fairness, limit)), uses=["fairness"])
 
     def _set_quotas(self, host: Host, topic: _Topic) -> None:
         quotas = self._random.choice((Quotas(), Quotas(publishes_per_second=40), Quotas(stored_bytes=20_000)))
-        self._request(host, _set_topic(topic, later=LaterSettings(quotas)), uses=["tokens"])
+        self._request(host, _set_topic(topic, later=LaterTopicSettings(quotas)), uses=["tokens"])
 
     def _set_batching(self, host: Host, topic: _Topic) -> None:
         name, count = self._random.choice(CONSUMERS), self._random.choice((1, 3))

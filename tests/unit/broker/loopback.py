@@ -26,6 +26,7 @@ from falconq_cluster.machine.commands.codec import (
 from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.machine import NO_OP, Applied, Machine
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft.frames import Frame, decode_frame, encode_frame
 from falconq_cluster.raft.leadership.read_index import Told
@@ -76,8 +77,8 @@ class Member:
         """Nothing takes time here: the clock stands still while an entry is applied."""
         return EntryProgress(0, 0, self.log.clock.monotonic_ns())
 
-    def disks_low(self) -> list[str]:
-        return self.log.disks_low
+    def disks_low(self, allowed=Depth.WITHIN) -> list[str]:
+        return self.log.disks_low if self.log.disk_depth > allowed else []
 
     def awaited_upgrades(self) -> list[str]:
         return [name for name in self.log.nodes if name != self.node_id]
@@ -211,6 +212,8 @@ class Loopback:
         self.no_op_index = 0
         self.nonce_count = 0
         self.disks_low: list[str] = []
+        self.disk_depth = Depth.BEYOND
+        """How low the disks of those members are."""
         self.read_questions: list[tuple[str, int, Told]] = []
         """(leader, its commit index then, who is told) of questions that no quorum has confirmed yet."""
         self.links: dict[tuple[str, str], deque[bytes]] = {}

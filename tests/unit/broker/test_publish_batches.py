@@ -11,12 +11,13 @@ from msgspec.structs import replace
 
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.publish import Producer, PublishBatch
-from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.publish import submission
 from falconq_cluster.broker.quotas.token_quotas import Usages
+from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import SetTopic
+from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.publishing import batch_of
@@ -254,7 +255,7 @@ async def test_a_follower_that_lacks_a_new_topic_waits_for_its_default_priority_
     cluster, results = rig.cluster, []
     cluster.raise_to_latest()
     operation = SetTopic(0, "t", 0, is_change=False, given=TopicSettings())
-    cluster["n1"].submit(LaterSettings(default_priority="high").added_to(operation, LATEST_VERSION))
+    cluster["n1"].submit(topic_operation(operation, LaterTopicSettings(default_priority="high"), LATEST_VERSION))
     cluster["n1"].step()
     cluster.commit()
     cluster["n1"].apply()

@@ -182,7 +182,7 @@ async def test_a_result_that_can_not_be_stored_does_not_fail_the_ack(rig: Rig, m
     large, own, full = [await publish(rig) for _ in range(3)]
     await settle(rig, "complete", result="x" * 40_000)
     await settle(rig, "complete", resultError="not JSON")
-    monkeypatch.setattr(rig.service._engine.raft, "disks_low", lambda: ["n1"])
+    monkeypatch.setattr(rig.service._engine.raft, "disks_low", lambda *_: ["n1"])
     await settle(rig, "complete", result=1)
     for name, why in ((large, "result_bytes_max"), (own, "not JSON"), (full, "disks")):
         shown = await job(rig, name)

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo
-from falconq_cluster.broker.api.topic_settings import DEFAULTS, UNCHANGED
 from falconq_cluster.broker.api.topics import TopicInfo
 from falconq_cluster.gateway.parsing.consumer_settings import ConsumerBody, read_consumer_settings
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
@@ -25,6 +24,7 @@ from falconq_cluster.machine.commands.consumers import (
     with_consumer_settings,
 )
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.stored_settings import (
     AGED,
     LATEST,
@@ -58,7 +58,8 @@ def test_settings_of_a_topic_that_are_put_back_change_nothing(given: TopicSettin
     body = json.dumps({name: shown[name] for name in SETTINGS if name in shown}).encode()
     for data in (body, b"{}", b""):
         settings, later = read_settings(data, depth_max=9)
-        assert later == (msgspec.structs.replace(DEFAULTS, default_priority=None) if data == body else UNCHANGED)
+        shown = msgspec.structs.replace(TOPIC_DEFAULTS, default_priority=None, is_work_queue=None, keep_outcome_ms=None)
+        assert later == (shown if data == body else LaterTopicSettings())
         again = node.result(SetTopic(0, "t", 0, is_change=False, given=settings))
         assert not isinstance(again, Refused)
         assert again == msgspec.structs.replace(created, is_new=False)

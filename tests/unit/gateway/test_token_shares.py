@@ -159,9 +159,10 @@ async def test_each_way_to_publish_refuses_new_keys_and_answers_repeats(
     assert len(tenants.cluster.lead.machine.state.dedupe) == QUOTA
 
 
-async def test_a_forward_needs_a_key_and_its_repeat_does_not(tenants: Tenants) -> None:
+async def test_a_forward_needs_a_key_from_the_quota_or_its_reserve_and_its_repeat_does_not(tenants: Tenants) -> None:
     await tenants.fill("shop.0")
     await tenants.keyed("shop.2", "k")
+    await tenants.keyed("shop.3", "k")
     bodies = [
         {"ack": [each], "topic": "shop.1", "messages": [MESSAGE]} for each in leases(await tenants.pull("shop.0"))
     ]

@@ -6,12 +6,11 @@ from falconq_cluster.machine.commands import directory as d
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, DedupeId
 from falconq_cluster.machine.commands.cluster import Form, OpenOrigin, SetDisk, Tick
 from falconq_cluster.machine.commands.codec import Command
-from falconq_cluster.machine.commands.consumers import Rate
 from falconq_cluster.machine.commands.deliver import Pull, Range, WorkerName
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.format import job_rows, rows
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.stored_settings import Rate, TopicConfig
 
 EVERYTHING = Command(
     "n1",

@@ -6,6 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
+from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.replica import Replica
@@ -150,7 +151,7 @@ def test_a_follower_that_answers_keeps_the_journal_up_to_the_size_of_the_store(m
     assert bench.node.journal.bytes_on_disk > JOURNAL_PINNED_TIMES * 4000
     assert bench.node.journal.first_index <= held
     if end == "the disk is low":
-        bench.driver.core.membership.is_disk_low = True
+        bench.driver.core.membership.disk_depth = Depth.RESERVE
     else:
         bench.disconnect("n3")
     for _ in range(CUT_AGAIN_MS // 100 + 1):

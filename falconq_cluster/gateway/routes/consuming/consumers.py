@@ -31,17 +31,18 @@ from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH
 from falconq_cluster.gateway.parsing.consumer_settings import (
     ORDERS,
     ConsumerBody,
+    LaterAnswer,
     Place,
-    RateBody,
     Word,
     read_consumer_settings,
+    read_later_settings,
     read_position,
-    read_rate,
+    shown_later_settings,
 )
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, read_json, refuse_body
-from falconq_cluster.machine.commands.consumers import NO_RATE, Rate, Start, StartKind
+from falconq_cluster.machine.commands.consumers import Start, StartKind
 from falconq_cluster.machine.delivery.failures import ERRORS_MAX
 from falconq_cluster.times import rfc3339
 
@@ -76,7 +77,8 @@ class LastErrorAnswer(msgspec.Struct, frozen=True):
     ] = msgspec.field(name="jobId")
 
 
-class ConsumerAnswer(msgspec.Struct, frozen=True, rename="camel"):
+# mypy can't see a generated base class.
+class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[misc,call-arg]
     """A consumer with its settings and lag."""
 
     topic: Annotated[str, describe("Topic name.")]
@@ -89,9 +91,6 @@ class ConsumerAnswer(msgspec.Struct, frozen=True, rename="camel"):
     ordering: Annotated[
         Literal["none", "key", "partition"], describe("Scope in which messages are delivered one at a time.")
     ]
-    messages_per_key: Annotated[int, describe("The most messages of one ordering key that a pull takes.")]
-    rate: Annotated[RateBody | None, describe("Limit of all its deliveries; null without one.")]
-    rate_per_key: Annotated[RateBody | None, describe("Limit of each key's deliveries; null without one.")]
     expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0 means never.")]
     paused: Annotated[bool, describe("Whether deliveries are paused.")]
     created_at: Annotated[str, describe("Time of creation.", format="date-time")]
@@ -294,9 +293,7 @@ class ConsumerRoutes(Routes):
             topic=topic,
             consumer=consumer,
             given=given,
-            messages_per_key=body.messages_per_key or None,
-            rate=read_rate(body.rate),
-            key_rate=read_rate(body.rate_per_key),
+            later=read_later_settings(body),
             is_change=is_change,
             deadline_ms=request.deadline_ms,
         )
@@ -339,9 +336,7 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         lease_ms=config.lease_ms or None,
         in_flight_max=config.in_flight_max or None,
         ordering=ORDERS[config.ordering],
-        messages_per_key=view.messages_per_key,
-        rate=_shown_rate(view.rate),
-        rate_per_key=_shown_rate(view.key_rate),
+        **shown_later_settings(view.later),
         expire_after_ms=config.expire_after_ms,
         paused=view.is_paused,
         created_at=rfc3339(view.created_ms),
@@ -357,10 +352,6 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
             for each, job_id in zip(view.errors, info.error_job_ids or [None] * len(view.errors), strict=True)
         ],
     )
-
-
-def _shown_rate(rate: Rate) -> RateBody | None:
-    return None if rate == NO_RATE else RateBody(rate.messages, rate.per_ms, rate.burst or None)
 
 
 def _shown_start(start: Start) -> str | PlaceAnswer:

@@ -40,12 +40,12 @@ from falconq_cluster.machine.format.records import (
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.dead_letters.history import note_death
 from falconq_cluster.machine.operations.homes import is_foreign
-from falconq_cluster.machine.operations.topics import create_topic
+from falconq_cluster.machine.operations.topics import create_topic, default_of_dead_letters
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.stored_settings import dead_letter_config, dead_letter_topic
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OWN_DEAD_LETTERS_VERSION, SHORT_REJECTS_VERSION
 
@@ -219,7 +219,7 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
         tx.events.append(TopicChanged(topic.name))
         return _dead_topic_of(tx, topic)
     if dead_topic is None:
-        dead_topic = create_topic(tx, name, dead_letter_config(topic.config.levels), is_dead_letters=True)
+        dead_topic = create_topic(tx, name, default_of_dead_letters(topic), is_dead_letters=True)
     levels = topic.config.levels
     mine = dead_topic.config.levels
     is_short = len(mine) < len(levels) and levels[: len(mine)] == mine

@@ -26,7 +26,7 @@ from falconq_cluster.machine.delivery.outcomes import (
     set_timer,
 )
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, End, Ending, JobRun, JobsRow, Stored
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, PAGE_SIZE, DeadRow, End, Ending, JobRun, JobsRow, Stored
 from falconq_cluster.machine.format.keys import Kept, KeptKind
 from falconq_cluster.machine.format.records import JOB_ID, iter_records, read_headers, record_keys
 from falconq_cluster.machine.format.rows import InFlightRow, decode_row, encode_row
@@ -73,7 +73,7 @@ def note_death(
         is_lease_expired=bool(row.nonce),
         is_counted=tx.keeps_facts,
         is_cancelled=dead_topic is None,
-        progress=progress,
+        progress=progress if has_room_for_outcomes(tx, topic) or not tx.forgets_singly else b"",
     )
     drop_notes(tx, topic, consumer.name, (message.partition, message.offset))
     _write_with_timer(tx, topic, consumer.name, dead)
@@ -124,8 +124,18 @@ def check_history(tx: Transaction, topic: TopicState, timer: Kept) -> None:
     if _is_needed(tx, topic, timer.consumer, dead):
         wait_ms = min(max(tx.log_time_ms - dead.died_ms, CHECK_MS_MIN), CHECK_MS_MAX)
         _write_with_timer(tx, topic, timer.consumer, replace(dead, check_ms=tx.elapsed_ms + wait_ms))
+        if dead.keep_ms and tx.forgets_singly:
+            _look_at_page(tx, topic, dead.message)
         return
     _delete(tx, topic, timer.consumer, dead)
+
+
+def _look_at_page(tx: Transaction, topic: TopicState, message: Stored) -> None:
+    """Sets a timer for the jobs beside a dead one that were removed before cluster version 12, which gave them none."""
+    page = message.log_index, message.number >> PAGE_BITS
+    row = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)
+    if row.over_at(tx.elapsed_ms).bit_count() > row.dead_count:
+        set_timer(tx, topic, Kept(tx.elapsed_ms + 1, KeptKind.PAGE, *page))
 
 
 def drop_needless(tx: Transaction, topic: TopicState, job: tuple[int, int, str], kept_to_ms: int) -> bool:
@@ -166,7 +176,8 @@ def _is_needed(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow)
     if may_be_there(tx, topic, copy) or _read(tx, topic, copy.log_index, copy.number, consumer) is not None:
         return True
     page = keys.job_key(keys.JOBS, topic.number, copy.log_index, copy.number >> PAGE_BITS)
-    return dead.keep_ms > 0 and bool(tx.job_pages.read(page, JobsRow).runs)
+    row = tx.job_pages.read(page, JobsRow)
+    return dead.keep_ms > 0 and bool(row.runs) and not row.forgotten >> copy.number % PAGE_SIZE & 1
 
 
 def _is_trimmed(topic: TopicState, message: Stored) -> bool:

@@ -39,7 +39,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
 )
 from falconq_cluster.machine.operations.dead_letters.history import note_letter_moved, note_redriven, with_job_id
 from falconq_cluster.machine.operations.edit import find_stored, not_found, note_taken_out, refusal_of_edit, take_stored
-from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
+from falconq_cluster.machine.operations.quota_refusals import refusal_of_redriven
 from falconq_cluster.machine.operations.retention import Trimming
 from falconq_cluster.machine.state.levels import Cursor, LevelState
 from falconq_cluster.machine.state.state import TopicState
@@ -78,7 +78,7 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
     )
     waiting = max(0, dead_topic.retained_count - dead_topic.tombstone_count - moved_count)
     count = 0 if operation.count_max == NOTHING else min(operation.count_max or waiting, waiting)
-    if count and (refusal := refusal_of_moved(tx, topic, 1)) is not None:
+    if count and (refusal := refusal_of_redriven(tx, topic, 1)) is not None:
         return refusal
     if count or dead_topic.redrive_left:
         dead_topic.redrive_left, dead_topic.redrive_to = count, topic.name
@@ -111,7 +111,7 @@ def redrive_message(tx: Transaction, operation: RedriveMessage) -> Redriven | Re
         text = f"dead letter {letter.id} failed in consumer {back.job[1][:200]!r}, which no longer exists"
         advice = "create it with the start 'latest', so that it repeats no finished job, and redrive again"
         return Refused("consumer_not_found", f"{text}; {advice}")
-    taken = refusal_of_moved(tx, back.origin, len(back.record)) or take_stored(tx, dead_topic, found)
+    taken = refusal_of_redriven(tx, back.origin, len(back.record)) or take_stored(tx, dead_topic, found)
     if isinstance(taken, Refused):
         return taken
     note_taken_out(tx, dead_topic, operation)
@@ -225,7 +225,7 @@ def _move(
     if back.must_stay:
         record = pack_record(letter.record.message, letter.record.key, letter.record.headers)
         mover.add(dead_topic, *level_id, record, partial(note_letter_moved, tx, back.origin, back.job, letter.id))
-    elif refusal_of_moved(tx, back.origin, mover.bytes_for(back.origin) + len(back.record)) is None:
+    elif refusal_of_redriven(tx, back.origin, mover.bytes_for(back.origin) + len(back.record)) is None:
         back.add_to(mover, level_id[1])
     else:
         return False

@@ -4,6 +4,7 @@ Rules:
 - All of it happens, or nothing.
 - A repeat returns the first result, though its leases are over.
 - The new messages are the *steps* of the acknowledged jobs, whose kept outcomes name them.
+- It is accepted work, and is credited with the messages that it settles (machine/room.py).
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.delivery.facts import kept_at, note_steps
 from falconq_cluster.machine.format.job_rows import JobRun, Steps
+from falconq_cluster.machine.operations.admission import TOPIC_FULL
 from falconq_cluster.machine.operations.append import append_many
+from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.dedupe import first_result
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.machine.state.leases_in_flight import Phase
+from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 
@@ -47,9 +51,7 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
     # are held again, and what comes of their messages now is no repeat.
     topic = tx.state.topics[operation.topic]
     jobs = [job for partition, offset, _ in operation.leases for job in kept_at(tx, topic, (partition, offset, 1))]
-    result = append_many(tx, _kept_like(operation.append, jobs), is_new=True)
-    if jobs and isinstance(result, Refused) and result.code in ("topic_full", QUOTA_EXCEEDED):
-        result = append_many(tx, operation.append, is_new=True)  # There may be room for the steps without outcomes.
+    result = _append_steps(tx, topic, operation, _kept_like(tx, operation.append, jobs))
     if isinstance(result, Refused):
         return result
     items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
@@ -63,11 +65,30 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
     return result
 
 
-def _kept_like(append: AppendMany, jobs: list[JobRun]) -> AppendMany:
-    """Keeps the outcomes of a kept job's steps as long as its own, unless they have a time of their own."""
-    if not jobs:
+def _append_steps(
+    tx: Transaction, topic: TopicState, operation: AckAndAppend, steps: AppendMany
+) -> Appended | AppendedMany | Duplicate | Refused:
+    """Appends the steps. Most fit without their credit, which takes a read of the store."""
+    result, claim = append_many(tx, steps, is_new=True), tx.claim
+    if not isinstance(result, Refused) or result.code not in (TOPIC_FULL, QUOTA_EXCEEDED):
+        return result
+    if not claim.is_accepted:
+        # Before cluster version 12 a forward is new work, whose steps go without outcomes if those don't fit.
+        return result if steps is operation.append else append_many(tx, operation.append, is_new=True)
+    if steps.topic != topic.name:
+        return result
+    settles = topic, operation.consumer, operation.leases
+    tx.claim = claim_of_forward(tx.state, tx.reader, tx.stored, settles, claim.reserve_percent)
+    result, tx.claim = append_many(tx, steps, is_new=True), claim
+    return result
+
+
+def _kept_like(tx: Transaction, append: AppendMany, jobs: list[JobRun]) -> AppendMany:
+    """Keeps the outcomes of steps as long as that of their job, or as their topic does, unless they have a time."""
+    target = tx.state.topics.get(append.topic)
+    keep_ms = max([(target and target.later.keep_outcome_ms) or 0, *(job.keep_ms for job in jobs)])
+    if not keep_ms:
         return append
-    keep_ms = max(job.keep_ms for job in jobs)
     given = append.keeps_ms if isinstance(append, AppendManyKept) else [0] * len(append.parts)
     return AppendManyKept(**asdict(append) | {"keeps_ms": [each or keep_ms for each in given]})
 

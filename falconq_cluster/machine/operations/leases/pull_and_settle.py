@@ -71,6 +71,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import in_flight_left, refusal_of_in_flight
 from falconq_cluster.machine.operations.sqs.receives import dead_letter_exhausted, receive_again
+from falconq_cluster.machine.room import leases_that_fit
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -301,10 +302,12 @@ def _choose(
         if tx.state.cluster.version >= KEY_QUEUES_VERSION:
             # What an earlier version blocked must stop no other key.
             held_left += in_flight.order_keys_before_v8.blocked_count
-        quota_left = in_flight_left(topic)
+        quota_left = in_flight_left(topic, tx.claim, in_flight.leased_count)
         if quota_left is not None:
             held_left = min(held_left, quota_left)
-        fresh_max = max(min(held_left, limits.held_max - tx.state.held_count.value), 0)
+        if (all_left := limits.held_max - tx.state.held_count.value) < count:
+            all_left = leases_that_fit(limits.held_max, tx.state.held_count.value, tx.claim, in_flight.leased_count)
+        fresh_max = max(min(held_left, all_left), 0)
     if count < 1:
         return Taken()
     is_leased = not operation.auto_commit

@@ -44,18 +44,13 @@ from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.retention import purge
 from falconq_cluster.machine.operations.sqs.moves import cancel_move, start_move
 from falconq_cluster.machine.operations.sqs.receipts import settle_receipts
-from falconq_cluster.machine.operations.topics import (
-    IN_FLIGHT_MAX,
-    RETENTION_MS_MAX,
-    RETENTION_MS_MIN,
-    delete_topic,
-    set_topic,
-)
+from falconq_cluster.machine.operations.topics import RETENTION_MS_MAX, RETENTION_MS_MIN, delete_topic, set_topic
 from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
     DEAD_SUFFIX,
+    IN_FLIGHT_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
     RETURN_MS_MAX,

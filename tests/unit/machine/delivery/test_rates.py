@@ -5,20 +5,12 @@ from collections import Counter
 import pytest
 
 from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.consumers import (
-    NO_RATE,
-    ConsumerSettings,
-    Expire,
-    Ordering,
-    Rate,
-    Seek,
-    SetRatedConsumer,
-    Start,
-)
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Ordering, Seek, SetRatedConsumer, Start
 from falconq_cluster.machine.commands.deliver import LeasePull, Pull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.delivery.rates import USAGE_KEPT_MS, burst_of
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.stored_settings import NO_RATE, Rate
 from tests.unit.machine.helpers import node_of_version, problems_of
 
 NONCE = bytes(16)

@@ -521,7 +521,8 @@ def test_results_go_at_the_rate_at_which_they_come_even_if_the_leader_does_not_k
         jobs.publish(50, keep_ms=1000)
         items = [SettleItem(SettleKind.ACK, *position, bytes(16)) for position in jobs.pull()]
         jobs.node.result(SettleWithDetails(0, "t", "c", items, [b"7"] * len(items)))
-    assert sum(key[:1] == keys.KEPT for key, _ in jobs.node.everything()) <= 50 * (1 + BEHIND_MS // 1000)
+    # Each second adds 50 results, and one timer for their ends.
+    assert sum(key[:1] == keys.KEPT for key, _ in jobs.node.everything()) <= 51 * (1 + BEHIND_MS // 1000)
     assert problems_of(jobs.node) == []
 
 

@@ -117,12 +117,16 @@ def test_keys_do_not_fill_a_topic_that_drops_its_oldest_messages():
         assert {getattr(each, "code", None) for each in results} == {None}
 
 
-def test_a_replacement_in_a_full_topic_is_refused_or_drops_nothing():
+def test_a_replacement_in_a_full_topic_is_credited_with_the_old_content_and_drops_nothing():
     node = node_with(retention=Retention(messages=2), overflow=REJECT)
     node.publish("first")
     node.result(unique(1))
-    assert node.result(unique(2)).code == "topic_full"
-    assert node.consume() == ["first", "1"]
+    assert node.result(unique(2)).uniqueness is Uniqueness.REPLACED
+    assert node.result(unique(3, "other")).code == "topic_full"
+    results = [each for _ in range(30) for each in node.command(*map(unique, [2] * 100)).results]
+    assert results[-1].code == "topic_full", "the leader has not freed the room of the old contents"
+    assert node.machine.state.topics["t"].retained_count < SLACK_COUNT
+    assert [each for _ in range(10) for each in node.consume()] == ["first", "2"]
 
     node = node_with(retention=Retention(messages=2))
     node.publish("first")

@@ -11,7 +11,7 @@ from falconq_cluster.machine.commands.consumers import (
     Start,
     StartKind,
 )
-from falconq_cluster.machine.commands.deliver import SettleKind
+from falconq_cluster.machine.commands.deliver import Settle, SettleKind
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import LATEST, Retention
 from falconq_cluster.machine.versions import KEPT_CONSUMERS_VERSION, LATEST_VERSION
@@ -85,7 +85,11 @@ def test_a_forgotten_consumer_expires_if_it_alone_keeps_its_finished_job_in_a_wo
     node.command(SetConsumer(0, "t", "real", ConsumerSettings()))
     node.command(lease(10 if has_other_settled else 1, consumer="real", auto_commit=True))
     node.command(remove_settled_now(node.machine, "t", node.now_ms + DAY_MS))
-    assert exists_after(node, EXPIRE_AFTER_MS) != has_other_settled
+    for _ in range(7):
+        assert exists_after(node, 0)
+        node.now_ms += DAY_MS
+        node.command(Settle(0, "t", "real", []))
+    assert exists_after(node, 0) != has_other_settled
     trim(node)
     assert len(kept(node)) == (0 if has_other_settled else 10)
 

@@ -61,7 +61,7 @@ def test_delayed_messages_count_as_stored(version: int, *, has_room: bool) -> No
 def test_their_bytes_are_right_after_the_rise_a_cancellation_a_restart_and_their_release() -> None:
     def counted() -> int:
         node.reload()
-        return Views(node.machine, node.store).stored_bytes(["t"])
+        return Views(node.machine, node.store).stored_bytes(["t"])[0]
 
     node = node_at(5)
     assert delays(node)
@@ -139,7 +139,7 @@ def test_dead_letters_count_once_for_those_who_publish_to_their_topic() -> None:
     put(node, b"1")
     reject_all(node)
     both = sum(topic.retained_bytes for topic in node.machine.state.topics.values())
-    assert [Views(node.machine, node.store).stored_bytes([pattern]) for pattern in ("t", "t*")] == [both, both]
+    assert [Views(node.machine, node.store).stored_bytes([pattern])[0] for pattern in ("t", "t*")] == [both, both]
 
 
 @pytest.mark.parametrize("size", [10, 5000])

@@ -19,7 +19,7 @@ def limited(node: Node, quotas: Quotas, given: TopicSettings | None = None) -> T
     change = SetTopic(0, "t", 0, is_change=False, given=given or TopicSettings())
     result = node.result(SetLimitedTopic.of(change, quotas))
     assert isinstance(result, TopicSet)
-    assert result.quotas == quotas
+    assert result.later.quotas == quotas
     return result
 
 
@@ -81,7 +81,7 @@ def test_quotas_stay_until_they_are_changed_and_outlive_a_restart():
     assert limited(node, quotas).version == made.version
     other = node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(partitions=2)))
     assert isinstance(other, TopicSet)
-    assert other.quotas == quotas
+    assert other.later.quotas == quotas
     node.reload()
     assert node.machine.state.topics["t"].quotas == quotas
     assert limited(node, NO_QUOTAS).version > other.version

@@ -15,7 +15,7 @@ from falconq_cluster.machine.commands.append import (
     Part,
     ReleaseDelayed,
 )
-from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
+from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, WithinCapacity
 from falconq_cluster.machine.commands.cluster import RaiseVersion, Tick
 from falconq_cluster.machine.commands.codec import (
     Command,
@@ -26,6 +26,7 @@ from falconq_cluster.machine.commands.codec import (
     read_header,
 )
 from falconq_cluster.machine.commands.consumers import (
+    ConfigureConsumer,
     ConsumerSettings,
     DeleteConsumer,
     Expire,
@@ -58,6 +59,7 @@ from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     MISSING_VERSION,
     ApplyRetention,
+    ConfigureTopic,
     DeleteOutcomes,
     DeleteTopic,
     EraseDeleted,
@@ -68,6 +70,7 @@ from falconq_cluster.machine.commands.topics import (
 )
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader, pack_batch, pack_record
+from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
 from tests.unit.machine.golden import EVERYTHING, ROWS
 
@@ -270,6 +273,15 @@ JOB_OPERATIONS = [
         SetTopicWithDefault(1000, "t", 0, False, TopicSettings(), default_priority="high"),
         "9accbccd03e8a17400c29dc0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0a468696768",
     ),
+    (
+        ConfigureTopic(1000, "t", 0, False, TopicSettings(), later=LaterTopicSettings(is_work_queue=True)),
+        "97ccbdcd03e8a17400c29dc0c0c0c0c0c0c0c0c0c0c0c0c081ad69735f776f726b5f7175657565c3",
+    ),
+    (
+        ConfigureConsumer(1000, "t", "c", ConsumerSettings(), later=LaterConsumerSettings(messages_per_key=2)),
+        "98ccbecd03e8a174a16395c0c0c0c0c090c281b06d657373616765735f7065725f6b657902",
+    ),
+    (UseReserve(50), "92ccbf32"),
 ]
 
 

@@ -1,0 +1,25 @@
+"""Describes how full a topic is and what it has lost, for responses and metrics."""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.operations.admission import fullest
+from falconq_cluster.machine.operations.work_queues import dead_letters_of
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.stored_settings import REJECT
+
+
+def fill_of(state: State, topic: TopicState) -> float | None:
+    """Returns the used share of the tightest limit that refuses any publish, or None if the topic has none."""
+    usage = fullest(state, topic)
+    return None if usage is None else round(usage.used / usage.most, 4)
+
+
+def drops_for_size(topic: TopicState) -> bool:
+    retention = topic.config.retention
+    return topic.config.overflow != REJECT and bool(retention.bytes or retention.messages)
+
+
+def lost_dead_letter_count(state: State, topic: TopicState) -> int:
+    """Returns how many letters retention has dropped from the topic's dead-letter topic, or from the topic as one."""
+    letters = topic if topic.is_dead_letters else dead_letters_of(state, topic)
+    return 0 if letters is None else letters.lost_count

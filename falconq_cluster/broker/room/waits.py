@@ -1,0 +1,102 @@
+"""Remembers which accepted work waits for room, at this node or at another member.
+
+Nothing of this is in the log, because a node refuses many writes before it proposes them. A worker repeats its write
+every few seconds, and a wait is forgotten once that has stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, REMEMBERED_KEYS, STORED_BYTES
+from falconq_cluster.machine.operations.topics import TOPICS_MAX
+
+REMEMBERED_MS = 10_000
+"""A wait is over when its write was not refused for this long."""
+WAITS_MAX = 1000
+"""Further waits are not shown until some of these are over."""
+DISKS = "disk_low_bytes"
+_BY_CODE = {"topic_full": "retention", "disk_low": DISKS, "dedupe_full": "dedupe_max", "delayed_full": "delayed_max"}
+_OF_CALLER = "token."
+
+
+class RoomWait(msgspec.Struct, frozen=True, gc=False):
+    """Writes into one topic that one limit refuses. Bulletins carry it, so a new field needs a default."""
+
+    target: str
+    """The topic that is written."""
+    limit: str
+    """The name of the limit, which is one of a few: see `limit_of`."""
+    source: tuple[str, str] | None
+    """The topic and the consumer whose forwards wait. It is None for a schedule, and for a worker's own publish."""
+    detail: str
+    """The last refusal, which says what to do."""
+    since_ms: int
+    """The wall time of the first refusal."""
+
+
+def limit_of(error: FalconQError) -> str | None:
+    """Returns the name of the limit that has no room, or None for any other error, such as that of a rate."""
+    if error.code.code != QUOTA_EXCEEDED:
+        return "topics_max" if TOPICS_MAX in error.details else _BY_CODE.get(error.code.code)
+    whose = "quotas." if error.message.startswith("topic ") else _OF_CALLER
+    return next((whose + name for name in (STORED_BYTES, REMEMBERED_KEYS) if name in error.details), None)
+
+
+class RoomWaits:
+    """The waits of the whole cluster, as far as this node has heard of them."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.known: dict[tuple[str, str, tuple[str, str] | None], tuple[RoomWait, int]] = {}
+        """Each wait with the monotonic time at which it is over, in that order. Some may be over already."""
+        self._unannounced: dict[tuple[str, str, tuple[str, str] | None], RoomWait] = {}
+
+    def note(self, target: str, error: FalconQError, source: tuple[str, str] | None = None) -> None:
+        """Notes that this node has refused accepted work, if that was for lack of room."""
+        if (limit := limit_of(error)) is not None:
+            wait = self._add(RoomWait(target, limit, source, error.message, self._clock.wall_ms()))
+            if wait is not None and len(self._unannounced) < WAITS_MAX:
+                self._unannounced[target, limit, source] = wait
+
+    def heard(self, waits: Iterable[RoomWait]) -> None:
+        """Notes the waits that another member has announced."""
+        for wait in waits:
+            self._add(wait)
+
+    def to_announce(self) -> list[RoomWait]:
+        """Returns the waits for the next bulletin."""
+        waits, self._unannounced = list(self._unannounced.values()), {}
+        return waits
+
+    def current(self) -> list[RoomWait]:
+        self._forget_over()
+        return [wait for wait, _ in self.known.values()]
+
+    def is_relieved_by(self, topic: str) -> bool:
+        """Whether finishing this topic's jobs may free room that accepted work waits for."""
+        return any(
+            wait.target == topic
+            or ((wait.limit == DISKS or wait.limit.startswith(_OF_CALLER)) and (wait.source or ("",))[0] != topic)
+            for wait in self.current()
+        )
+
+    def _add(self, wait: RoomWait) -> RoomWait | None:
+        self._forget_over()
+        name = wait.target, wait.limit, wait.source
+        if (before := self.known.pop(name, None)) is not None:
+            wait = replace(wait, since_ms=min(wait.since_ms, before[0].since_ms))
+        elif len(self.known) >= WAITS_MAX:
+            return None
+        self.known[name] = wait, self._clock.monotonic_ms() + REMEMBERED_MS
+        return wait
+
+    def _forget_over(self) -> None:
+        now_ms = self._clock.monotonic_ms()
+        while self.known and self.known[name := next(iter(self.known))][1] <= now_ms:
+            del self.known[name]

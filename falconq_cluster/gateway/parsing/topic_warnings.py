@@ -1,0 +1,79 @@
+"""Finds what in a change of a topic is valid, but hardly means what was wanted."""
+
+from __future__ import annotations
+
+from falconq_cluster.broker.api.topics import TopicBefore, TopicInfo, TopicRequest
+from falconq_cluster.gateway.parsing.topic_settings import WORK_QUEUE
+from falconq_cluster.machine.stored_settings import REJECT, Retention, TopicConfig, TopicSettings
+from falconq_cluster.units import DAY_MS
+
+
+def warnings_of(request: TopicRequest, before: TopicBefore, after: TopicInfo) -> list[str]:
+    """Returns one text for each such thing. `after` is the topic as the request has left it."""
+    config, default_priority = after.config, after.later.default_priority
+    if after.is_dead_letters:
+        warnings = _of_dead_letters(request.given, before.retention, config)
+    else:
+        warnings = _of_work_queue(request, before, after) + _of_retention(request.given, before.retention, config)
+    if before.has_ordered_consumer and config.levels.index(default_priority or config.levels[0]) > before.default_level:
+        warnings.append(
+            "Messages without a priority now overtake those that were published before, even with the same key of an "
+            "ordered consumer. To keep their order, raise 'defaultPriority' only while none of them waits."
+        )
+    return warnings
+
+
+def _of_work_queue(request: TopicRequest, before: TopicBefore, after: TopicInfo) -> list[str]:
+    warnings, age_ms = [], after.config.retention.ms
+    if request.later.is_work_queue and not after.later.is_work_queue:
+        warnings.append(
+            f"'{WORK_QUEUE}' has only set 'retention.acked' and 'overflow', because some nodes have a release before "
+            "0.6.0. Set it again after their upgrade, so that the topic keeps its dead letters and consumers."
+        )
+    if before.is_work_queue and not after.later.is_work_queue and request.later.is_work_queue is None:
+        warnings.append("The topic is no longer a work queue, because its 'overflow' now drops unfinished jobs.")
+    if before.is_work_queue and after.later.is_work_queue and age_ms and not before.retention.ms:
+        warnings.append(f"The work queue now drops unfinished jobs that are older than {_age_text(age_ms)}.")
+    if request.later.is_work_queue and after.later.is_work_queue and after.may_drop_dead_letters:
+        warnings.append(
+            "Its dead-letter topic drops letters when it is full. To keep them, set that topic's 'overflow' to reject."
+        )
+    return warnings
+
+
+def _of_dead_letters(given: TopicSettings, before: Retention, config: TopicConfig) -> list[str]:
+    retention = config.retention
+    if given.retention is None or not (retention.bytes or retention.messages):
+        return []
+    if config.overflow != REJECT:
+        return _of_retention(given, before, config)
+    return [
+        (
+            "This size drops no dead letter, because 'overflow' is reject. Those of a work queue count toward the "
+            "queue's own limits. To drop the oldest ones instead, set 'overflow' to drop-oldest."
+        )
+    ]
+
+
+def _of_retention(given: TopicSettings, before: Retention, config: TopicConfig) -> list[str]:
+    retention, warnings = config.retention, []
+    if before.acked and not retention.acked:
+        return [f"The new 'retention' has no 'acked', so finished jobs stay. To remove them, also set '{WORK_QUEUE}'."]
+    is_limited = retention.bytes or retention.messages
+    if retention.acked or not is_limited or (given.retention, given.overflow) == (None, None):
+        return []
+    if config.overflow == REJECT:
+        warnings.append(
+            "Finished jobs count toward 'retention', so the topic will refuse publishes although all jobs are done. "
+            f"Set '{WORK_QUEUE}' to remove them."
+        )
+    if before.ms and not retention.ms:
+        warnings.append(
+            f"The new 'retention' replaces the age limit of {_age_text(before.ms)}, so only their size now "
+            "removes messages. To have both limits, name both, such as 14d,10GB."
+        )
+    return warnings
+
+
+def _age_text(ms: int) -> str:
+    return f"{ms / DAY_MS:g} days" if ms > DAY_MS else f"{ms / 1000:g} seconds"

@@ -1,0 +1,159 @@
+"""Admission: whether a topic has room for more messages, by its retention and its quota `storedBytes`.
+
+`machine/room.py` has the rule, and this module says what counts toward each limit:
+
+- Messages count toward all of them.
+- Outcomes count toward `retention.bytes` only in a topic that drops nothing. In another one, the results alone must
+  stay below it.
+- The dead letters of a work queue count toward the queue's retention, since nothing else bounds them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.append import Append, Part
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.delivery.outcomes import has_room_for_results
+from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
+from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
+from falconq_cluster.machine.operations.retention import levels_of, settled_count
+from falconq_cluster.machine.operations.work_queues import dead_letters_of
+from falconq_cluster.machine.room import Claim, Usage, fits
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
+
+TOPIC_FULL = "topic_full"
+
+
+def refusal_of_full(
+    tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int = 0
+) -> Refused | None:
+    """Why the topic is too full for these messages, of which `kept_count` have their outcomes kept."""
+    retention, overflow = topic.config.retention, topic.config.overflow
+    count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
+    if (refusal := refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES, tx.claim)) is not None:
+        return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
+    if not retention.bytes and not retention.messages:
+        return None
+    claim = tx.claim.under(covers_source=tx.claim.source == topic.name)
+    if 0 < retention.bytes < size and not (claim.is_accepted and overflow == REJECT):
+        text = f"the messages have {size} bytes together, topic {topic.name!r} keeps at most {retention.bytes}"
+        return Refused("body_too_large", text)
+    messages, size_usage = _usages(tx.state, topic, count)
+    if overflow == REJECT:
+        return _refusal_of_reject(tx, topic, (messages, size_usage), (count, size), claim)
+    if kept_count and not claim.is_accepted and not has_room_for_results(topic):
+        return _refusal_of_outcomes(topic)
+    if overflow == DROP_OLDEST:
+        return None
+    # The topic would drop whatever went beyond its limits, so it has no reserve.
+    claim = replace(claim, reserve_percent=0)
+    if _both_fit((messages, size_usage), (count, size), claim):
+        return None
+    if overflow == DROP_LOWEST and _may_give_way(topic, parts, messages.used):
+        return None
+    return _refusal_of_messages(tx, topic, messages.used, "can't be dropped for less urgent ones")
+
+
+def fullest(state: State, topic: TopicState) -> Usage | None:
+    """Returns the limit of which the topic uses most, among those that refuse any publish."""
+    if topic.is_dead_letters:
+        return None  # Dead letters enter it whatever its limits are.
+    usages = [stored_usage(topic), *(_usages(state, topic, 0) if topic.config.overflow == REJECT else ())]
+    return max((each for each in usages if each.most), key=lambda each: (each.used << 32) // each.most, default=None)
+
+
+def _usages(state: State, topic: TopicState, coming_count: int) -> tuple[Usage, Usage]:
+    """Returns what counts toward `retention.messages`, and toward `retention.bytes`."""
+    retention, letter_count, remains_bytes = topic.config.retention, 0, 0
+    if topic.later.is_work_queue and (letters := dead_letters_of(state, topic)) is not None:
+        letter_count, remains_bytes = letters.retained_count - letters.tombstone_count, letters.retained_bytes
+    if topic.config.overflow == REJECT and state.cluster.version >= OUTCOME_ROOM_VERSION:
+        remains_bytes += topic.outcomes.size_bytes
+    count = topic.retained_count - settled_count(state, topic, coming_count + letter_count)
+    return (
+        Usage(retention.messages, count + letter_count, count, letter_count),
+        Usage(retention.bytes, topic.retained_bytes + remains_bytes, topic.retained_bytes, remains_bytes),
+    )
+
+
+def _both_fit(usages: tuple[Usage, Usage], added: tuple[int, int], claim: Claim) -> bool:
+    messages, size = usages
+    return (not messages.most or fits(messages, added[0], claim, claim.freed_count)) and (
+        not size.most or fits(size, added[1], claim, claim.freed_bytes)
+    )
+
+
+def _refusal_of_reject(
+    tx: Transaction, topic: TopicState, usages: tuple[Usage, Usage], added: tuple[int, int], claim: Claim
+) -> Refused | None:
+    messages, size = usages
+    # Beside outcomes, a write that would fill the limit to its last byte is refused too.
+    has_outcomes = size.remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
+    if _both_fit(usages, (added[0], added[1] + has_outcomes), claim):
+        return None
+    letters = dead_letters_of(tx.state, topic) if topic.later.is_work_queue else None
+    if letters is not None and letters.retained_count > letters.tombstone_count:
+        return _refusal_of_letters(topic, messages, letters)
+    if _both_fit((messages, size._replace(used=size.backlog, remains=0)), added, claim):
+        return _refusal_of_outcomes(topic)
+    return _refusal_of_messages(tx, topic, messages.backlog, "is its retention limit")
+
+
+def _refusal_of_messages(tx: Transaction, topic: TopicState, count: int, why: str) -> Refused:
+    text = f"topic {topic.name!r} holds {count} messages of {topic.retained_bytes} bytes"
+    is_acked = topic.config.retention.acked
+    advice = "settle some" if is_acked else "settling frees no room unless its retention has 'acked'; add it"
+    return Refused(TOPIC_FULL, f"{text}, which {why}; {advice}, or raise the limit", _until_room(tx, topic))
+
+
+def _refusal_of_outcomes(topic: TopicState) -> Refused:
+    text = (
+        f"topic {topic.name!r} holds {topic.outcomes.size_bytes} bytes of outcomes and unique keys and "
+        f"{topic.retained_bytes} bytes of messages, and its retention allows {topic.config.retention.bytes}"
+    )
+    return Refused(TOPIC_FULL, f"{text}; raise the limit, {freeing_outcomes(topic)}")
+
+
+def _refusal_of_letters(topic: TopicState, messages: Usage, letters: TopicState) -> Refused:
+    text = (
+        f"work queue {topic.name!r} holds {messages.backlog} jobs of {topic.retained_bytes} bytes, {messages.remains} "
+        f"dead letters of {letters.retained_bytes} bytes and {topic.outcomes.size_bytes} bytes of outcomes, which "
+        "together reach its retention limit"
+    )
+    advice = f"let workers finish the jobs, retry the dead ones with 'falconq dlq redrive {topic.name} --to failed'"
+    return Refused(TOPIC_FULL, f"{text}; {advice}, or raise the limit")
+
+
+def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:
+    """`retryAfterMs`: when the oldest message is removed by its age; empty if that is not known."""
+    retention = topic.config.retention
+    # Where settled or expired messages go at once, there may be room at any moment.
+    if not retention.ms or not topic.retained_count or retention.acked or topic.has_expiring:
+        return {}
+    oldest_ms = min(level.first_ms for _, level in levels_of(topic) if level.retained_count)
+    return {"retryAfterMs": max(0, retention.ms - tx.state.clock.age_ms(oldest_ms, tx.log_time_ms))}
+
+
+def _may_give_way(topic: TopicState, parts: Sequence[Append | Part], count_all: int) -> bool:
+    """Whether dropping messages of the same or lower levels makes room for each part, after the parts before it."""
+    retention, bytes_all = topic.config.retention, topic.retained_bytes
+    counts, sizes = [0] * len(topic.config.levels), [0] * len(topic.config.levels)
+    for (_, number), level in levels_of(topic):
+        counts[number] += level.retained_count
+        sizes[number] += level.retained_bytes
+    for part in parts:
+        count_all, bytes_all = count_all + part.count, bytes_all + len(part.records)
+        lower = slice(part.level + 1)
+        if retention.messages and count_all - retention.messages > sum(counts[lower]):
+            return False
+        if retention.bytes and bytes_all - retention.bytes > sum(sizes[lower]):
+            return False
+        counts[part.level] += part.count
+        sizes[part.level] += len(part.records)
+    return True

@@ -1,0 +1,48 @@
+"""Credit: what a write frees, because it settles or replaces messages. Nothing here changes the state.
+
+The leader removes such messages only a moment later, so until then the counters of their topic still include them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.records import record_ends
+from falconq_cluster.machine.operations.retention import removes_settled
+from falconq_cluster.machine.room import Claim
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.storage.store import Reader
+
+READ_BYTES_MAX = 2 * 1024 * 1024
+"""Beyond this many bytes of record batches, a message counts with the average size of its batch (P12)."""
+
+
+def claim_of_forward(
+    state: State,
+    reader: Reader,
+    read: Callable[[bytes], bytes],
+    settles: tuple[TopicState, str, Iterable[tuple[int, int, bytes]]],
+    reserve_percent: int,
+) -> Claim:
+    """Returns the claim of a forward that settles these leases of a consumer. `read` returns a record batch."""
+    topic, name, leases = settles
+    consumer, count, size, read_bytes = topic.consumers.get(name), 0, 0, 0
+    # With a second consumer, the message may stay for as long as that one likes.
+    if consumer is None or len(topic.consumers) > 1 or not removes_settled(state, topic):
+        return Claim(reserve_percent, topic.name)
+    ends: dict[bytes, list[int]] = {}
+    for partition, offset, nonce in dict.fromkeys(leases):
+        held = consumer.in_flight.get(partition, offset)
+        if held is None or held.row.nonce != nonce:
+            continue
+        level = topic.partitions[partition].levels[held.row.level]
+        if level.is_trimmed(offset):
+            continue
+        batch = level.batch_of(reader, held.row.batch_offset, offset)
+        key, number = keys.batch_key(level.prefix, batch), offset - batch.base
+        if key not in ends and batch.record_count > 1 and read_bytes < READ_BYTES_MAX:
+            ends[key], read_bytes = [0, *record_ends(read(key))], read_bytes + batch.size
+        count += 1
+        size += ends[key][number + 1] - ends[key][number] if key in ends else batch.size // batch.record_count
+    return Claim(reserve_percent, topic.name, count, size)

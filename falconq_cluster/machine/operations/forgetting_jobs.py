@@ -1,0 +1,144 @@
+"""Forgets some jobs of a page, so that no job holds the room of its neighbours (P25).
+
+The 64 jobs of a page are usually forgotten together (`forgetting.py`). But one of them may be dead, or wait for hours,
+and a topic may keep its messages long after their jobs have ended.
+
+- A removed job leaves its page when its own time is over, unless it has a history.
+- An ended job whose message stays can still be looked up, and a seek or a new consumer can run it again. So it keeps
+  its place, but loses its texts and stops counting.
+
+Nothing here is done before cluster version 12.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import (
+    PAGE_BITS,
+    PAGE_SIZE,
+    EndsRow,
+    FactsRow,
+    JobRun,
+    JobsRow,
+    NotesRow,
+    TriesRow,
+)
+from falconq_cluster.machine.format.rows import decode_row, encode_row
+from falconq_cluster.machine.operations.delayed.waiting import note_jobs_gone
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+SEEK_KEYS = 3
+"""A seek near the last one takes as long as deleting this many keys."""
+_CONSUMERS_MAX = 8
+"""The ends and tries of further consumers keep their bits until the whole page goes."""
+
+Page = tuple[int, int]
+"""The log index and the number of a page."""
+
+
+def forget_members(tx: Transaction, topic: TopicState, page: Page, members: int, keys_left: int) -> int:
+    """Forgets these removed jobs, except those with a history. Returns the keys left, or 0 if it must be repeated."""
+    row, cost = _jobs_row(tx, topic, page), 1
+    for member, _ in _keys_of(tx, topic, keys.DEAD_JOB, page, members if row.dead_count else 0, is_once=True):
+        members, cost = members & ~member, cost + 1
+    if not members:
+        return max(keys_left - cost, 1)
+    for _, key in _keys_of(tx, topic, keys.JOB_NOTES, page, members):
+        tx.put_outcome(topic, key, None)
+        if (keys_left := keys_left - 1) < 1:
+            return 0
+    row = tx.job_pages.change(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)
+    before_bytes = row.counted_bytes
+    row.runs = [part for run in row.runs for part in _without(run, members)]
+    row.expiries = tuple((rest, until_ms) for own, until_ms in row.expiries if (rest := own & ~members))
+    row.uncounted, row.forgotten = row.uncounted & ~members, row.forgotten | members
+    tx.count_outcomes(topic, 0, row.counted_bytes - before_bytes)
+    note_jobs_gone(tx, topic, members.bit_count())
+    return max(keys_left - cost - _forget_facts(tx, topic, page, members) - 3 * SEEK_KEYS, 1)
+
+
+def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str, members: int) -> int:
+    """Stops counting these jobs, which the consumer has ended, and deletes their texts. Returns the cost in keys."""
+    row, cost = _jobs_row(tx, topic, page), 2
+    members &= row.members
+    noted = members & tx.job_pages.read(keys.job_key(keys.JOB_TRIES, topic.number, *page, consumer), TriesRow).noted
+    for member in _bits(noted):
+        key = keys.job_key(keys.JOB_NOTES, topic.number, page[0], _number(page, member), consumer)
+        if (value := tx.key_store.rows.get(key)) is not None and (notes := decode_row(value, NotesRow)).is_counted:
+            # Without its steps, the job would seem to have forwarded nothing.
+            tx.put_outcome(
+                topic, key, None if notes.steps is None else encode_row(NotesRow(steps=notes.steps, is_counted=False))
+            )
+        cost += 1
+    if members & ~row.uncounted:
+        row = tx.job_pages.change(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)
+        before_bytes, row.uncounted = row.counted_bytes, row.uncounted | members
+        tx.count_outcomes(topic, 0, row.counted_bytes - before_bytes)
+    return cost
+
+
+def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) -> int:
+    """Takes the jobs out of the page's facts, ends and tries. Returns how many keys that has written."""
+    count, key = 0, keys.job_key(keys.JOB_FACTS, topic.number, *page)
+    if (facts := tx.job_pages.read(key, FactsRow)).keys or facts.job_ids or facts.sources:
+        facts, count = tx.job_pages.change(key, FactsRow), 1
+        facts.keys = [each for each in facts.keys if not members >> each[0] & 1]
+        facts.job_ids = [each for each in facts.job_ids if not members >> each[0] & 1]
+        facts.sources = [(rest, name, job) for own, name, job in facts.sources if (rest := own & ~members)]
+    for key in islice(tx.reader.scan_keys(*keys.job_range(keys.JOB_ENDS, topic.number, *page)), _CONSUMERS_MAX):
+        ends, count = tx.job_pages.change(key, EndsRow).ends, count + 1
+        ends[:] = [replace(each, members=rest) for each in ends if (rest := each.members & ~members)]
+    for key in islice(tx.reader.scan_keys(*keys.job_range(keys.JOB_TRIES, topic.number, *page)), _CONSUMERS_MAX):
+        row, count = tx.job_pages.change(key, TriesRow), count + 1
+        row.tries = [replace(each, members=rest) for each in row.tries if (rest := each.members & ~members)]
+        tags = [each.worker_tag for each in row.tries]
+        row.workers, row.noted = [each for each in row.workers if each[0] in tags], row.noted & ~members
+    return count
+
+
+def _keys_of(
+    tx: Transaction, topic: TopicState, table: bytes, page: Page, members: int, *, is_once: bool = False
+) -> Iterator[tuple[int, bytes]]:
+    """Yields the keys that these members have in a table of jobs and consumers, each with its member's bit.
+
+    The caller deletes each key, unless `is_once` asks only for a member's first one.
+    """
+    stop = keys.job_key(table, topic.number, page[0], page[1] + 1 << PAGE_BITS)
+    while members:
+        start = keys.job_key(table, topic.number, page[0], _number(page, members & -members))
+        if (key := tx.key_store.rows.first_key(start, stop)) is None:
+            return
+        member = 1 << keys.read_job_key(key)[1] % PAGE_SIZE
+        if is_named := members & member:
+            yield member, key
+        members &= -member if is_named and not is_once else -member << 1
+
+
+def _without(run: JobRun, members: int) -> Iterator[JobRun]:
+    """Yields the parts of the run that are not among the members."""
+    rest = (run.members & ~members) >> run.number % PAGE_SIZE
+    while rest:
+        lowest = rest & -rest
+        count = (rest & ~(rest + lowest)).bit_count()
+        yield run.part(lowest.bit_length() - 1, count)
+        rest &= rest + lowest
+
+
+def _bits(members: int) -> Iterator[int]:
+    while members:
+        yield members & -members
+        members &= members - 1
+
+
+def _number(page: Page, member: int) -> int:
+    return (page[1] << PAGE_BITS) + member.bit_length() - 1
+
+
+def _jobs_row(tx: Transaction, topic: TopicState, page: Page) -> JobsRow:
+    return tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)

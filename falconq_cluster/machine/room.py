@@ -1,0 +1,117 @@
+"""The one rule for room: a limit refuses new work, and lets accepted work end (P29).
+
+*New work* comes in from outside, and must fit into every limit. *Accepted work* is what a job needs in order to end,
+such as a forward. If it were refused like new work, a full cluster could never empty itself.
+
+- A write that adds no more than it frees always passes.
+- Accepted work may go beyond a limit, into its *reserve*. One write of any size passes while the reserve is unused.
+- The second half of the reserve is only for writes into a topic that is nearly empty. Otherwise the first stage of a
+  pipeline would take all of it, and leave none for the later stages, which free the room.
+- Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `REMAINS_FACTOR_MAX`.
+- Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
+  calling its writes accepted work.
+
+The limits of topics, tokens and nodes all ask `fits`. Disks report their `Depth`, and ask `Claim.depth_allowed`.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+import msgspec
+
+NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
+"""The codes of the refusals that end once there is room."""
+RESERVE_PERCENT = 50
+RESERVE_PERCENT_MAX = 1000
+NEARLY_EMPTY_SHARE = 16
+"""A topic is nearly empty if its messages take at most this share of the limit."""
+REMAINS_FACTOR_MAX = 4
+"""Once dead letters and outcomes take this many times the limit, accepted work waits too."""
+
+
+class Depth(IntEnum):
+    """How far a write goes beyond a limit."""
+
+    WITHIN = 0
+    RESERVE = 1
+    LAST_RESERVE = 2
+    BEYOND = 3
+
+
+class Usage(NamedTuple):
+    """A limit and what counts toward it. All four have the same unit, such as bytes or messages."""
+
+    most: int
+    used: int
+    backlog: int
+    """The part of `used` that the messages of the written topic take."""
+    remains: int = 0
+    """The part of `used` that ended jobs have left, which are dead letters and outcomes. No further work frees it."""
+
+
+class Claim(msgspec.Struct, frozen=True, gc=False):
+    """What a write may take beyond the room that is free."""
+
+    reserve_percent: int = 0
+    """The size of a limit's reserve. It is 0 for new work."""
+    source: str = ""
+    """The topic of the jobs that the write settles or replaces."""
+    freed_count: int = 0
+    freed_bytes: int = 0
+    """These messages of that topic are certain to leave it."""
+
+    @property
+    def is_accepted(self) -> bool:
+        return self.reserve_percent > 0
+
+    def under(self, *, covers_source: bool) -> Claim:
+        """Returns the claim under one limit. It frees nothing there unless the limit covers its source."""
+        return self if covers_source else Claim(self.reserve_percent)
+
+    def depth_allowed(self, most: int, backlog: int, added: int, freed: int) -> Depth:
+        """Returns how far the write may go beyond a limit. The arguments have that limit's unit."""
+        if 0 < freed >= added:
+            return Depth.BEYOND
+        if not self.is_accepted:
+            return Depth.WITHIN
+        return Depth.LAST_RESERVE if backlog * NEARLY_EMPTY_SHARE <= most else Depth.RESERVE
+
+
+NEW_WORK = Claim()
+
+
+def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0) -> bool:
+    """Whether the limit has room for a write that adds and frees this much."""
+    most, used = usage.most, usage.used
+    if used - freed + added <= most:
+        return True
+    if usage.remains > REMAINS_FACTOR_MAX * most:
+        return False  # A chain of jobs could otherwise leave outcomes and dead letters without end.
+    # Jobs can leave more than they took, and that must not stop the other jobs which the same limit has accepted.
+    used -= freed + (usage.remains if claim.is_accepted and claim.source else 0)
+    reserve = _reserve(most, claim)
+    if used <= most or used + added <= most + reserve // 2:
+        depth = Depth.RESERVE
+    else:
+        depth = Depth.LAST_RESERVE if used < most + reserve else Depth.BEYOND
+    return depth <= claim.depth_allowed(most, usage.backlog, added, freed)
+
+
+def count_that_fits(most: int, used: int, claim: Claim) -> int:
+    """Returns how many more things of one kind fit, such as idempotency keys. It is negative beyond the limit."""
+    return most - used + (max(_reserve(most, claim) // 2, 1) if claim.is_accepted else 0)
+
+
+def leases_that_fit(most: int, used: int, claim: Claim, own_count: int) -> int:
+    """Returns the same for messages in flight, under a limit that consumers share. One of them holds `own_count`.
+
+    Jobs that wait for room keep their leases. So the consumer that can free that room always gets one.
+    """
+    count = count_that_fits(most, used, claim)
+    return max(count, 1) if claim.is_accepted and not own_count else count
+
+
+def _reserve(most: int, claim: Claim) -> int:
+    return most * claim.reserve_percent // 100
