@@ -76,4 +76,5 @@ def _of_retention(given: TopicSettings, before: Retention, config: TopicConfig) 
 
 
 def _age_text(ms: int) -> str:
-    return f"{ms / DAY_MS:g} days" if ms > DAY_MS else f"{ms / 1000:g} seconds"
+    count, unit = (ms / DAY_MS, "day") if ms >= DAY_MS else (ms / 1000, "second")
+    return f"{count:g} {unit}{'' if count == 1 else 's'}"

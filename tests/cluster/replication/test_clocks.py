@@ -11,7 +11,7 @@ import pytest
 
 from chaos.cluster.pods import CLOCK_POSITION, build_shim
 from falconq_cluster.client import AsyncClient
-from tests.cluster.support.faketime import faketime_library
+from tests.cluster.support.faketime import FakedClock
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.deploy.tools import need
@@ -152,10 +152,8 @@ async def test_a_reset_makes_no_message_early_and_no_later_job_unknown(make_clus
 
 
 async def test_a_worker_that_was_off_for_eight_days_does_not_run_its_finished_jobs_again(make_cluster, tmp_path):
-    cluster, clock = make_cluster(count=1), tmp_path / "clock"
-    clock.write_text("+0d")
-    faked = {"FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
-    cluster["n1"].start(LD_PRELOAD=str(faketime_library()), **faked)
+    cluster, clock = make_cluster(count=1), FakedClock(tmp_path)
+    cluster["n1"].start(**clock.environment)
     await cluster.wait_ready()
     async with AsyncClient(cluster["n1"].url, timeout_s=DEADLINE_SECONDS) as client:
         await client.put_topic("jobs")
@@ -163,8 +161,7 @@ async def test_a_worker_that_was_off_for_eight_days_does_not_run_its_finished_jo
         await client.publish_batch("jobs", [1, 2, 3])
         for job in await client.pull("jobs", "worker", count=3):
             await job.ack()
-        (tmp_path / "later").write_text("+8d")
-        (tmp_path / "later").replace(clock)
+        clock.set("+8d")
 
         async def has_idle_expired():
             return "idle" not in [each.consumer for each in await client.consumers("jobs")]

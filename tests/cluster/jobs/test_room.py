@@ -1,0 +1,219 @@
+"""On a real node, a limit refuses new work, lets accepted work end, and gives its room back on time."""
+
+import shutil
+from itertools import count
+
+import pytest
+
+from tests.cluster.support.faketime import FakedClock
+from tests.cluster.support.queues import USE_RESERVE, Queue, leases_of
+from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import until
+
+ADMIN = "the-admin-token-of-these-tests"
+MIB, HOUR_MS = 1 << 20, 3_600_000
+ORDER = "x" * 2000
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("node"), token=ADMIN, admin_token=ADMIN) as node:
+        yield node.url
+
+
+@pytest.fixture
+def queue(http, url):
+    """Returns a topic as the admin uses it."""
+    return lambda name: Queue(http, url, name, {"Authorization": f"Bearer {ADMIN}"})
+
+
+async def as_tenant(topic, stored_bytes):
+    """Returns the topic as a new token uses it, which has this quota for the topic's family."""
+    family = topic.name.partition(".")[0]
+    body = {"name": family, "roles": [f"manage:{family}.*", f"publish:{family}.*", f"consume:{family}.*"]}
+    made = await topic.http.call(
+        "POST", f"{topic.url}/v1/tokens", json=body | {"quotas": {"storedBytes": stored_bytes}}, headers=topic.headers
+    )
+    assert made.status == 201, made
+    return Queue(topic.http, topic.url, topic.name, {"Authorization": f"Bearer {made.body['token']}"})
+
+
+async def forward_all(source, target, job_count, *messages):
+    for _ in range(job_count):
+        [job] = await source.pull()
+        answer = await source.forward(job, target, *messages)
+        assert answer.status == 200, answer
+
+
+async def test_a_backlog_that_fills_the_quota_of_its_token_is_forwarded(queue):
+    for name in ("shop.orders", "shop.invoices"):
+        await queue(name).put(workQueue=True)
+    orders = await as_tenant(queue("shop.orders"), 100_000)
+    accepted, code = await orders.fill(ORDER)
+    assert code == "quota_exceeded"
+    await forward_all(orders, "shop.invoices", 10, ORDER)
+    assert (await orders.fill(ORDER))[1] == "quota_exceeded"
+    assert await orders.beside("shop.invoices").finish(accepted) == [ORDER] * 10
+
+
+async def test_the_jobs_of_a_full_work_queue_forward_their_next_pages_to_it(queue):
+    pages = queue("pages")
+    await pages.put(workQueue=True, retention={"messages": 20})
+    assert await pages.fill("first") == (20, "topic_full")
+    await forward_all(pages, "pages", 20, "second")
+    assert await pages.finish(100) == ["second"] * 20
+
+
+async def test_a_forward_that_is_larger_than_its_job_uses_a_bounded_reserve_and_keeps_its_lease_beyond_it(queue):
+    albums, photos = queue("albums"), queue("photos")
+    await albums.put(workQueue=True)
+    await photos.put(workQueue=True, retention={"messages": 40})
+    await albums.publish(1, 2, 3)
+    await photos.fill("new")
+    await forward_all(albums, "photos", 2, *range(5))
+
+    [job] = await albums.pull()
+    refused = await albums.forward(job, "photos", *range(5))
+    assert (refused.status, refused.body["code"]) == (429, "topic_full")
+    assert len(await photos.finish(10)) == 10
+
+    async def has_passed():
+        return (await albums.forward(job, "photos", *range(5))).status == 200
+
+    await until("the same lease is forwarded", has_passed)
+    await photos.until_stored(messages=45)
+
+
+async def test_a_client_that_claims_the_reserve_for_everything_gets_no_more_than_the_reserve(queue):
+    greedy = queue("greedy")
+    await greedy.put(workQueue=True, retention={"messages": 40})
+    assert await greedy.fill(1, headers=USE_RESERVE) == (50, "topic_full")
+
+
+@pytest.mark.parametrize("limit", ["retention", "quota", "token"])
+async def test_a_waiting_unique_job_is_replaced_in_a_full_topic(queue, limit):
+    topic = queue(f"unique-{limit}.jobs")
+    settings = {"retention": {"retention": {"messages": 5}}, "quota": {"quotas": {"storedBytes": 20_000}}}
+    await topic.put(workQueue=True, **settings.get(limit, {}))
+    if limit == "token":
+        topic = await as_tenant(topic, 20_000)
+    await topic.call("POST", "/messages", {"message": "old" + ORDER, "uniqueKey": "k"})
+    accepted, _ = await topic.fill(ORDER)
+    await topic.call("POST", "/messages", {"message": "new" + ORDER, "uniqueKey": "k", "ifWaiting": "replace"})
+    assert sorted(await topic.finish(accepted + 2)) == ["new" + ORDER] + [ORDER] * accepted
+
+
+async def test_a_step_keeps_its_outcome_although_results_fill_the_limit_of_its_topic(queue):
+    first, second = queue("steps.first"), queue("steps.second")
+    await second.put(retention={"bytes": MIB})
+    await second.publish(*range(20), keepOutcomeMs=HOUR_MS)
+    for lease in leases_of(await second.pull(20)):
+        await second.settle(complete=[{"id": lease, "result": "r" * 60_000}])
+    assert await second.fill(0, keepOutcomeMs=HOUR_MS) == (0, "topic_full")
+
+    [name] = await first.publish("whole", keepOutcomeMs=HOUR_MS)
+    await forward_all(first, second.name, 1, "step")
+    whole = await first.call("GET", f"/messages/{name}/steps")
+    assert (whole["status"], whole["ended"]) == ("waiting", False)
+    assert await second.finish(1) == ["step"]
+    assert (await first.call("GET", f"/messages/{name}/steps"))["status"] == "acked"
+
+
+async def test_a_few_dead_jobs_do_not_keep_the_outcomes_of_the_succeeded_ones_beside_them(queue):
+    jobs = queue("stragglers")
+    await jobs.put(workQueue=True, retention={"bytes": MIB})
+    for _ in range(5):
+        await jobs.publish(*range(200), keepOutcomeMs=1000)
+        leases = leases_of(await jobs.pull(200))
+        dead = leases[::50]
+        await jobs.settle(ack=[each for each in leases if each not in dead], reject=[{"id": each} for each in dead])
+
+    async def has_room():
+        return (await jobs.stored())["outcomeBytes"] <= 20 * 512
+
+    await until("only the twenty dead jobs count", has_room, timeout=30)
+    assert len((await jobs.call("GET", "/dead-letters"))["deadLetters"]) == 20
+
+
+async def test_deleting_outcomes_frees_them_in_a_topic_that_keeps_its_messages(queue):
+    log = queue("log")
+    await log.publish(*range(100), keepOutcomeMs=HOUR_MS)
+    leases = leases_of(await log.pull(100))
+    await log.settle(progress=[{"id": each, "progress": "p" * 200} for each in leases])
+    await log.settle(ack=leases)
+    assert (await log.stored())["outcomeBytes"] > 100 * 200
+    await log.call("DELETE", "/outcomes")
+    await log.until_stored(outcomeBytes=0, messages=100)
+
+
+async def test_the_size_limit_of_a_topic_that_drops_its_oldest_messages_bounds_progress(queue):
+    exports = queue("exports")
+    await exports.put(retention={"bytes": MIB})
+    for _ in range(8):
+        await exports.publish(*range(400), keepOutcomeMs=HOUR_MS)
+        leases = leases_of(await exports.pull(400))
+        await exports.call(
+            "POST", "/consumers/c/ack", {"progress": [{"id": each, "progress": "p" * 1000} for each in leases]}
+        )
+        await exports.settle(ack=leases)
+    assert MIB // 2 < (await exports.stored())["outcomeBytes"] < 3 * MIB // 2
+
+
+async def test_a_run_of_a_schedule_waits_for_room(queue):
+    reports = queue("reports")
+    await reports.put(workQueue=True, retention={"messages": 2})
+    await reports.fill("earlier")
+    planned = (await reports.call("PUT", "/schedules/nightly", {"everyMs": 1000, "message": "run"}))["nextRunAt"]
+
+    async def refusal():
+        return ((await reports.call("GET", "/schedules/nightly")).get("lastRun") or {}).get("error")
+
+    assert await until("a run finds no room", refusal) == "topic_full"
+    await reports.finish(2)
+    [job] = await reports.pull(wait_ms=20_000)
+    assert job["headers"]["falconq-scheduled-at"] == planned
+
+
+async def test_expired_messages_leave_a_topic_that_has_no_limit(make_cluster, http, tmp_path):
+    cluster, clock = make_cluster(count=1), FakedClock(tmp_path)
+    cluster["n1"].start(**clock.environment)
+    await cluster.wait_ready()
+    results = Queue(http, cluster["n1"].url, "results")
+    await results.put(retention="forever")
+    await results.publish("for ever")
+    await results.publish(*[ORDER] * 100, ttlMs=2000)
+    seconds = count(0, 1)
+
+    async def has_left():
+        clock.set(f"+{min(next(seconds), 90)}")
+        return (await results.stored())["messages"] == 1
+
+    await until("the expired messages have left", has_left, timeout=30)
+    assert await results.finish(10) == ["for ever"]
+
+
+async def test_low_disks_refuse_new_work_and_store_what_accepted_work_needs(mounted, make_cluster, http):
+    cluster = make_cluster(count=1, journal_segment_bytes=MIB, disk_low_bytes=16 * MIB)
+    node = cluster["n1"]
+    mounted(node.data, 128)
+    cluster.start()
+    await cluster.wait_ready()
+    jobs = Queue(http, node.url, "jobs")
+    await jobs.put(workQueue=True)
+    await jobs.beside("mails").put(workQueue=True)
+    [with_result, _] = await jobs.publish(1, 2, keepOutcomeMs=HOUR_MS)
+    await jobs.call("POST", "/messages", {"message": "old", "uniqueKey": "k"})
+
+    (node.data / "filler").write_bytes(bytes(shutil.disk_usage(node.data).free - 15 * MIB))
+
+    async def is_low():
+        return (await jobs.beside("probe").send("POST", "/messages", {"message": 0})).body.get("code") == "disk_low"
+
+    await until("the disk is low", is_low)
+    first, second = await jobs.pull(2)
+    await jobs.settle(complete=[{"id": first["lease"]["id"], "result": "done"}])
+    assert (await jobs.call("GET", f"/messages/{with_result}")).get("result") == "done"
+    assert (await jobs.forward(second, "mails", ORDER)).status == 200
+    await jobs.call("POST", "/messages", {"message": "new", "uniqueKey": "k", "ifWaiting": "replace"})
+    assert await jobs.finish(10) == ["new"]
+    assert await is_low()

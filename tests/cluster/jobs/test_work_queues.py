@@ -1,0 +1,173 @@
+"""A work queue on a real node: it stays one, and drops no unfinished or failed job."""
+
+import asyncio
+
+import pytest
+
+from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.cluster.support.clients import Http
+from tests.cluster.support.faketime import FakedClock
+from tests.cluster.support.queues import Queue
+from tests.cluster.support.releases import earlier_release
+from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import until
+from tests.history import RELEASE_0_5_0
+
+MIB, DAY_MS = 1 << 20, 86_400_000
+JOB = "x" * 10_000
+ACKED = {"acked": True}
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("node")) as node:
+        yield node.url
+
+
+async def until_expired(topic, consumer):
+    async def has_expired():
+        return (await topic.send("GET", f"/consumers/{consumer}")).status == 404
+
+    await until(f"{consumer} has expired", has_expired)
+
+
+async def test_a_work_queue_stays_one_when_its_limits_change(http, url):
+    jobs = Queue(http, url, "changed")
+    await jobs.put(workQueue=True, retention="1MiB")
+    assert not (await jobs.call("PATCH", "", {"retention": "2MiB"})).get("warnings")
+    shown = await jobs.call("PATCH", "", {"retention": "1d"})
+    assert (shown.get("workQueue"), shown["overflow"]) == (True, "reject")
+    assert shown["retention"] == {"ms": DAY_MS, "bytes": 2 * MIB, "acked": True}
+    assert "drops unfinished jobs" in shown["warnings"][0]
+    await jobs.publish(1, 2, 3)
+    await jobs.finish(3)
+    await jobs.until_stored(messages=0)
+
+
+async def test_dead_letters_are_never_dropped_and_count_toward_the_limit_of_their_queue(http, url):
+    jobs = Queue(http, url, "failing")
+    await jobs.put(workQueue=True, retention="2MiB")
+    await jobs.publish(JOB)
+    dead_count = await jobs.reject(1)
+    # The checklist of an earlier release gave them a limit of their own.
+    await jobs.beside("failing.dead").call("PATCH", "", {"retention": "14d,1MiB"})
+    for _ in range(3):
+        await jobs.fill(JOB)
+        while rejected := await jobs.reject(100):
+            dead_count += rejected
+        await jobs.until_stored(messages=0)
+    assert MIB < dead_count * len(JOB) <= 2 * MIB
+
+    refused = await jobs.send("POST", "/messages", {"message": JOB})
+    assert refused.body["code"] == "topic_full"
+    assert "dead letters" in refused.body["detail"]
+    assert (await jobs.stored())["fill"] > 0.99
+
+    retried_count = 0
+    while retried_count < dead_count:
+        await jobs.call("POST", "/dead-letters:redrive", {})
+        retried_count += len(await jobs.finish(100))
+    assert retried_count == dead_count
+
+
+async def test_a_dead_letter_that_its_owner_lets_go_is_counted(http, url):
+    jobs = Queue(http, url, "lossy")
+    await jobs.put(workQueue=True)
+    await jobs.publish(*range(10))
+    await jobs.reject(10)
+    await jobs.beside("lossy.dead").put(retention={"messages": 4}, overflow="drop-oldest")
+    await jobs.until_stored(lostDeadLetters=6)
+
+
+async def test_a_topic_keeps_outcomes_by_default_unless_a_publish_says_otherwise(http, url):
+    jobs = Queue(http, url, "kept")
+    assert (await jobs.put(workQueue=True, keepOutcomeMs="1h"))["keepOutcomeMs"] == 3_600_000
+    single = (await jobs.call("POST", "/messages", {"message": 1}))["id"]
+    [batched], [brief] = await jobs.publish(2), await jobs.publish(3, keepOutcomeMs=1000)
+    await jobs.finish(3)
+
+    async def is_forgotten():
+        return (await jobs.send("GET", f"/messages/{brief}")).status == 404
+
+    await until("the outcome with its own time is forgotten", is_forgotten)
+    for name in (single, batched):
+        assert (await jobs.call("GET", f"/messages/{name}"))["status"] == "acked"
+
+
+async def test_after_an_idle_week_each_consumer_goes_on_and_the_dead_letters_are_there(make_cluster, http, tmp_path):
+    cluster, clock = make_cluster(count=1), FakedClock(tmp_path)
+    cluster["n1"].start(**clock.environment)
+    await cluster.wait_ready()
+    topics = [Queue(http, cluster["n1"].url, name) for name in ("queue", "acked")]
+    for topic, settings in zip(topics, ({"workQueue": True}, {"retention": ACKED}), strict=True):
+        await topic.put(**settings)
+        for consumer in ("mailer", "billing"):
+            assert await topic.pull(1, consumer) == []
+        await topic.publish(*range(10))
+        await topic.finish(7, "mailer")
+        await topic.finish(1, "billing")
+        await topic.reject(1, "billing")
+    witness = topics[0].beside("witness")
+    await witness.put()
+    await witness.pull()
+
+    clock.set("+8d")
+    await until_expired(witness, "c")
+    for topic in topics:
+        assert await topic.finish(10, "mailer") == [7, 8, 9]
+    # The return of one consumer is no reason for the other to expire either.
+    await witness.call("PUT", "/consumers/brief", {"expireAfterMs": 600_000})
+    clock.set("+193h")
+    await until_expired(witness, "brief")
+    for topic in topics:
+        assert await topic.finish(10, "billing") == list(range(2, 10))
+    assert "ms" not in (await topics[0].beside("queue.dead").call("GET"))["retention"]
+
+
+OLD_FORMS = {
+    "word": {"workQueue": True, "retention": {"messages": 5}},
+    "spelled-out": {"retention": ACKED | {"messages": 5}, "overflow": "reject"},
+    "dropping": {"retention": ACKED | {"messages": 5}},
+    "aging": {"workQueue": True, "retention": {"ms": DAY_MS, "messages": 5}},
+}
+
+
+async def use_old_form(topic):
+    """Goes through all that such a topic does, and returns what its user sees. The topic ends as it has begun."""
+    settings = {name: value for name, value in (await topic.call("GET")).items() if name != "stored"}
+    statuses = [(await topic.send("POST", "/messages", {"message": number})).status for number in range(7)]
+    await topic.until_stored(messages=5)
+    await topic.reject(2)
+    finished = await topic.finish(10)
+    await topic.until_stored(messages=0)
+    letters = await topic.beside(f"{topic.name}.dead").call("GET")
+    changed = await topic.call("PATCH", "", {"retention": {"messages": 9}})
+    await topic.call("PATCH", "", {"retention": settings["retention"]})
+    del settings["version"], settings["deadLetters"]
+    return settings, statuses, finished, letters["retention"], letters["overflow"], changed["retention"]
+
+
+async def test_each_form_of_a_work_queue_that_an_earlier_release_has_stored_behaves_as_before(make_cluster, tmp_path):
+    cluster = make_cluster(count=1)
+    node = cluster["n1"]
+    node.start(**earlier_release(RELEASE_0_5_0, tmp_path).environment)
+    async with Http(is_checked=False) as cluster.http:
+        await cluster.wait_ready()
+        topics = [Queue(cluster.http, node.url, name) for name in OLD_FORMS]
+        for topic in topics:
+            await topic.put(**OLD_FORMS[topic.name])
+        before = await asyncio.gather(*map(use_old_form, topics))
+
+        assert await asyncio.to_thread(node.terminate) == 0
+        node.start()
+
+        async def is_upgraded():
+            return (await cluster.view(node) or {}).get("clusterVersion") == LATEST_VERSION
+
+        await until("the cluster has the latest version", is_upgraded)
+        assert await asyncio.gather(*map(use_old_form, topics)) == before
+
+        # Its owner's next deployment repeats the word, and thereby makes it a work queue.
+        assert (await topics[0].put(**OLD_FORMS["word"]))["workQueue"]
+        letters = await topics[0].beside("word.dead").call("GET")
+        assert (letters["retention"], letters["overflow"], letters["stored"]["messages"]) == ({}, "reject", 4)
