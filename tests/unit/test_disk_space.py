@@ -24,7 +24,7 @@ class Disk:
 
     def __init__(self, size: int, low_bytes: int) -> None:
         self.free, self.size = size, size
-        self.changes: list[bool] = []
+        self.changes: list[Depth] = []
         self.clock = ManualClock()
         self.watch = DiskWatch(
             self.measure,
@@ -40,7 +40,7 @@ class Disk:
             raise OSError(errno.EIO, "no answer")
         return Space(self.free, self.size)
 
-    def has(self, free: int) -> list[bool]:
+    def has(self, free: int) -> list[Depth]:
         """All changes so far, once it has this much free space."""
         self.free = free
         self.clock.now_ms += CHECK_MS
@@ -51,15 +51,21 @@ class Disk:
 def test_a_disk_is_low_below_the_mark_and_until_it_has_a_quarter_more():
     disk = Disk(100_000 * MIB, 1000 * MIB)
     assert disk.has(1000 * MIB) == []
-    assert disk.has(999 * MIB) == [True]
-    assert disk.has(1249 * MIB) == [True]
-    assert disk.has(1250 * MIB) == [True, False]
+    assert disk.has(999 * MIB) == [Depth.RESERVE]
+    assert disk.has(1249 * MIB) == [Depth.RESERVE]
+    assert disk.has(1250 * MIB) == [Depth.RESERVE, Depth.WITHIN]
+
+
+def test_the_upper_half_of_the_mark_is_the_reserve_of_a_disk():
+    disk = Disk(100_000 * MIB, 1000 * MIB)
+    depths = [disk.has(free * MIB)[-1] for free in (750, 749, 500, 499)]
+    assert depths == [Depth.RESERVE, Depth.LAST_RESERVE, Depth.LAST_RESERVE, Depth.BEYOND]
 
 
 def test_the_mark_of_a_small_disk_is_a_quarter_of_it_and_zero_is_never_reached():
     small = Disk(2000 * MIB, 1000 * MIB)
     assert small.has(500 * MIB) == []
-    assert small.has(499 * MIB) == [True]
+    assert small.has(499 * MIB) == [Depth.RESERVE]
     assert Disk(2000 * MIB, 0).has(0) == []
 
 
@@ -86,6 +92,17 @@ def test_messages_are_refused_when_those_with_room_are_no_majority():
     hand.membership.disk_depth = Depth.RESERVE
     assert hand.membership.disks_low() == ["n1", "n3"]
     assert hand.membership.status(0).is_disk_low
+
+
+def test_a_write_may_use_as_much_of_the_reserve_as_a_majority_has_left():
+    hand = Hand(record=MembersRecord("c", FORMED, 5))
+    for peer, disk, depth in (("n2", "d2", Depth.LAST_RESERVE), ("n3", "d3", Depth.BEYOND)):
+        hand.membership.heard_hello(peer, hand.hello(peer, disk, hand.record))
+        hand.membership.disk_depth = depth
+        hand.membership.heard_status(peer, hand.membership.status(0))
+    hand.membership.disk_depth = Depth.RESERVE
+    refusing = [hand.membership.disks_low(allowed) for allowed in Depth]
+    assert refusing == [["n1", "n2", "n3"], ["n2", "n3"], [], []]
 
 
 def test_a_member_that_is_gone_has_no_room_for_messages():

@@ -728,3 +728,24 @@ def test_cancelled_jobs_whose_messages_leave_late_do_not_keep_a_topic_full():
     for _ in range(3):
         jobs.upkeep(5000)
     assert jobs.topic.stored_bytes == 0
+
+
+@pytest.mark.parametrize("neighbour", ["dead", "running"])
+def test_a_job_is_forgotten_at_its_own_time_whatever_becomes_of_the_others_in_its_page(neighbour):
+    jobs = Jobs(retention=Retention(acked=True))
+    ids = jobs.publish(64, keep_ms=1000)
+    positions = jobs.pull(lease_ms=HOUR_MS)
+    straggler, position = ids.pop(30), positions.pop(30)
+    if neighbour == "dead":
+        jobs.settle(SettleKind.REJECT, position, reason="bad")
+        jobs.node.command(Expire([("t", "c")], []))
+    for each in positions:
+        jobs.settle(SettleKind.ACK, each, b'"%s"' % (b"r" * 100))
+    for _ in range(3):
+        jobs.upkeep(WAIT_MS)
+        jobs.node.command(remove_settled_now(jobs.node.machine, "t", jobs.node.now_ms))
+    jobs.upkeep(WAIT_MS)
+    assert jobs.topic.outcomes.size_bytes < 4 * OUTCOME_BYTES
+    assert [jobs.state(job) for job in ids] == [None] * 63
+    assert jobs.state(straggler).status == neighbour
+    jobs.assert_all_is_forgotten_later()

@@ -5,11 +5,14 @@ from __future__ import annotations
 import sys
 
 import pytest
+from msgspec.structs import asdict, replace
 
 from falconq_cluster.machine.delivery import consumers, outcomes
 from falconq_cluster.machine.operations import consumers as managing
+from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.dead_letters import redrive
-from falconq_cluster.machine.operations.leases import job_actions
+from falconq_cluster.machine.operations.leases import ack_and_append, job_actions
+from falconq_cluster.machine.room import NEW_WORK
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun
@@ -127,6 +130,8 @@ def test_the_model_notices_a_late_resume_that_brings_a_run_back():
         ("EXPIRED_GAPS_VERSION", ExpiringRun, range(1, 300, 10), "were dropped, although only"),
         ("KEPT_CONSUMERS_VERSION", Run, range(4, 300, 4), "successor would repeat"),
         ("SINGLE_RECALL_VERSION", LargeRun, range(3, 300, 10), "exceed the bound"),
+        ("OWN_TIMES_VERSION", Run, SEARCHED_SEEDS, "still take room"),
+        ("IDLE_CONSUMERS_VERSION", Run, range(8, 300, 4), "has lost its backlog"),
     ],
 )
 def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, runs, seeds, finding):
@@ -135,6 +140,15 @@ def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, run
             monkeypatch.setattr(module, repair, LATEST_VERSION + 1)
     with pytest.raises(AssertionError, match=finding):
         list(map(runs.run, map(runs, seeds)))
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P29")
+@pytest.mark.parametrize("undone", [{"freed_count": 0, "freed_bytes": 0}, asdict(NEW_WORK)], ids=["credit", "all"])
+def test_the_fixed_seeds_notice_a_forward_that_needs_room_before_it_frees_any(monkeypatch, undone):
+    monkeypatch.setattr(ack_and_append, "claim_of_forward", lambda *given: replace(claim_of_forward(*given), **undone))
+    with pytest.raises(AssertionError, match="accepted jobs never end"):
+        list(map(Run.run, map(Run, SEARCHED_SEEDS[7:])))
 
 
 @pytest.mark.slow

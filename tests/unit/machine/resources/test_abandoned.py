@@ -12,8 +12,10 @@ from falconq_cluster.machine.commands.consumers import (
     StartKind,
 )
 from falconq_cluster.machine.commands.deliver import Settle, SettleKind
+from falconq_cluster.machine.commands.topics import ANY_VERSION, ConfigureTopic
+from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.stored_settings import LATEST, Retention
+from falconq_cluster.machine.stored_settings import LATEST, REJECT, Retention, TopicSettings
 from falconq_cluster.machine.versions import KEPT_CONSUMERS_VERSION, LATEST_VERSION
 from tests.unit.machine.delays import expiring
 from tests.unit.machine.helpers import AT_ONCE, node_of_version
@@ -120,3 +122,36 @@ def test_an_expiry_that_somebody_has_chosen_applies_on_time():
     worker.ack("a1", "b1", "c1")
     node.command(SetConsumer(0, "t", "c", ConsumerSettings(expire_after_ms=DAY_MS)))
     assert not exists_after(node, DAY_MS)
+
+
+def with_slow_consumer(**later):
+    """Returns a node whose consumer `c` has not finished its jobs, while `fast` has."""
+    node, _ = with_jobs(retention=Retention(acked=True), overflow=REJECT)
+    node.command(ConfigureTopic(0, "t", ANY_VERSION, False, TopicSettings(), later=LaterTopicSettings(**later)))
+    node.command(lease(10, consumer="fast", auto_commit=True))
+    return node
+
+
+def work_for_days(node, day_count):
+    for _ in range(day_count):
+        node.now_ms += DAY_MS
+        node.command(Settle(0, "t", "fast", []))
+
+
+def test_the_week_of_a_slower_consumer_begins_when_another_one_returns():
+    node = with_slow_consumer()
+    assert exists_after(node, 30 * DAY_MS)
+    work_for_days(node, 7)
+    assert exists_after(node, 0)
+    work_for_days(node, 1)
+    assert not exists_after(node, 0)
+
+
+@pytest.mark.parametrize("expire_after_ms", [EXPIRE_AFTER_MS, DAY_MS])
+def test_no_consumer_of_a_work_queue_expires_with_unfinished_jobs(expire_after_ms):
+    node = with_slow_consumer(is_work_queue=True)
+    node.command(SetConsumer(0, "t", "c", ConsumerSettings(expire_after_ms=expire_after_ms)))
+    work_for_days(node, 30)
+    assert exists_after(node, 0)
+    node.command(Seek(0, "t", "c", Start(StartKind.LATEST)))
+    assert exists_after(node, 30 * DAY_MS) == (expire_after_ms == EXPIRE_AFTER_MS)

@@ -1,0 +1,48 @@
+"""What waits for room is known on every node, and is forgotten once its writes have stopped."""
+
+from falconq_cluster.broker.room.waits import REMEMBERED_MS, WAITS_MAX, RoomWaits
+from falconq_cluster.errors import FalconQError
+from tests.unit.broker.manual_clock import ManualClock
+
+FULL, DISK_LOW = FalconQError("topic_full", "it is full"), FalconQError("disk_low", "the disks are low")
+SOURCE = "orders", "billing"
+
+
+def test_a_wait_keeps_its_start_while_it_is_refused_and_then_ends():
+    clock = ManualClock()
+    waits, began_ms = RoomWaits(clock), clock.wall_ms()
+    for _ in range(3):
+        waits.note("invoices", FULL, SOURCE)
+        clock.now_ms += REMEMBERED_MS - 1
+    assert [(each.limit, each.since_ms) for each in waits.current()] == [("retention", began_ms)]
+    clock.now_ms += 1
+    assert waits.current() == []
+
+
+def test_a_member_announces_its_own_refusals_once_and_never_those_that_it_has_heard():
+    first, second = RoomWaits(ManualClock()), RoomWaits(ManualClock())
+    first.note("invoices", FULL, SOURCE)
+    second.heard(first.to_announce())
+    assert second.current() == first.current() != []
+    assert first.to_announce() == second.to_announce() == []
+
+
+def test_a_refusal_for_a_rate_is_no_wait_for_room():
+    waits = RoomWaits(ManualClock())
+    waits.note("invoices", FalconQError("quota_exceeded", "too fast", details={"publishesPerSecond": 5}), SOURCE)
+    assert waits.current() == []
+
+
+def test_a_full_topic_is_relieved_by_its_own_consumers_and_a_disk_by_all_that_do_not_wait():
+    waits = RoomWaits(ManualClock())
+    waits.note("invoices", FULL, SOURCE)
+    assert [waits.is_relieved_by(each) for each in ("orders", "invoices", "mails")] == [False, True, False]
+    waits.note("invoices", DISK_LOW, SOURCE)
+    assert [waits.is_relieved_by(each) for each in ("orders", "invoices", "mails")] == [False, True, True]
+
+
+def test_the_number_of_waits_is_bounded():
+    waits = RoomWaits(ManualClock())
+    for number in range(WAITS_MAX + 1):
+        waits.note(f"topic-{number}", FULL)
+    assert len(waits.current()) == len(waits.to_announce()) == WAITS_MAX
