@@ -35,15 +35,23 @@ def work(url, command, job_count, timeout_s):
 
 
 def test_the_work_queue_of_the_checklist_takes_more_jobs_than_its_limit_holds(url):
-    command, of_dead_letters = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
+    [command] = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
     smaller, count = re.subn("10GiB", "1MiB", command)
     assert count == 1
     work(url, smaller, 15, DEADLINE_SECONDS)
-    assert CliRunner().invoke(app, [*shlex.split(of_dead_letters)[1:], "--url", url]).exit_code == 0
+
+
+def test_the_work_queue_of_the_checklist_keeps_every_failed_job_within_its_limit(url):
+    [command] = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
+    work(url, command.replace("10GiB", "1MiB").replace("jobs", "failing"), 0, 0)
     with Client(url, timeout_s=DEADLINE_SECONDS) as client:
-        client.publish("jobs", 1)
-        client.pull("jobs", "workers")[0].reject()
-        assert client.topic(client.dead_letters("jobs").dead_letters[0].stored_in).settings["retention"]["bytes"]
+        for _ in range(10):
+            client.publish("failing", JOB)
+            client.pull("failing", "workers")[0].reject()
+        with pytest.raises(TopicFull, match="dead letters"):
+            client.within(2).publish("failing", JOB)
+        assert client.topic("failing").dead_letter_count == 10
+        assert client.topic("failing.dead").settings["retention"] == {}
 
 
 def test_a_topic_that_is_full_of_acknowledged_messages_names_the_setting_that_removes_them(url):
