@@ -30,10 +30,11 @@ def _of_work_queue(request: TopicRequest, before: TopicBefore, after: TopicInfo)
             f"'{WORK_QUEUE}' has only set 'retention.acked' and 'overflow', because some nodes have a release before "
             "0.6.0. Set it again after their upgrade, so that the topic keeps its dead letters and consumers."
         )
-    if before.is_work_queue and not after.later.is_work_queue and request.later.is_work_queue is None:
-        warnings.append("The topic is no longer a work queue, because its 'overflow' now drops unfinished jobs.")
-    if before.is_work_queue and after.later.is_work_queue and age_ms and not before.retention.ms:
-        warnings.append(f"The work queue now drops unfinished jobs that are older than {_age_text(age_ms)}.")
+    if before.is_work_queue and request.later.is_work_queue is None:
+        if not after.later.is_work_queue:
+            warnings.append("The topic is no longer a work queue, because its 'overflow' now drops unfinished jobs.")
+        elif age_ms and not before.retention.ms:
+            warnings.append(f"The work queue now drops unfinished jobs that are older than {_age_text(age_ms)}.")
     if request.later.is_work_queue and after.later.is_work_queue and after.may_drop_dead_letters:
         warnings.append(
             "Its dead-letter topic drops letters when it is full. To keep them, set that topic's 'overflow' to reject."

@@ -98,9 +98,10 @@ def test_one_word_makes_a_work_queue_and_keeps_its_limit_of_size(client, caplog)
     assert aged.settings["retention"] == {"ms": 604_800_000, "acked": True}
     assert client.put_topic("t", {"workQueue": True}).version == aged.version
     assert not caplog.records
-    for wrong in ({"workQueue": False}, {"overflow": "drop-oldest"}, {"retention": {"acked": False}}):
+    for wrong in ({"overflow": "drop-oldest"}, {"retention": {"acked": False}}):
         with pytest.raises(BadRequest, match=r"work ?[qQ]ueue"):
             client.put_topic("t", {"workQueue": True} | wrong)
+    assert "workQueue" not in client.put_topic("t", {"workQueue": False}).settings
     client.put_topic("t", {"retention": "30d"})
     assert "has no 'acked'" in caplog.messages[0]
 

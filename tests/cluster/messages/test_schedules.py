@@ -273,9 +273,9 @@ def test_runs_count_toward_the_quotas_of_their_token_also_after_its_revocation(g
         [f"t/s{each:02}" for each in range(40)],
     )
     assert admin.token_schedules("tenant", after="t/s37") == ["t/s38", "t/s39"]
-    before = admin.schedule("t", "s39").runs["refused"]
-    wait_for("more runs are refused", lambda: admin.schedule("t", "s39").runs["refused"] > before + 1)
-    assert admin.schedule("t", "s39").last_run.error == "quota_exceeded"
+    before = admin.schedule("t", "of-admin").runs["published"]
+    wait_for("more runs were due", lambda: admin.schedule("t", "of-admin").runs["published"] > before + 2)
+    assert {each.last_run.error for each in admin.schedules("t")[1:]} == {"quota_exceeded"}
     assert sum(each.runs["published"] for each in admin.schedules("t")[1:]) == 16
     assert admin.schedule("t", "of-admin").runs["refused"] == 0
 
