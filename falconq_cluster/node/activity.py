@@ -4,8 +4,8 @@ Every node applies the same log, so the differences between two readings of its 
 cluster, and publishing and delivery need not count anything. A consumer has been delivered what its cursors have
 passed, so retries are not counted again. It has acknowledged what is no longer in flight, except for dead letters.
 
-Workers are judged only by what they could take. A retry that is not due, and a backlog that a rate or the order of keys
-holds back, are not their fault.
+Workers are judged only by what they could take. A retry that is not due, a backlog that a rate or the order of keys
+holds back, and a forward that waits for room are not their fault.
 
 A sample is taken in short steps, each in its own loop iteration. The pause between two samples grows with the time
 that a sample takes, which bounds the share of CPU time however many topics there are.
@@ -16,10 +16,13 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from falconq_cluster.broker.api.activity import (
     FAILURES_MIN,
     HISTORY_MS,
+    LONG_WAIT_MS,
+    NEARLY_FULL,
     NO_FLOW,
     NO_THROUGHPUT,
     RATE_WINDOW_MS,
@@ -34,14 +37,17 @@ from falconq_cluster.broker.api.activity import (
     Status,
     Throughput,
     TopicActivity,
+    TopicAttention,
 )
 from falconq_cluster.broker.api.schedules import keeps_skipping
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, is_dead_letter_queue, undeleted_count
+from falconq_cluster.broker.room.fill import fill_of, is_full, lost_dead_letter_count
+from falconq_cluster.broker.room.waits import RoomWait
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.machine.commands.consumers import StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.delivery.rates import is_at_rate
-from falconq_cluster.machine.events import DeadLettered, Event, MessagesExpired
+from falconq_cluster.machine.events import DeadLettered, Event, MessagesExpired, OriginOpened, TopicPurged
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -49,10 +55,11 @@ from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import index_of
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.node.long_jobs import LongestJob
+from falconq_cluster.node.losses import Losses, Recent, with_recent
 from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.ports import RaftView
 
-SAMPLED_EVENTS: frozenset[type[Event]] = frozenset((DeadLettered, MessagesExpired))
+SAMPLED_EVENTS: frozenset[type[Event]] = frozenset((DeadLettered, MessagesExpired, OriginOpened, TopicPurged))
 PERIOD_MS = 1000
 INTERVAL_MS = 5000
 """Resolution of the history."""
@@ -69,7 +76,6 @@ GRACE_MS = 5000
 """A consumer keeps up if its backlog is younger than this, or is no more than it acknowledges in this time."""
 AT_RATE_SHARE, AT_RATE_WEIGHT = 0.75, 0.1
 """A consumer is rate limited if it takes all that its rates allow in this share of samples, each with this weight."""
-DEATHS_GRAIN_MS = 60_000
 RETRIES_WORK = 200
 """Counting the due retries of a consumer costs at most as much as this many cursors."""
 
@@ -123,8 +129,8 @@ class _Consumer:
     """The moving average of `is_at_rate`, or None while it has no rates or no backlog."""
     cleared_ms: int = 0
     """The monotonic time at which it last kept up with all that is due, including what is held back."""
-    deaths: tuple[tuple[int, int], ...] = ()
-    """(monotonic time, count) of its recent dead letters, to the minute."""
+    deaths: Recent = ()
+    """Its recent dead letters."""
     longest: LongestJob = field(default_factory=LongestJob)
 
 
@@ -137,6 +143,7 @@ class _Topic:
     number: int = 0
     accepted: int = 0
     consumers: dict[str, _Consumer] = field(default_factory=dict)
+    losses: Losses = field(default_factory=Losses)
 
 
 class Sampler:
@@ -160,10 +167,16 @@ class Sampler:
         self.long_jobs: Mapping[SeriesName, int] = {}
         self.skipping: Mapping[SeriesName, int] = {}
         """Likewise, how many ms each unusually long job has run, and how many runs each such schedule has skipped."""
+        self.lost: Mapping[tuple[str], int] = {}
+        """Likewise, how many messages each topic has lost recently, if it has lost any."""
+        self.room_waits: Mapping[SeriesName, RoomWait] = {}
+        """The longest wait of each consumer, and in each topic, when the latest sample began."""
         self._topics: dict[str, _Topic] = {}
         self._dead_lettered: Counter[SeriesName] = Counter()
         self._expired: Counter[str] = Counter()
         """Both count messages that left a consumer without an acknowledgement, since it was last read."""
+        self._purged: set[str] = set()
+        """The topics that were purged since they were last read."""
         self._pulls: dict[SeriesName, int] = {}
         self._times: deque[int] = deque([clock.monotonic_ms()])
         """Monotonic times of the samples, from the start of the rate window on."""
@@ -175,6 +188,9 @@ class Sampler:
         """These three describe the interval that is being filled."""
         self._is_counting = self._was_serving = False
         """Differences are counted only between two samples of a node that is up to date: a replay is no traffic."""
+        self._has_caught_up = False
+        """Whether the node had replayed its log at the start of any complete sample."""
+        self._is_sampling = False
         self._read_index = 0
         self._cost_ns = self._ended_ms = self._watched_until_ms = 0
         self._timer: Timer | None = None
@@ -193,13 +209,28 @@ class Sampler:
                 self._dead_lettered[event.topic, event.consumer] += event.count
             elif isinstance(event, MessagesExpired):
                 self._expired[event.topic] += event.count
+            elif isinstance(event, TopicPurged):
+                self._purged.add(event.topic)
+            elif isinstance(event, OriginOpened):
+                self._sample_once_caught_up()
+
+    def _is_caught_up(self) -> bool:
+        """After a restart of all members, a follower may serve before the new leader has committed the old entries."""
+        return self._raft.is_serving and self._machine().applied_term == self._raft.term
+
+    def _sample_once_caught_up(self) -> None:
+        """After an outage, retention may drop messages before the next tick, and those losses must count as new."""
+        if self._timer is not None and not (self._has_caught_up or self._is_sampling) and self._is_caught_up():
+            self._timer.cancel()
+            self._ended_ms = self._cost_ns = 0
+            self._timer = self._clock.call_later(0, self.start)
 
     def start(self) -> None:
         """Begins a sample if one is due, and otherwise checks again later."""
         now_ms = self._clock.monotonic_ms()
         factor = WATCHED_PAUSE_FACTOR if now_ms < self._watched_until_ms else PAUSE_FACTOR
         if now_ms >= self._ended_ms + factor * self._cost_ns // 1_000_000:
-            self._cost_ns = 0
+            self._cost_ns, self._is_sampling = 0, True
             self._step(self._sample())
         else:
             self._wait()
@@ -207,6 +238,7 @@ class Sampler:
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
 
     def _wait(self) -> None:
         self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self.start)
@@ -219,7 +251,7 @@ class Sampler:
                 self._timer = self._clock.call_later(0, lambda: self._step(sample))
                 break
         else:
-            self._ended_ms = self._clock.monotonic_ms()
+            self._ended_ms, self._is_sampling = self._clock.monotonic_ms(), False
             self._wait()
         self._cost_ns += min(self._clock.monotonic_ns() - started_ns, STEP_NS_MAX)
 
@@ -230,8 +262,8 @@ class Sampler:
         while self._times[1] <= now_ms - RATE_WINDOW_MS:
             self._times.popleft()
         self._is_counting = self._was_serving and self._raft.is_serving
-        self._was_serving = self._raft.is_serving
-        self._pulls = self._workers.take_seen()
+        self._was_serving, is_caught_up = self._raft.is_serving, self._is_caught_up()
+        self._pulls, self.room_waits = self._workers.take_seen(), _longest(self._workers.room_waits.current())
         index, gone, self._topics = self._machine().applied_index, self._topics, {}
         topics: list[TopicActivity] = []
         consumers: list[ConsumerActivity] = []
@@ -239,6 +271,7 @@ class Sampler:
         rate_limited: set[SeriesName] = set()
         long_jobs: dict[SeriesName, int] = {}
         skipping: dict[SeriesName, int] = {}
+        lost: dict[tuple[str], int] = {}
         for name in list(self._machine().state.topics.sorted_names):
             if (state := self._machine().state.topics.get(name)) is not None:
                 topic = gone.pop(name, None) or _Topic(TopicActivity((name, "")), _Meter(self._times[-2]))
@@ -254,11 +287,14 @@ class Sampler:
                     }
                 for schedule, count in topic.shown.skipping_schedules:
                     skipping[name, schedule] = count
+                if topic.shown.new_lost_messages:
+                    lost[(name,)] = topic.shown.new_lost_messages
         for topic in gone.values():
             self._total += self._record(topic.shown, Flow(backlog=-topic.shown.backlog))
             yield SERIES_WORK
         self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
-        self.long_jobs, self.skipping = long_jobs, skipping
+        self.long_jobs, self.skipping, self.lost = long_jobs, skipping, lost
+        self._has_caught_up |= is_caught_up
         self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms))
         self._forget_deleted()
 
@@ -276,6 +312,7 @@ class Sampler:
 
     def _forget_deleted(self) -> None:
         topics = self._machine().state.topics
+        self._purged -= {name for name in self._purged if name not in topics}
         for name in [name for name in self._expired if name not in topics or not topics[name].consumers]:
             del self._expired[name]
         for name, consumer in list(self._dead_lettered):
@@ -313,6 +350,9 @@ class Sampler:
             rows = state.schedules.items()
             shown.skipping_schedules = [(name, row.skipped_in_row) for name, row in rows if keeps_skipping(row)]
         yield SERIES_WORK + len(state.partitions) + len(state.schedules) // 4
+        if topic.losses.is_outdated(state):
+            yield from topic.losses.update(state, self._times[-1], self._purged, has_caught_up=self._has_caught_up)
+        self._read_room(topic, state)
         flow = NO_FLOW
         if state.consumers or topic.consumers:
             flow = yield from self._read_consumers(topic, state, published)
@@ -320,6 +360,26 @@ class Sampler:
             flow = Flow(published, flow.delivered, flow.acked, flow.backlog)
             self._total += self._record(shown, flow)
         shown.rates = topic.meter.add(flow, self._times[-1], self._times[0])
+
+    def _read_room(self, topic: _Topic, state: TopicState) -> None:
+        shown, whole = topic.shown, self._machine().state
+        shown.is_work_queue, shown.room_wait = bool(state.later.is_work_queue), self.room_waits.get(shown.name)
+        shown.fill, shown.lost_dead_letters = fill_of(whole, state), lost_dead_letter_count(whole, state)
+        shown.new_lost_messages = topic.losses.recent_count(self._times[-1])
+        if not (2 * (shown.fill or 0) >= 1 or shown.room_wait or shown.new_lost_messages):
+            shown.attention = ()  # Fast path: below half of a limit, as much again still fits.
+            return
+        has_no_room = is_full(whole, state)
+        reasons: dict[TopicAttention, bool] = {
+            "lost_messages": shown.new_lost_messages > 0,
+            "waiting_for_room": self._has_waited_long(shown),
+            "full": has_no_room,
+            "nearly_full": not has_no_room and (shown.fill or 0) >= NEARLY_FULL,
+        }
+        shown.attention = tuple(reason for reason, applies in reasons.items() if applies)
+
+    def _has_waited_long(self, series: Series) -> bool:
+        return series.room_wait is not None and self._wall_ms - series.room_wait.since_ms >= LONG_WAIT_MS
 
     def _dead_letter_counts(self, topic: TopicState) -> dict[str, int]:
         state, counts = self._machine().state, {}
@@ -387,11 +447,14 @@ class Sampler:
         shown.backlog, shown.in_flight = backlog, in_flight
         shown.rates = consumer.meter.add(flow, self._times[-1], self._times[0])
         if dead_lettered and self._is_counting:
-            consumer.deaths = _with_deaths(consumer.deaths, self._times[-1], dead_lettered)
+            consumer.deaths = with_recent(consumer.deaths, self._times[-1], dead_lettered)
         due_count, shown.deliverable = self._due_counts(topic, state, lag) if backlog else (0, 0)
         if due_count <= shown.rates.acked * GRACE_MS / 1000:
             consumer.cleared_ms = self._times[-1]
-        if settled > 0 or not (shown.deliverable or (due_count and in_flight)):
+        shown.room_wait = self.room_waits.get(shown.name)
+        if shown.room_wait is not None:
+            consumer.longest.waited_ms = self._raft.elapsed_ms()
+        if settled > 0 or shown.room_wait is not None or not (shown.deliverable or (due_count and in_flight)):
             consumer.progress_ms = self._times[-1]
         if state.rates is None or not backlog:
             consumer.at_rate_share = None
@@ -448,6 +511,8 @@ class Sampler:
             status = "paused"
         elif _is_failing(consumer, now_ms) and (has_pulled or shown.in_flight or not shown.deliverable):
             status = "failing"
+        elif shown.room_wait is not None:
+            status = "waiting_for_room"
         elif not has_pulled and not shown.in_flight:
             status = "no_workers"
         elif now_ms - consumer.cleared_ms < GRACE_MS:
@@ -479,11 +544,12 @@ class Sampler:
         is_recovering = shown.catch_up_ms is not None and shown.catch_up_ms <= HISTORY_MS
         is_recovering |= shown.status == "rate_limited" and shown.rates.backlog <= 0  # It is as slow as it was told.
         is_late = shown.status in ("rate_limited", "stalled") or (
-            shown.deliverable > 0 and shown.status != "keeping_up"
+            shown.deliverable > 0 and shown.status not in ("keeping_up", "waiting_for_room")
         )
         is_held_back = shown.status == "keeping_up" and now_ms - consumer.cleared_ms >= SILENCE_MS
         reasons: dict[Attention, bool] = {
             "failing": shown.status == "failing",
+            "waiting_for_room": self._has_waited_long(shown),
             "behind": is_late and not is_recovering,
             "held_back": is_held_back and shown.rates.backlog > 0,
             "long_job": longest.is_unusual(self._long_job_ms),
@@ -492,10 +558,14 @@ class Sampler:
         shown.attention = tuple(reason for reason, applies in reasons.items() if applies)
 
 
-def _with_deaths(deaths: tuple[tuple[int, int], ...], now_ms: int, count: int) -> tuple[tuple[int, int], ...]:
-    if deaths and now_ms - deaths[-1][0] < DEATHS_GRAIN_MS:
-        return *deaths[:-1], (deaths[-1][0], deaths[-1][1] + count)
-    return *deaths, (now_ms, count)
+def _longest(waits: Sequence[RoomWait]) -> dict[SeriesName, RoomWait]:
+    """Returns the longest wait in each topic, and that of each consumer."""
+    found: dict[SeriesName, RoomWait] = {}
+    for wait in sorted(waits, key=attrgetter("since_ms", "limit", "target")):
+        found.setdefault((wait.target, ""), wait)
+        if wait.source is not None:
+            found.setdefault(wait.source, wait)
+    return found
 
 
 def _is_failing(consumer: _Consumer, now_ms: int) -> bool:

@@ -2,6 +2,7 @@
 
 Only the oldest job of each sample is followed. If it is then acknowledged, its time was a usual one. So a consumer
 whose jobs take an hour needs no attention once one of them has ended, and a job that was killed teaches nothing.
+A job that waits for room is not slow, so only its time since the consumer's last wait counts.
 """
 
 from __future__ import annotations
@@ -22,14 +23,16 @@ LEASE_WORK = 2
 class LongestJob:
     """Follows one consumer. All times are elapsed times."""
 
-    __slots__ = ("_usual_ms", "_usual_until_ms", "oldest", "running_ms")
+    __slots__ = ("_usual_ms", "_usual_until_ms", "_worked_ms", "oldest", "running_ms", "waited_ms")
 
     def __init__(self) -> None:
         self.oldest: LeaseGroup | None = None
-        self.running_ms = self._usual_ms = self._usual_until_ms = 0
+        self.running_ms = self._worked_ms = self._usual_ms = self._usual_until_ms = 0
+        self.waited_ms = 0
+        """When the consumer was last seen to wait for room."""
 
     def is_unusual(self, long_job_ms: int) -> bool:
-        return 0 < long_job_ms <= self.running_ms and self.running_ms >= USUAL_FACTOR * self._usual_ms
+        return 0 < long_job_ms <= self._worked_ms and self._worked_ms >= USUAL_FACTOR * self._usual_ms
 
     def update(self, consumer: ConsumerState, now_ms: int, *, has_succeeded: bool) -> Iterator[int]:
         """Yields the work of each step. `has_succeeded` means acks and no failures since the previous call."""
@@ -38,16 +41,20 @@ class LongestJob:
         if (oldest := self.oldest) is not None:
             held = consumer.in_flight.get(oldest.partition, oldest.offset)
             if held is not None and held.row.nonce == oldest.nonce and held.row.until_ms > now_ms:
-                self.running_ms = max(now_ms - oldest.started_ms, 0)
+                self._measure(now_ms)
                 return  # Every other job has begun later.
-            if held is None and has_succeeded and self.running_ms >= self._usual_ms:
-                self._usual_ms, self._usual_until_ms = self.running_ms, now_ms + REMEMBERED_MS
+            if held is None and has_succeeded and self._worked_ms >= self._usual_ms:
+                self._usual_ms, self._usual_until_ms = self._worked_ms, now_ms + REMEMBERED_MS
         found: list[LeaseGroup] = []
         for step in running_leases(consumer.in_flight, now_ms):
             found += sorted((each for each in step if each.started_ms), key=_START)[:1]
             yield LEASE_WORK * len(step)
         self.oldest = min(found, key=_START, default=None)
+        self._measure(now_ms)
+
+    def _measure(self, now_ms: int) -> None:
         self.running_ms = 0 if self.oldest is None else max(now_ms - self.oldest.started_ms, 0)
+        self._worked_ms = min(self.running_ms, max(now_ms - self.waited_ms, 0))
 
 
 _START = attrgetter("started_ms")

@@ -1,19 +1,24 @@
 """Reads the metrics of topics and consumers for each scrape, in short steps.
 
 A bounded number of topics and consumers have their own series, and the rest are summed as `(other)`. Only the leader
-reports stored messages and lag, because other nodes would differ by the entries that they have not applied yet.
+reports stored messages and lag, because other nodes would differ by the entries that they have not applied yet. Every
+node reports waits for room and recent losses, so that a change of leader hides neither.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from heapq import nlargest
+from operator import add, attrgetter
+from typing import TypeVar
 
-from falconq_cluster.broker.api.activity import SeriesName
+from falconq_cluster.broker.dead_letter_queues import is_dead_letter_queue
+from falconq_cluster.broker.room.fill import fill_of
 from falconq_cluster.broker.topic_counts import OTHER_PRIORITIES, OTHER_TOPICS, PRIORITIES_MAX, TopicCount, add_to
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.node.activity import Sampler
+from falconq_cluster.node.dead_letter_risk import risk_of
 from falconq_cluster.node.node import Node
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.telemetry.collectors import Rows
@@ -26,6 +31,10 @@ LEVELS_MAX = 20_000
 """One scrape reads at most this many levels of partitions for consumers, which takes 0.2 s."""
 STEP_TOPICS = 50
 """One loop iteration writes the rows of this many topics."""
+LETTER_LEVELS_MAX = 2000
+"""One scrape reads at most this many levels for the consumers of dead letters. The other letters count as unsettled."""
+
+Labels = TypeVar("Labels", bound=tuple[str, ...])
 
 
 class TopicMetrics:
@@ -39,6 +48,7 @@ class TopicMetrics:
         self._counts.topics_max = self._topics_max = topics_max
         self._counts.consumers_max = self._consumers_max = consumers_max
         self._other_failures = _OtherFailures()
+        self._letter_levels_left = 0
 
     def update(self) -> Iterator[None]:
         """Updates all rows, step by step."""
@@ -46,7 +56,9 @@ class TopicMetrics:
         for rows in (
             *(metrics.topic_published, metrics.topic_delivered, metrics.topic_redelivered, metrics.topic_acked),
             *(metrics.topic_dead_letters, metrics.topic_stored, metrics.topic_delayed, metrics.topic_oldest_age),
-            metrics.topic_outcome_bytes,
+            *(metrics.topic_outcome_bytes, metrics.topic_stored_bytes, metrics.topic_fill, metrics.waiting_for_room),
+            *(metrics.dead_letters_lost, metrics.dead_letters_expiry, metrics.dead_letters_fill),
+            *(metrics.topic_recently_lost, metrics.consumer_is_waiting_for_room),
             *(metrics.consumer_lag, metrics.consumer_oldest_age, metrics.consumer_in_flight),
             *(metrics.consumer_redelivered, metrics.consumer_failed, metrics.consumer_is_failing),
             *(metrics.consumer_is_rate_limited, metrics.consumer_long_job, metrics.schedule_skipped),
@@ -58,18 +70,23 @@ class TopicMetrics:
         yield from self._show_counts()
         yield from self._show_consumers(names)
         yield from self._show_redeliveries()
+        self._show_waits()
+        sampler = self._sampler
+        yield from _show_largest(metrics.topic_recently_lost, sampler.lost, self._topics_max)
         if names:
-            yield from self._show_largest(metrics.consumer_long_job, self._sampler.long_jobs, unit=1000)
-            yield from self._show_largest(metrics.schedule_skipped, self._sampler.skipping, unit=1)
+            yield from _show_largest(metrics.consumer_long_job, sampler.long_jobs, self._consumers_max, unit=1000)
+            yield from _show_largest(metrics.schedule_skipped, sampler.skipping, self._consumers_max)
 
-    def _show_largest(self, rows: Rows, values: Mapping[SeriesName, int], *, unit: int) -> Iterator[None]:
-        """Gives the largest values their own series. `(other)` has the largest of the rest."""
-        for number, name in enumerate(nlargest(self._consumers_max + 1, values, key=values.__getitem__)):
-            if number % STEP_TOPICS == 0:
-                yield
-            rows.add(
-                *(name if number < self._consumers_max else (OTHER_TOPICS, OTHER_TOPICS)), value=values[name] / unit
-            )
+    def _show_waits(self) -> None:
+        """Names the topics with the longest waits. A client can wait for any name, so only existing ones are named."""
+        named: set[str] = set()
+        rows: dict[tuple[str, str], None] = {}
+        for wait in sorted(self._node.engine.room_waits.current(), key=attrgetter("since_ms")):
+            if len(named) < self._topics_max and wait.target in self._node.machine.state.topics:
+                named.add(wait.target)
+            rows[wait.target if wait.target in named else OTHER_TOPICS, wait.limit] = None
+        for labels in rows:
+            self._metrics.waiting_for_room.add(*labels, value=1)
 
     # Topics.
 
@@ -93,13 +110,13 @@ class TopicMetrics:
         metrics.topic_dead_letters.add(name, value=count.dead_lettered)
 
     def _show_topics(self, names: list[str]) -> Iterator[None]:
-        metrics, others, delayed_count, outcome_bytes = self._metrics, _Others(), 0, 0
-        now_ms = self._node.raft.log_time_ms()
+        metrics, others, gauges = self._metrics, _Others(), _Gauges()
+        now_ms, self._letter_levels_left = self._node.raft.log_time_ms(), LETTER_LEVELS_MAX
         for number, name in enumerate(names):
             if number % STEP_TOPICS == 0:
                 yield
-            topic = self._node.machine.state.topics.get(name)
-            if topic is None:
+            state = self._node.machine.state
+            if (topic := state.topics.get(name)) is None:
                 continue
             is_named = self._counts.of(name) is not self._counts.other
             for priority, count, first_ms in _kept(topic):
@@ -109,18 +126,32 @@ class TopicMetrics:
                     metrics.topic_oldest_age.add(name, priority, value=age_ms / 1000)
                 else:
                     others.add(priority, count, age_ms)
-            if is_named:
-                metrics.topic_delayed.add(name, value=topic.delayed_count)
-                if topic.outcomes.size_bytes:
-                    metrics.topic_outcome_bytes.add(name, value=topic.outcomes.size_bytes)
-            else:
-                delayed_count += topic.delayed_count
-                outcome_bytes += topic.outcomes.size_bytes
-        if others:
-            others.show((OTHER_TOPICS,), metrics.topic_stored, metrics.topic_oldest_age)
-            metrics.topic_delayed.add(OTHER_TOPICS, value=delayed_count)
-        if outcome_bytes:
-            metrics.topic_outcome_bytes.add(OTHER_TOPICS, value=outcome_bytes)
+            label = name if is_named else OTHER_TOPICS
+            gauges.add(metrics.topic_delayed, label, topic.delayed_count)
+            gauges.add(metrics.topic_stored_bytes, label, topic.stored_bytes)
+            if topic.outcomes.size_bytes:
+                gauges.add(metrics.topic_outcome_bytes, label, topic.outcomes.size_bytes)
+            if (fill := fill_of(state, topic)) is not None:
+                gauges.add(metrics.topic_fill, label, fill, max)
+            if (topic.is_dead_letters or is_dead_letter_queue(state, topic)) and self._add_risk(topic, label, gauges):
+                yield
+        others.show((OTHER_TOPICS,), metrics.topic_stored, metrics.topic_oldest_age)
+        gauges.show_others()
+
+    def _add_risk(self, letters: TopicState, label: str, gauges: _Gauges) -> bool:
+        """Adds the rows of a dead-letter topic or queue. Returns whether that may have read the store."""
+        metrics, machine, now_ms = self._metrics, self._node.machine, self._node.raft.log_time_ms()
+        levels = len(letters.consumers) * len(letters.partitions) * len(letters.config.levels)
+        is_read = letters.retained_count > 0 and 0 < levels <= min(self._letter_levels_left, CONSUMER_LEVELS_MAX)
+        self._letter_levels_left -= levels * is_read
+        risk = risk_of(machine.state, machine.reader, letters, now_ms, reads_consumers=is_read)
+        if letters.is_dead_letters:
+            gauges.add(metrics.dead_letters_lost, label, letters.lost_count)
+        if risk.expiry_ms is not None:
+            gauges.add(metrics.dead_letters_expiry, label, risk.expiry_ms / 1000, min)
+        if risk.fill is not None:
+            gauges.add(metrics.dead_letters_fill, label, risk.fill, max)
+        return is_read
 
     # Consumers.
 
@@ -187,6 +218,7 @@ class TopicMetrics:
         metrics.consumer_failed.add(*labels, value=consumer.failed_count)
         metrics.consumer_is_failing.add(*labels, value=int(is_failing))
         metrics.consumer_is_rate_limited.add(*labels, value=int(labels in self._sampler.rate_limited))
+        metrics.consumer_is_waiting_for_room.add(*labels, value=int(labels in self._sampler.room_waits))
         for priority, count in _in_flight(topic, consumer):
             metrics.consumer_in_flight.add(*labels, priority, value=count)
         for priority, lag, age_ms in self._waiting(topic, consumer):
@@ -205,6 +237,32 @@ class TopicMetrics:
         now_ms = self._node.raft.log_time_ms()
         for priority, lag, oldest_ms in zip(topic.config.levels, consumer.lag, consumer.oldest_ms, strict=False):
             yield priority, lag, 0 if oldest_ms is None else max(now_ms - oldest_ms, 0)
+
+
+def _show_largest(rows: Rows, values: Mapping[Labels, int], count_max: int, *, unit: int = 1) -> Iterator[None]:
+    """Gives the largest values their own series. `(other)` has the largest of the rest."""
+    for number, labels in enumerate(nlargest(count_max + 1, values, key=values.__getitem__)):
+        if number % STEP_TOPICS == 0:
+            yield
+        rows.add(*(labels if number < count_max else [OTHER_TOPICS] * len(labels)), value=values[labels] / unit)
+
+
+class _Gauges:
+    """Writes gauges whose only label is the topic, and joins the values of `(other)`."""
+
+    def __init__(self) -> None:
+        self._others: dict[Rows, float] = {}
+
+    def add(self, rows: Rows, label: str, value: float, join: Callable[[float, float], float] = add) -> None:
+        if label != OTHER_TOPICS:
+            rows.add(label, value=value)
+        else:
+            known = self._others.get(rows)
+            self._others[rows] = value if known is None else join(known, value)
+
+    def show_others(self) -> None:
+        for rows, value in self._others.items():
+            rows.add(OTHER_TOPICS, value=value)
 
 
 class _Others:

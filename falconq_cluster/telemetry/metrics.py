@@ -63,6 +63,7 @@ class Metrics:
         self._messages()
         self._broker()
         self._topics()
+        self._room()
         self._consumers()
         self._raft()
         self._disk()
@@ -147,7 +148,8 @@ class Metrics:
         self.trimmed_bytes = self._counter("falconq_trimmed_bytes_total", "On the leader: bytes removed by retention.")
         self.lost = self._counter(
             "falconq_lost_messages_total",
-            "Messages removed before a consumer had settled them, as far as this node knows; about equal on all nodes.",
+            "Messages removed before a consumer had settled them, as far as this node knows; about equal on all nodes. "
+            "A restart may count some again, so alert on `falconq_topic_recently_lost_messages`.",
         )
         self.dead_letters = self._counter(
             "falconq_dead_letters_total", "On the leader: messages moved to a dead-letter topic."
@@ -163,7 +165,8 @@ class Metrics:
         self.schedule_runs = self._by(
             "outcome",
             "falconq_schedule_runs_total",
-            "On the leader: due runs of schedules that were published, missed, skipped or refused.",
+            "On the leader: due runs of schedules that were published, missed, skipped or refused. "
+            "A refused run that waits for room counts again when it is published or missed.",
         )
         self.dedupe_keys = self._gauge(
             "falconq_dedupe_remembered_keys", "Idempotency keys and producers that are remembered."
@@ -238,6 +241,12 @@ class Metrics:
         self.topic_stored = self._rows(
             GaugeMetricFamily, "falconq_topic_stored_messages", "On the leader: messages that the topic keeps.", labels
         )
+        self.topic_stored_bytes = self._rows(
+            GaugeMetricFamily,
+            "falconq_topic_stored_bytes",
+            "On the leader: size of all that the topic keeps, including delayed messages and outcomes.",
+            ("topic",),
+        )
         self.topic_delayed = self._rows(
             GaugeMetricFamily,
             "falconq_topic_delayed_messages",
@@ -258,6 +267,49 @@ class Metrics:
         )
         self.summed_topics = self._gauge(
             "falconq_topic_summed_topics", "Topics beyond `metrics_topics_max`, which are added up as `(other)`."
+        )
+
+    def _room(self) -> None:
+        self.topic_fill = self._rows(
+            GaugeMetricFamily,
+            "falconq_topic_fill_ratio",
+            "On the leader: the used share of the tightest limit that refuses publishes, for topics that have one. "
+            "Accepted work can take it beyond 1. `(other)` has the highest of the rest.",
+            ("topic",),
+        )
+        self.waiting_for_room = self._rows(
+            GaugeMetricFamily,
+            "falconq_waiting_for_room",
+            "1 while accepted work waits until this `limit` lets it write into the topic; about equal on all nodes.",
+            ("topic", "limit"),
+        )
+        self.topic_recently_lost = self._rows(
+            GaugeMetricFamily,
+            "falconq_topic_recently_lost_messages",
+            "Unfinished messages and dead letters that retention dropped in the last 15 minutes, only while there are "
+            "any; about equal on all nodes. A purge does not count, nor does what a node replays at its start.",
+            ("topic",),
+        )
+        self.dead_letters_lost = self._rows(
+            GaugeMetricFamily,
+            "falconq_topic_lost_dead_letters",
+            "On the leader: letters that retention has ever dropped from the dead-letter topic while it had no "
+            "consumer.",
+            ("topic",),
+        )
+        self.dead_letters_expiry = self._rows(
+            GaugeMetricFamily,
+            "falconq_topic_dead_letter_expiry_seconds",
+            "On the leader: time until the dead-letter topic or queue drops an unsettled letter for its age, only "
+            "while it has one. `(other)` has the shortest of the rest.",
+            ("topic",),
+        )
+        self.dead_letters_fill = self._rows(
+            GaugeMetricFamily,
+            "falconq_topic_dead_letter_fill_ratio",
+            "On the leader: for a dead-letter topic or queue that drops by size, the share of that size which its "
+            "oldest unsettled letter and the later ones take. `(other)` has the highest of the rest.",
+            ("topic",),
         )
 
     def _consumers(self) -> None:
@@ -302,6 +354,12 @@ class Metrics:
             GaugeMetricFamily,
             "falconq_consumer_is_rate_limited",
             "On the leader: 1 while the consumer's workers take all that its delivery rates allow.",
+            ("topic", "consumer"),
+        )
+        self.consumer_is_waiting_for_room = self._rows(
+            GaugeMetricFamily,
+            "falconq_consumer_is_waiting_for_room",
+            "On the leader: 1 while forwards of the consumer wait for room.",
             ("topic", "consumer"),
         )
         self.consumer_long_job = self._rows(

@@ -24,7 +24,7 @@ class Watched(Node):
 
     def __init__(self, rig: Rig) -> None:
         self.rig, self.clock = rig, ManualClock()
-        self.raft = SimpleNamespace(is_serving=True, elapsed_ms=lambda: self.elapsed_ms)
+        self.raft = SimpleNamespace(is_serving=True, term=1, elapsed_ms=lambda: self.elapsed_ms)
         self.workers = Workers(set, WorkerRegistry("n1", self.clock, 0), RoomWaits(self.clock), self.clock)
         self.sampler = Sampler(
             lambda: self.machine, self.raft, self.workers, self.clock, series_max=8, long_job_ms=300_000

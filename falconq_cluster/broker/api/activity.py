@@ -8,6 +8,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from falconq_cluster.broker.room.waits import RoomWait
+
 HISTORY_MS = 15 * 60_000
 RATE_WINDOW_MS = 30_000
 """Current rates are means over this time."""
@@ -15,12 +17,26 @@ SILENCE_MS = 60_000
 """A consumer has no workers after this time without a pull, and is stalled after this time without progress."""
 FAILURES_MIN = 5
 """Fewer failed deliveries don't make a consumer `failing`."""
+LONG_WAIT_MS = 60_000
+"""A wait for room needs attention after this time. Shorter ones are the usual back-pressure of a pipeline."""
+NEARLY_FULL = 0.8
+"""A topic needs attention from this fill level on."""
 
 Status = Literal[
-    "failing", "no_workers", "stalled", "falling_behind", "paused", "rate_limited", "catching_up", "keeping_up"
+    "failing",
+    "no_workers",
+    "stalled",
+    "falling_behind",
+    "paused",
+    "waiting_for_room",
+    "rate_limited",
+    "catching_up",
+    "keeping_up",
 ]
-Attention = Literal["failing", "behind", "held_back", "long_job", "dead_letters"]
+Attention = Literal["failing", "waiting_for_room", "behind", "held_back", "long_job", "dead_letters"]
 """Why a consumer needs attention, the worst reason first."""
+TopicAttention = Literal["lost_messages", "waiting_for_room", "full", "nearly_full"]
+"""The same for a topic."""
 SeriesName = tuple[str, str]
 """(topic, consumer); the consumer is empty for the topic as a whole."""
 
@@ -72,6 +88,8 @@ class Series:
     in_flight: int = 0
     incomplete_until_ms: int = 0
     """The history lacks some of this series until this wall time, because too many others were busy."""
+    room_wait: RoomWait | None = None
+    """The longest wait for room, among the consumer's forwards or among the writes into the topic."""
 
 
 @dataclass(slots=True, eq=False)
@@ -110,6 +128,13 @@ class TopicActivity(Series):
     dead_letter_counts: Mapping[str, int] | None = None
     """Its dead letters by the topic or SQS queue that holds them, which several topics may share."""
     is_sqs_queue: bool = False
+    is_work_queue: bool = False
+    fill: float | None = None
+    """The used share of its tightest limit that refuses publishes; None without such a limit."""
+    lost_dead_letters: int = 0
+    new_lost_messages: int = 0
+    """Those that retention has dropped within `HISTORY_MS`, although somebody needed them."""
+    attention: tuple[TopicAttention, ...] = ()
     consumers: Sequence[ConsumerActivity] = ()
     attention_count: int = 0
     """Consumers that need attention."""

@@ -7,11 +7,25 @@ from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import REJECT
 
+FULL = 0.99
+"""A topic is full from this fill level on, whatever size its messages have."""
+
 
 def fill_of(state: State, topic: TopicState) -> float | None:
     """Returns the used share of the tightest limit that refuses any publish, or None if the topic has none."""
+    retention = topic.config.retention
+    if not (retention.bytes or retention.messages or topic.quotas.stored_bytes):
+        return None  # Fast path: most topics have no limit of size.
     usage = fullest(state, topic)
     return None if usage is None else round(usage.used / usage.most, 4)
+
+
+def is_full(state: State, topic: TopicState) -> bool:
+    """Whether another message of the usual size would be refused. With large ones, that is well below the limit."""
+    if (usage := fullest(state, topic)) is None:
+        return False
+    usual = usage.backlog / max(topic.retained_count + topic.delayed_count, 1)
+    return usage.used >= FULL * usage.most or usage.used + usual > usage.most
 
 
 def drops_for_size(topic: TopicState) -> bool:

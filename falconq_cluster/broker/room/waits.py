@@ -39,6 +39,11 @@ class RoomWait(msgspec.Struct, frozen=True, gc=False):
     since_ms: int
     """The wall time of the first refusal."""
 
+    @property
+    def is_of_token(self) -> bool:
+        """Whether the limit is a quota of the writer's token, which `detail` then names."""
+        return self.limit.startswith(_OF_CALLER)
+
 
 def limit_of(error: FalconQError) -> str | None:
     """Returns the name of the limit that has no room, or None for any other error, such as that of a rate."""
@@ -81,8 +86,7 @@ class RoomWaits:
     def is_relieved_by(self, topic: str) -> bool:
         """Whether finishing this topic's jobs may free room that accepted work waits for."""
         return any(
-            wait.target == topic
-            or ((wait.limit == DISKS or wait.limit.startswith(_OF_CALLER)) and (wait.source or ("",))[0] != topic)
+            wait.target == topic or ((wait.limit == DISKS or wait.is_of_token) and (wait.source or ("",))[0] != topic)
             for wait in self.current()
         )
 

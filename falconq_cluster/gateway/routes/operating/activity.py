@@ -23,6 +23,8 @@ from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import GRANTED_ROLES, Role
 from falconq_cluster.broker.api.activity import (
     HISTORY_MS,
+    LONG_WAIT_MS,
+    NEARLY_FULL,
     NO_FLOW,
     RATE_WINDOW_MS,
     SILENCE_MS,
@@ -34,8 +36,10 @@ from falconq_cluster.broker.api.activity import (
     Series,
     Status,
     TopicActivity,
+    TopicAttention,
 )
 from falconq_cluster.broker.api.response import Response
+from falconq_cluster.broker.room.waits import RoomWait
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpReply, Name, Number, Scope, Text, describe
 from falconq_cluster.gateway.http.routing import Request, Route
@@ -81,6 +85,7 @@ class ActivityCounts(msgspec.Struct, rename="camel"):
     consumers: Annotated[int, describe("Number of consumers.")] = 0
     needing_attention: Annotated[int, describe("Number of consumers with `needsAttention`.")] = 0
     skipping_schedules: Annotated[int, describe("Number of schedules with `needsAttention`.")] = 0
+    topics_needing_attention: Annotated[int, describe("Number of topics with a reason in `attention`.")] = 0
 
 
 class ActivityPoint(msgspec.Struct, frozen=True, rename="camel"):
@@ -103,6 +108,25 @@ class ActivityReport(msgspec.Struct, frozen=True, rename="camel"):
     roles: Annotated[dict[str, list[str]], describe("Role -> patterns of the topics for which the caller has it.")]
 
 
+class RoomWaitAnswer(msgspec.Struct, frozen=True):
+    """Accepted work, such as a forward, that a limit refuses. Its sender keeps trying, and no job fails."""
+
+    topic: Annotated[str | None, describe("The topic that is written; null if the token has no role for it.")]
+    limit: Annotated[
+        str,
+        describe(
+            "The limit to raise: the topic's `retention`, `quotas.storedBytes` or `quotas.rememberedKeys`, the "
+            "writer's `token.storedBytes` or `token.rememberedKeys`, or the nodes' `disk_low_bytes`, `dedupe_max`, "
+            "`delayed_max` or `topics_max`."
+        ),
+    ]
+    since: Annotated[str, describe("When the first write was refused.", format="date-time")]
+    detail: Annotated[
+        str | None,
+        describe("The last refusal, which says what to do. It is null if `topic` is. Only admins see that of a token."),
+    ]
+
+
 class TopicActivityRow(msgspec.Struct, frozen=True, rename="camel"):
     """A topic with its counts and rates."""
 
@@ -111,6 +135,33 @@ class TopicActivityRow(msgspec.Struct, frozen=True, rename="camel"):
     holds_dead_letters: Annotated[bool, describe("Whether it is a dead-letter topic or queue.")]
     totals: Annotated[ActivityCounts, describe("Its counts and rates.")]
     is_sqs_queue: Annotated[bool, describe("Whether it is an SQS queue.")]
+    is_work_queue: Annotated[bool, describe("Whether it is a work queue.")]
+    fill: Annotated[
+        float | None,
+        describe("The used share of its tightest limit that refuses publishes, where 1 is full; null without one."),
+    ]
+    attention: Annotated[
+        Sequence[TopicAttention],
+        describe(
+            "Why it needs attention, the worst reason first. `lost_messages`: it has `newLostMessages`. "
+            f"`waiting_for_room`: `waitingForRoom` has lasted {LONG_WAIT_MS // 1000} s. "
+            "`full`: it has no room for another message of its usual size. "
+            f"`nearly_full`: its `fill` is at least {NEARLY_FULL}."
+        ),
+    ]
+    waiting_for_room: Annotated[
+        RoomWaitAnswer | None, describe("The longest wait of accepted work for this topic; null without one.")
+    ]
+    lost_dead_letters: Annotated[
+        int, describe("Number of dead letters that retention has dropped from its dead-letter topic, or from itself.")
+    ]
+    new_lost_messages: Annotated[
+        int,
+        describe(
+            f"Unfinished messages and dead letters that its retention dropped in the last {HISTORY_MS // 60_000} "
+            "minutes, once for each consumer that needed them. It is 0 without the role `consume`."
+        ),
+    ]
 
 
 class TopicActivityPage(msgspec.Struct, frozen=True):
@@ -131,6 +182,7 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
             f"`no_workers`: no lease is open, and nobody has pulled or waited on any node for {SILENCE_MS // 1000} s. "
             "`stalled`: it has workers and a backlog, and has settled nothing for as long. "
             "`failing`: most of its recent deliveries have failed. "
+            "`waiting_for_room`: a limit refuses its forwards, so more workers would not help. "
             "`rate_limited`: its workers take all that its `rate` or `ratePerKey` allows."
         ),
     ]
@@ -154,6 +206,7 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
         Sequence[Attention],
         describe(
             "Why it needs attention, the worst reason first. `behind`: its backlog will last over 15 minutes. "
+            f"`waiting_for_room`: `waitingForRoom` has lasted {LONG_WAIT_MS // 1000} s. "
             "`held_back`: its backlog grows while all of it waits for its keys, so more workers would not help. "
             "`long_job`: `oldestJob` has run for `long_job_ms`, and far longer than its jobs usually do."
         ),
@@ -162,6 +215,9 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
         int, describe(f"Its dead letters of the last {HISTORY_MS // 60_000} minutes; 0 once the topic has none left.")
     ]
     oldest_job: Annotated[RunningJobAnswer | None, describe("The job that has run longest; null without one.")]
+    waiting_for_room: Annotated[
+        RoomWaitAnswer | None, describe("The longest wait of its forwards for room; null without one.")
+    ]
 
 
 class ConsumerActivityPage(msgspec.Struct, frozen=True):
@@ -173,7 +229,7 @@ class ConsumerActivityPage(msgspec.Struct, frozen=True):
 
 TOPIC_SORTS: Mapping[str, Callable[[ActivityCounts], Any]] = {
     "worst": lambda row: (
-        row.needing_attention + row.skipping_schedules > 0,
+        row.topics_needing_attention + row.needing_attention + row.skipping_schedules > 0,
         row.backlog,
         row.dead_letters,
         row.publish_rate,
@@ -206,8 +262,11 @@ FILTER = Text(name="filter", text="Show only names that contain each of these wo
 STATUS = Choice(
     name="status", text="Show only consumers in this state.", choices=("any", "needs_attention", *get_args(Status))
 )
+TOPIC_STATUS = Choice(
+    name="status", text="Show only topics with a reason in `attention`, or all.", choices=("any", "needs_attention")
+)
 _SORT = "Field to sort by; `worst` begins with what fails or needs attention, and then goes by backlog."
-TOPIC_SORT = Choice(name="sort", text=_SORT, choices=(*TOPIC_SORTS, "name"))
+TOPIC_SORT = Choice(name="sort", text=_SORT, choices=(*TOPIC_SORTS, "name", "fill"))
 CONSUMER_SORT = Choice(name="sort", text=_SORT, choices=tuple(CONSUMER_SORTS))
 ORDER = Choice(name="order", text="Direction of the sort; equal rows are sorted by name.", choices=("desc", "asc"))
 OFFSET = Number(name="offset", text="Number of rows to skip.", most=2**31 - 1, default=0)
@@ -230,7 +289,7 @@ TOPICS = HttpOperation(
     summary="List topics with their rates, the worst first",
     tag="Operations",
     role=Role.ANY,
-    parameters=(FILTER, TOPIC_SORT, ORDER, OFFSET, MAX),
+    parameters=(TOPIC, FILTER, TOPIC_STATUS, TOPIC_SORT, ORDER, OFFSET, MAX),
     replies=(HttpReply(text="One page.", body=TopicActivityPage),),
 )
 CONSUMERS = HttpOperation(
@@ -289,9 +348,9 @@ class ActivityRoutes(Routes):
         if consumers is None:
             consumers = sample.consumers if topics is sample.topics else topics[0].consumers if topics else ()
         page, total = await _page(consumers, is_shown, CONSUMER_SORTS[query.choice(CONSUMER_SORT)], query)
-        return ConsumerActivityPage([await self._consumer(row) for row in page], total)
+        return ConsumerActivityPage([await self._consumer(row, caller) for row in page], total)
 
-    async def _consumer(self, row: ConsumerActivity) -> ConsumerActivityRow:
+    async def _consumer(self, row: ConsumerActivity, caller: Caller) -> ConsumerActivityRow:
         oldest_age_ms = None
         if row.backlog:
             await asyncio.sleep(0)  # The age is read from the store, once for each partition and priority.
@@ -323,26 +382,63 @@ class ActivityRoutes(Routes):
             attention=row.attention,
             new_dead_letters=row.new_dead_letters,
             oldest_job=oldest_job,
+            waiting_for_room=_shown_wait(row.room_wait, caller),
         )
 
 
 async def _topics(sample: Activity, caller: Caller, query: Query) -> TopicActivityPage:
-    words, sort = filter_words(query), TOPIC_SORTS.get(query.choice(TOPIC_SORT))
+    words, sort, is_any = filter_words(query), query.choice(TOPIC_SORT), query.choice(TOPIC_STATUS) == "any"
 
     def counts(row: TopicActivity) -> ActivityCounts:
         return _add(ActivityCounts(dead_letters=row.dead_letters), row, caller)
 
-    page, total = await _page(
-        sample.topics,
-        lambda row: caller.sees(row.name[0]) and has_words(row.name, words),
-        lambda row: row.name if sort is None else sort(counts(row)),
-        query,
-    )
+    def is_shown(row: TopicActivity) -> bool:
+        return caller.sees(row.name[0]) and has_words(row.name, words) and (is_any or bool(_attention(row, caller)))
+
+    def key(row: TopicActivity) -> object:
+        if sort == "fill":
+            return -1 if row.fill is None else row.fill
+        if sort == "name":
+            return row.name
+        is_urgent = sort == "worst" and any(reason != "nearly_full" for reason in _attention(row, caller))
+        return is_urgent, TOPIC_SORTS[sort](counts(row))
+
+    topics = sample.topics if (topic := query.name(TOPIC)) is None else _named(sample.topics, (topic, ""))
+    page, total = await _page(topics, is_shown, key, query)
     rows = [
-        TopicActivityRow(row.name[0], row.partitions, row.holds_dead_letters, counts(row), row.is_sqs_queue)
+        TopicActivityRow(
+            topic=row.name[0],
+            partitions=row.partitions,
+            holds_dead_letters=row.holds_dead_letters,
+            totals=counts(row),
+            is_sqs_queue=row.is_sqs_queue,
+            is_work_queue=row.is_work_queue,
+            fill=row.fill,
+            attention=_attention(row, caller),
+            waiting_for_room=_shown_wait(row.room_wait, caller),
+            lost_dead_letters=row.lost_dead_letters,
+            new_lost_messages=row.new_lost_messages if caller.may(Role.CONSUME, row.name[0]) else 0,
+        )
         for row in page
     ]
     return TopicActivityPage(rows, total)
+
+
+def _attention(topic: TopicActivity, caller: Caller) -> Sequence[TopicAttention]:
+    """Losses are among the numbers of consumers."""
+    if not topic.new_lost_messages or caller.may(Role.CONSUME, topic.name[0]):
+        return topic.attention
+    return [reason for reason in topic.attention if reason != "lost_messages"]
+
+
+def _shown_wait(wait: RoomWait | None, caller: Caller) -> RoomWaitAnswer | None:
+    """A refusal tells of the topic that is written, or of the writer's token, which the caller may have no role for."""
+    if wait is None:
+        return None
+    sees_topic = caller.sees(wait.target)
+    sees_detail = caller.may(Role.ADMIN, "") if wait.is_of_token else sees_topic
+    topic, detail = wait.target if sees_topic else None, wait.detail if sees_detail else None
+    return RoomWaitAnswer(topic, wait.limit, rfc3339(wait.since_ms), detail)
 
 
 async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityReport:
@@ -407,6 +503,8 @@ def _add(totals: ActivityCounts, topic: TopicActivity, caller: Caller) -> Activi
     totals.stored += topic.stored
     totals.stored_bytes += topic.stored_bytes
     totals.delayed += topic.delayed
+    if topic.attention and _attention(topic, caller):
+        totals.topics_needing_attention += 1
     if (topic.consumers or topic.skipping_schedules) and caller.may(Role.CONSUME, topic.name[0]):
         totals.skipping_schedules += len(topic.skipping_schedules)
         _add_consumers(totals, topic, len(topic.consumers), topic.attention_count)

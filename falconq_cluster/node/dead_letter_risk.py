@@ -1,0 +1,69 @@
+"""Tells how near the retention of a dead-letter topic or queue is to dropping a letter that somebody still needs.
+
+If it has consumers, a letter that all of them have settled is no longer needed. Otherwise every letter is.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from falconq_cluster.broker.room.fill import drops_for_size
+from falconq_cluster.machine.operations.retention import levels_of, needed_by
+from falconq_cluster.machine.state.buffered_rows import BufferedRows
+from falconq_cluster.machine.state.levels import Cursor
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.storage.store import Reader
+
+
+class Risk(NamedTuple):
+    """Each field is None if the topic has no such limit."""
+
+    expiry_ms: int | None
+    """The time until the oldest needed letter reaches the age limit. It is also None without such a letter."""
+    fill: float | None
+    """The share of the size limit that this letter and the later ones take."""
+
+
+class _Needed(NamedTuple):
+    """The letters of one level, from the oldest needed one on."""
+
+    first_ms: int
+    letter_count: int
+    size_bytes: int
+
+
+def risk_of(state: State, reader: Reader, letters: TopicState, now_ms: int, *, reads_consumers: bool) -> Risk:
+    """Without `reads_consumers`, every letter counts as needed. `now_ms` is log time."""
+    retention, needed = letters.config.retention, []
+    for level_id, level in levels_of(letters) if letters.retained_count > letters.tombstone_count else ():
+        if level.retained_count and not (reads_consumers and letters.consumers):
+            needed.append(_Needed(level.first_ms, level.retained_count, level.retained_bytes))
+        elif level.retained_count and (found := _unsettled(reader, letters, level_id)) is not None:
+            needed.append(found)
+    expiry_ms = fill = None
+    if retention.ms and needed:
+        expiry_ms = max(retention.ms - max(state.clock.age_ms(each.first_ms, now_ms) for each in needed), 0)
+    if drops_for_size(letters):
+        count, size = sum(each.letter_count for each in needed), sum(each.size_bytes for each in needed)
+        fill = max(used / most for used, most in ((count, retention.messages), (size, retention.bytes)) if most)
+    return Risk(expiry_ms, fill)
+
+
+def _unsettled(reader: Reader, letters: TopicState, level_id: tuple[int, int]) -> _Needed | None:
+    """The count may be too high, because other levels use some of the offsets. The size is the level's average."""
+    partition, rows = letters.partitions[level_id[0]], BufferedRows(reader)
+    level, offset, count = partition.levels[level_id[1]], partition.next_offset, 0
+    for consumer in letters.consumers.values():
+        cursors = consumer.cursors.get(partition.number, ())
+        cursor = cursors[level_id[1]] if level_id[1] < len(cursors) else Cursor()
+        left_count = cursor.left_count(level)
+        held_offset = needed_by(rows, letters, consumer, level_id, partition.next_offset)
+        if left_count or held_offset < partition.next_offset:
+            offset = min(offset, held_offset, cursor.next_offset if left_count else held_offset)
+            count = max(count, left_count + cursor.taken_count + max(cursor.next_offset - held_offset, 0))
+    if not count:
+        return None
+    offset, count = max(offset, level.first_offset), min(count, level.retained_count)
+    batch = level.batch_holding(reader, offset) or next(level.batches(reader, offset), None)
+    first_ms = level.first_ms if batch is None else batch.stamp_ms
+    return _Needed(first_ms, count, level.retained_bytes * count // level.retained_count)
