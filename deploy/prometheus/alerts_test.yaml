@@ -356,6 +356,132 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQRateTooLow"}', value: 1}
 
+  - name: A consumer that waits for room is not told to start more workers
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x120
+      - series: falconq_consumer_lag_messages{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+10x120
+      - series: falconq_consumer_oldest_age_seconds{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+15x120
+      - series: falconq_consumer_is_waiting_for_room{job="falconq", instance="a", topic="t", consumer="c", shard="shard-0"}
+        values: 1x120
+      - series: falconq_waiting_for_room{job="falconq", instance="a", topic="next", limit="retention", shard="shard-0"}
+        values: 1x120
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="FalconQWaitingForRoom"}', value: 1}
+
+  - name: One wait for room is brief, and another lasts through a restart and a gap
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x80
+      - series: falconq_waiting_for_room{job="falconq", instance="a", topic="brief", limit="retention", shard="shard-0"}
+        values: 1x10 stale
+      - series: falconq_waiting_for_room{job="falconq", instance="a", topic="t", limit="quotas.storedBytes", shard="shard-0"}
+        values: 1x10 stale
+      - series: falconq_waiting_for_room{job="falconq", instance="b", topic="t", limit="quotas.storedBytes", shard="shard-0"}
+        values: _x13 1x27 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+      - expr: *firing
+        eval_time: 12m
+    alert_rule_test:
+      - alertname: FalconQWaitingForRoom
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: falconq, topic: t, limit: quotas.storedBytes}
+            exp_annotations:
+              summary: Accepted work waits for room in t, at the limit quotas.storedBytes.
+              description: For five minutes, forwards, results or runs of schedules have been refused although they may use the limit's reserve. Their jobs keep their leases and don't fail, but more workers would not help.
+              runbook: If the topic's own workers have stopped, start them. Otherwise raise the limit, which is the topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
+
+  - name: A burst fills one topic briefly, and another stays nearly full through a change of leader
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x80
+      - series: falconq_topic_fill_ratio{job="falconq", instance="a", topic="burst", shard="shard-0"}
+        values: 0.1 1x2 0.79x76
+      - series: falconq_topic_fill_ratio{job="falconq", instance="a", topic="(other)", shard="shard-0"}
+        values: 0.5x19 0.8x4 stale
+      - series: falconq_topic_fill_ratio{job="falconq", instance="b", topic="(other)", shard="shard-0"}
+        values: _x26 0.9x14 0.2x40
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+      - expr: *firing
+        eval_time: 6m
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="FalconQTopicNearlyFull"}', value: 1}
+      - expr: *firing
+        eval_time: 12m
+
+  - name: A dead letter comes within three days of its age limit, and is then retried
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x40
+      - series: falconq_topic_dead_letter_expiry_seconds{job="falconq", instance="a", topic="t.dead", shard="shard-0"}
+        values: 259770-60x20 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="FalconQDeadLettersExpire"}', value: 1}
+      - expr: *firing
+        eval_time: 23m
+
+  - name: Dead letters come near the size at which they are dropped
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x80
+      - series: falconq_topic_dead_letter_fill_ratio{job="falconq", instance="a", topic="t.dead", shard="shard-0"}
+        values: 0.49x19 0.5x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="FalconQDeadLettersNearlyFull"}', value: 1}
+
+  - name: Old losses that a restart replays are silent, and the first new loss fires once for all nodes
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x160
+      - series: falconq_lost_messages_total{job="falconq", instance="a", shard="shard-0"}
+        values: 700x10 _x3 0 700x140
+      - series: falconq_topic_lost_dead_letters{job="falconq", instance="b", topic="t.dead", shard="shard-0"}
+        values: _x12 700x140
+      - series: falconq_topic_recently_lost_messages{job="falconq", instance="a", topic="t", shard="shard-0"}
+        values: _x40 1x8 stale
+      - series: falconq_topic_recently_lost_messages{job="falconq", instance="b", topic="t", shard="shard-0"}
+        values: _x40 1x60 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: &lost
+          - {labels: '{alertname="FalconQMessagesLost"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: *lost
+      - expr: *firing
+        eval_time: 27m
+
   - name: A schedule's message is refused
     interval: 15s
     input_series:
@@ -548,7 +674,7 @@ tests:
             exp_annotations:
               summary: a has 14% of its disk left.
               description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
-              runbook: Enlarge the volumes, or shorten the retention of the largest topics (falconq topic list). That removes unfinished jobs, even on a work queue. falconq topic delete-outcomes frees results. Never delete a node's files to make room.
+              runbook: Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished and dead jobs, so let its workers finish them, and don't give it an age limit, which would drop them. On another topic, a shorter retention frees room, but also drops what slow consumers have not read; name its size limit again, because a new retention replaces all limits. falconq topic delete-outcomes frees results. Never delete a node's files to make room.
 
   - name: Healthy shards with logs of different lengths are silent
     interval: 15s

@@ -42,11 +42,11 @@ def text_of(rule: dict[str, Any]) -> str:
 
 
 def section_of(rule: dict[str, Any]) -> str:
-    """An alert's section in the guide: its summary, and what to do."""
+    """An alert's section in the guide: its summary, its threshold with the reason, and what to do."""
     notes, waits = rule["annotations"], rule.get("for")
     summary = VARIABLE.sub(lambda found: f"*{found[1] or 'N'}*", notes["summary"])
     severity = rule["labels"]["severity"].capitalize() + (f" after {waits}" if waits else "")
-    return f"## {rule['alert']}\n\n**{severity}.** {summary}\n\n{notes['runbook']}\n"
+    return f"## {rule['alert']}\n\n**{severity}.** {summary} {notes['description']}\n\n{notes['runbook']}\n"
 
 
 def sections() -> str:

@@ -20,6 +20,15 @@ def exported() -> set[str]:
     metrics.topic_dead_letters.add("t", value=1)
     metrics.consumer_is_failing.add("t", "c", value=1)
     metrics.consumer_is_rate_limited.add("t", "c", value=1)
+    metrics.consumer_is_waiting_for_room.add("t", "c", value=1)
+    metrics.waiting_for_room.add("t", "retention", value=1)
+    for rows in (
+        metrics.topic_fill,
+        metrics.topic_recently_lost,
+        metrics.dead_letters_expiry,
+        metrics.dead_letters_fill,
+    ):
+        rows.add("t", value=1)
     metrics.consumer_long_job.add("t", "c", value=1)
     metrics.schedule_skipped.add("t", "s", value=1)
     metrics.moves.add("failed", value=1)

@@ -16,6 +16,7 @@ import yaml
 
 from deploy.grafana import __main__ as boards
 from tests.cluster.support.clients import Http
+from tests.cluster.support.full_pipeline import dead_letters, full_pipeline
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.waiting import until
@@ -27,6 +28,8 @@ PAUSE_SECONDS = 0.02
 """Between two publishes of a client: Prometheus needs some of the processor, too."""
 REPAIR = "node, Time since the last check and repair: {{instance}} repair"
 """This curve begins with a repair, which also fires an alert."""
+LOSS = "topics, Lost in the last 15 minutes: {{topic}}"
+"""So does this one with a loss."""
 
 
 def panels() -> Iterator[tuple[str, dict[str, Any]]]:
@@ -122,7 +125,7 @@ def configuration(nodes: list[Node]) -> dict[str, Any]:
 
 @pytest.fixture
 async def watched(tmp_path: Path, http: Http) -> AsyncIterator[Cluster]:
-    """A cluster that checks its data often, and has a quota, a schedule and a running job."""
+    """A cluster that checks its data often, and has a quota, a schedule, a running job and dead letters."""
     cluster = Cluster(tmp_path / "cluster", http, long_job_ms=1000, store_check_interval_ms=3000)
     try:
         cluster.start()
@@ -135,6 +138,9 @@ async def watched(tmp_path: Path, http: Http) -> AsyncIterator[Cluster]:
         assert (await http.call("PUT", f"{topics}/stuck", json={"leaseMs": 3_600_000})).status == 201
         assert (await http.call("PUT", f"{topics}/stuck/schedules/often", json=schedule)).status == 201
         assert (await http.call("POST", f"{topics}/stuck/consumers/c/pull", json={"waitMs": 20_000})).status == 200
+        await dead_letters(http, (await cluster.leader()).url, "failed", 2)
+        limits = {"retention": {"ms": 10**9, "messages": 10}}
+        assert (await http.call("PATCH", f"{topics}/failed.dead", json=limits)).status == 200
         yield cluster
     finally:
         cluster.close(is_kept=False)
@@ -234,9 +240,13 @@ async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a
         except (aiohttp.ClientError, TimeoutError):
             return False
 
+    async def firing() -> list[tuple[str, str]] | None:
+        alerts = [each["metric"] for each in await ask(prometheus, 'ALERTS{alertname="FalconQMessagesLost"}')]
+        return [(each["topic"], each["alertstate"]) for each in alerts] or None
+
     healthy = expressions()
-    repaired = {REPAIR: healthy.pop(REPAIR)}
-    async with load(watched):
+    repaired, lost, url = {REPAIR: healthy.pop(REPAIR)}, {LOSS: healthy.pop(LOSS)}, watched["n1"].url
+    async with load(watched), full_pipeline(watched.http, url):
         await until("Prometheus answers", answers)
         await wait_for_data(prometheus, healthy)
         assert len(await ask(prometheus, "falconq_raft_is_leader")) == 3
@@ -246,6 +256,10 @@ async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a
         assert await ask(prometheus, 'ALERTS{alertstate="firing"}') == []
         _, rules = await fetch(f"{prometheus}/api/v1/rules")
         assert {rule["health"] for group in rules["data"]["groups"] for rule in group["rules"]} == {"ok"}
-    assert await without_data(prometheus, repaired) == repaired
+    assert await without_data(prometheus, repaired | lost) == repaired | lost
+    limits = {"retention": {"messages": 1}}
+    assert (await watched.http.call("PATCH", f"{url}/v1/topics/failed.dead", json=limits)).status == 200
+    assert await until("the first loss fires its alert", firing) == [("failed.dead", "firing")]
+    await wait_for_data(prometheus, lost)
     await lose_tables(watched)
     await wait_for_data(prometheus, repaired)

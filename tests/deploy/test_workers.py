@@ -52,6 +52,21 @@ def test_the_autoscaler_asks_prometheus_for_metrics_that_a_node_has(name: str) -
     assert asked <= exported()
 
 
+def test_scaling_by_age_asks_for_no_more_workers_while_forwards_wait_for_room(tmp_path: Path) -> None:
+    own = 'topic="orders", consumer="billing"'
+    ages = [f'falconq_consumer_oldest_age_seconds{{{own}, priority="{each}"}}' for each in ("high", "low")]
+    series = dict.fromkeys(ages, "900 900 900") | {f"falconq_consumer_is_waiting_for_room{{{own}}}": "_ 0 1"}
+    cases = [
+        {"expr": each["query"], "eval_time": f"{minute}m", "exp_samples": [{"labels": "{}", "value": value}]}
+        for each in (trigger["metadata"] for trigger in read("by-age.yaml")["spec"]["triggers"])
+        for minute, value in enumerate((900, 900, int(each["threshold"])))
+    ]
+    given = [{"series": name, "values": values} for name, values in series.items()]
+    file = tmp_path / "cases.yaml"
+    file.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": given, "promql_expr_test": cases}]}))
+    run(tool("promtool"), "test", "rules", file)
+
+
 def test_the_autoscaler_of_kubernetes_divides_the_lag_among_workers_and_takes_the_age_as_it_is() -> None:
     metrics = [each["external"] for each in read("hpa.yaml")["spec"]["metrics"]]
     assert {each["metric"]["name"]: each["target"]["type"] for each in metrics} == {

@@ -1,7 +1,7 @@
 """Topics and their consumers, by priority: what comes in, what waits, and what goes wrong."""
 
 from deploy.grafana.board import Board, Choice
-from deploy.grafana.panels import Panel, highest, largest, of, of_all_shards, rate, total
+from deploy.grafana.panels import LARGEST, Panel, highest, largest, of, of_all_shards, rate, total
 
 CHOSEN = ',topic=~"$topic"'
 FAILED = f"rate({of('falconq_consumer_failed_deliveries_total', CHOSEN)}[$__rate_interval])"
@@ -43,6 +43,13 @@ KEPT = [
         alerts=("FalconQDiskLow",),
     ),
     Panel(
+        "Size",
+        {"{{topic}}": largest(highest("falconq_topic_stored_bytes", "topic", CHOSEN))},
+        "The largest topics, with their delayed messages and the outcomes of their jobs.",
+        "bytes",
+        alerts=("FalconQDiskLow",),
+    ),
+    Panel(
         "Age of the oldest message kept",
         {"{{topic}} {{priority}}": largest(highest("falconq_topic_oldest_age_seconds", "topic, priority", CHOSEN))},
         "It levels off at the topic's retention.",
@@ -55,12 +62,52 @@ KEPT = [
         "They wait for the time when they are due, by log time.",
         alerts=("FalconQLogTimeDiffers",),
     ),
+]
+EXPIRY = f"min by (topic) ({of('falconq_topic_dead_letter_expiry_seconds', CHOSEN)})"
+ROOM = [
     Panel(
-        "Removed before a consumer had them",
-        {"messages, all topics": total("falconq_lost_messages_total")},
-        "None, unless retention is shorter than consumers need, or a topic was purged.",
-        "ops",
-        alerts=("FalconQLagGrows",),
+        "Fill level",
+        {"{{topic}}": largest(highest("falconq_topic_fill_ratio", "topic", CHOSEN))},
+        "Only topics that refuse publishes at a limit appear. Accepted work can take them beyond 100%.",
+        "percentunit",
+        alerts=("FalconQTopicNearlyFull",),
+    ),
+    Panel(
+        "Waiting for room",
+        {
+            "{{topic}}, {{limit}}": largest(highest("falconq_waiting_for_room", "topic, limit", CHOSEN)),
+            "consumer {{topic}} {{consumer}}": largest(
+                highest("falconq_consumer_is_waiting_for_room", "topic, consumer", CHOSEN) + " > 0"
+            ),
+        },
+        "A topic appears with the limit that holds back accepted work, and so does each consumer whose forwards wait.",
+        alerts=("FalconQWaitingForRoom",),
+    ),
+    Panel(
+        "Lost in the last 15 minutes",
+        {"{{topic}}": largest(highest("falconq_topic_recently_lost_messages", "topic", CHOSEN))},
+        "A topic appears if its retention has dropped unfinished messages or dead letters.",
+        alerts=("FalconQMessagesLost",),
+    ),
+    Panel(
+        "Lost dead letters",
+        {"{{topic}}": largest(highest("falconq_topic_lost_dead_letters", "topic", CHOSEN))},
+        "All that each dead-letter topic has ever dropped while it had no consumer. It should stay at 0.",
+        alerts=("FalconQMessagesLost",),
+    ),
+    Panel(
+        "Time until a dead letter expires",
+        {"{{topic}}": f"bottomk({LARGEST}, {EXPIRY})"},
+        "A dead-letter topic with an age limit appears while it has a letter that nobody has handled.",
+        "s",
+        alerts=("FalconQDeadLettersExpire",),
+    ),
+    Panel(
+        "Fill level of dead letters",
+        {"{{topic}}": largest(highest("falconq_topic_dead_letter_fill_ratio", "topic", CHOSEN))},
+        "Only dead-letter topics that drop by size appear. At 100%, each new letter pushes out the oldest one.",
+        "percentunit",
+        alerts=("FalconQDeadLettersNearlyFull",),
     ),
 ]
 CONSUMERS = [
@@ -146,7 +193,7 @@ SETTLED = [
     Panel(
         "Runs of schedules",
         {"{{outcome}}": rate("falconq_schedule_runs_total", "outcome")},
-        "Missed runs follow an outage. `falconq schedule show` tells why a run was refused.",
+        "Missed runs follow an outage. `falconq schedule show` tells why a run was refused, or waits for room.",
         "ops",
         alerts=("FalconQScheduleRefused",),
     ),
@@ -187,6 +234,12 @@ SETTLED = [
 BOARD = Board(
     "topics",
     "FalconQ: topics and priorities",
-    {"Traffic": TRAFFIC, "What topics keep": KEPT, "Consumers": CONSUMERS, "What became of deliveries": SETTLED},
+    {
+        "Traffic": TRAFFIC,
+        "What topics keep": KEPT,
+        "Room and losses": ROOM,
+        "Consumers": CONSUMERS,
+        "What became of deliveries": SETTLED,
+    },
     (Choice("topic", "Topic", "falconq_topic_acked_messages_total"),),
 )
