@@ -7,6 +7,7 @@ import { make } from "./dom.js";
 import { count, dateTime, duration, fromNow, number, rate } from "./format.js";
 import { JOB_LISTS, jobsCard, readJobs } from "./jobs.js";
 import { catchUp, lastPull, statusBadges } from "./lists.js";
+import { waitText } from "./room.js";
 import { consumerHref, href, jobHref } from "./route.js";
 import { priorityTable } from "./topic.js";
 import { badge, card, columns, dimZero, empty, facts, link, muted, pageTitle, table, tile, tiles, userText, workerName } from "./widgets.js";
@@ -15,6 +16,7 @@ const ERROR_FILTER_CHARS = 100;
 const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
+const DEFAULT_EXPIRY_MS = 7 * 864e5;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", retry: "Its retry" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
@@ -26,6 +28,12 @@ const ADVICE = {
 };
 
 const limit = ({ messages, perMs, burst }) => `${number(messages)} in ${duration(perMs)}${burst ? `, ${number(burst)} at once` : ""}`;
+
+// In a work queue, the default expiry does not apply, and no other one while jobs are unfinished.
+function expiry({ workQueue }, { expireAfterMs }) {
+  if (!expireAfterMs || (workQueue && expireAfterMs === DEFAULT_EXPIRY_MS)) return "never";
+  return workQueue ? `${duration(expireAfterMs)}, once its jobs are finished` : duration(expireAfterMs);
+}
 
 const listOf = (path) => (Object.hasOwn(JOB_LISTS, path[4]) ? path[4] : null);
 
@@ -87,7 +95,8 @@ function advice(owner, row) {
     behind: () => row.status !== "failing" && ADVICE[row.status],
     held_back: () => "Its backlog grows, but waits for the limits or the order of its keys, so more workers would not help.",
   };
-  const lines = row.attention.map((reason) => texts[reason]?.()).filter(Boolean);
+  const wait = row.waitingForRoom && waitText("Its forwards have", row.waitingForRoom);
+  const lines = [wait, ...row.attention.map((reason) => texts[reason]?.())].filter(Boolean);
   return lines.length > 0 && make("div", { class: "notice warn" }, lines.map((line) => make("p", {}, line)));
 }
 
@@ -102,7 +111,7 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
     ["Ordering", state.messagesPerKey > 1 ? `${state.ordering}, ${number(state.messagesPerKey)} messages in a pull` : state.ordering],
     ["Rate", state.rate ? limit(state.rate) : "no limit"],
     ["Rate of each key", state.ratePerKey ? limit(state.ratePerKey) : "no limit"],
-    ["Deleted when idle for", state.expireAfterMs ? duration(state.expireAfterMs) : "never"],
+    ["Deleted when idle for", expiry(info, state)],
     ["Created", dateTime(state.createdAt)],
   ];
   return [

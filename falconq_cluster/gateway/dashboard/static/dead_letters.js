@@ -6,7 +6,7 @@ import { make } from "./dom.js";
 import { ago, count } from "./format.js";
 import { Listing } from "./listing.js";
 import { jobLink, messageList } from "./messages.js";
-import { hrefWith } from "./route.js";
+import { href, hrefWith } from "./route.js";
 import { listingView } from "./selection.js";
 import { card, cursorOf, filters, link, muted, nameLink, refreshButton, searchBox, select, time, userText } from "./widgets.js";
 
@@ -40,7 +40,7 @@ export const deadLettersTab = {
     const source = { path: topicPath(topic, "dead-letters"), parameters, field: "deadLetters" };
     return Promise.all([Listing.read(source, cursorOf(query)), get(topicPath(topic, "consumers"))]);
   },
-  view([listing, { consumers = [] }], { topic, deadLetterTopic }, query) {
+  view([listing, { consumers = [] }], { topic, deadLetterTopic, stored: { lostDeadLetters } }, query) {
     const { rows: letters, response } = listing.page;
     const isFiltered = Boolean(query.consumer || query.key || query.error);
     const names = new Set([...consumers, ...letters, query].map((each) => each.consumer).filter(Boolean));
@@ -65,6 +65,14 @@ export const deadLettersTab = {
     });
     return [
       response?.redriveFailure && make("p", { class: "notice warn", "data-key": "failure" }, `The last redrive stopped: ${response.redriveFailure}.`),
+      lostDeadLetters > 0 &&
+        make(
+          "p",
+          { class: "notice warn", "data-key": "lost" },
+          `Retention has dropped ${count(lostDeadLetters, "dead letter")}, which can't be retried any more. To keep the next ones, change the settings of `,
+          link(href("topics", deadLetterTopic, "settings"), deadLetterTopic),
+          ".",
+        ),
       others.length > 0 && make("p", { class: "notice", "data-key": "others" }, `This list includes dead letters of ${others.join(", ")}, which are stored in the same place.`),
       card("Dead letters", controls, list, letters.length > 0 && footer),
     ];

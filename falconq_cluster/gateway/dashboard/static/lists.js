@@ -4,6 +4,7 @@ import { actionButton } from "./actions.js";
 import { get } from "./api.js";
 import { make } from "./dom.js";
 import { ago, bytes, count, duration, number, rate } from "./format.js";
+import { fillMeter, roomBadges } from "./room.js";
 import { store } from "./store.js";
 import { PAGE_SIZE, badge, card, dimZero, empty, filters, muted, nameLink, offsetPager, pageTitle, searchBox, select, table, time } from "./widgets.js";
 
@@ -13,6 +14,7 @@ const STATUSES = {
   stalled: ["Stalled", "bad"],
   falling_behind: ["Falling behind", "warn"],
   paused: ["Paused", "warn"],
+  waiting_for_room: ["Waiting for room", "warn"],
   rate_limited: ["Rate limited", "info"],
   catching_up: ["Catching up", "info"],
   keeping_up: ["Keeping up", "good"],
@@ -20,10 +22,11 @@ const STATUSES = {
 const ATTENTION = { dead_letters: ["New dead letters", "bad"], long_job: ["Long job", "warn"], held_back: ["Held back", "warn"] };
 
 // A consumer without workers is no problem while nothing waits for it.
-export function statusBadges({ status, backlog, attention }) {
+export function statusBadges({ status, backlog, attention, waitingForRoom }) {
   const [text, tone] = STATUSES[status];
   const more = attention.filter((reason) => reason in ATTENTION).map((reason) => badge(...ATTENTION[reason]));
-  return make("span", { class: "badges" }, badge(text, backlog || status !== "no_workers" ? tone : ""), more);
+  const alsoWaits = Boolean(waitingForRoom) && status !== "waiting_for_room" && badge(...STATUSES.waiting_for_room);
+  return make("span", { class: "badges" }, badge(text, backlog || status !== "no_workers" ? tone : ""), alsoWaits, more);
 }
 
 export function catchUp({ status, backlog, deliverable, catchUpMs }, never = "not at this rate") {
@@ -69,8 +72,15 @@ export function consumerTable({ consumers, error }, { none, isSortable, showsTop
 
 export function topicTable({ topics, error }, { none, isShort = false }) {
   if (error) return empty(error);
-  const name = ({ topic, holdsDeadLetters, isSqsQueue }) =>
-    make("div", { class: "pair" }, nameLink(topic, "topics", topic), holdsDeadLetters ? badge("Dead letters") : isSqsQueue && badge("SQS", "info"));
+  const kind = (row) => (row.holdsDeadLetters ? badge("Dead letters") : row.isSqsQueue ? badge("SQS", "info") : row.isWorkQueue && badge("Work queue", "info"));
+  const name = (row) => [
+    make("div", { class: "pair" }, nameLink(row.topic, "topics", row.topic), kind(row)),
+    row.attention?.length > 0 && make("span", { class: "badges" }, roomBadges(row)),
+  ];
+  const deadLetters = ({ totals, lostDeadLetters }) => [
+    dimZero(totals.deadLetters, (value) => make("b", { class: "bad" }, number(value))),
+    lostDeadLetters > 0 && make("small", {}, `${number(lostDeadLetters)} lost`),
+  ];
   const consumers = ({ totals }) =>
     totals.needingAttention ? badge(`${number(totals.needingAttention)} of ${number(totals.consumers)} need attention`, "warn") : dimZero(totals.consumers);
   const total = (title, field, format) => numeric(title, field, (row) => row.totals[field], format);
@@ -81,9 +91,10 @@ export function topicTable({ topics, error }, { none, isShort = false }) {
     !isShort && total("Acked/s", "ackRate", rate),
     total("Backlog", "backlog"),
     !isShort && total("Delayed", "delayed"),
-    total("Dead letters", "deadLetters", (value) => make("b", { class: "bad" }, number(value))),
+    { title: "Dead letters", sort: "deadLetters", class: "n", cell: deadLetters },
     total("Stored", "stored"),
     !isShort && total("Size", "storedBytes", bytes),
+    !isShort && topics.some((row) => typeof row.fill === "number") && { title: "Fill level", sort: "fill", class: "n", cell: fillMeter },
   ];
   return table(columns, topics, { key: (row) => row.topic, none, isSortable: !isShort });
 }
@@ -94,13 +105,13 @@ export const NO_CONSUMERS = "There are no consumers yet. A worker's first pull c
 export const listQuery = ({ filter, sort, order, offset }) => ({ filter, sort, order, offset, max: PAGE_SIZE });
 
 export const topicsPage = {
-  load: ({ query }) => get("v1/cluster/topics", listQuery(query)),
+  load: ({ query }) => get("v1/cluster/topics", { ...listQuery(query), status: query.status }),
   view: (page, { query }) => [
     pageTitle("Topics", { actions: actionButton("createTopic") }),
     card(
       count(page.total ?? 0, "topic"),
-      filters(searchBox("Filter by name")),
-      topicTable(page, { none: query.filter || query.offset ? "No topic matches." : NO_TOPICS }),
+      filters(searchBox("Filter by name"), select({ name: "status", "aria-label": "Status" }, [["", "Any status"], ["needs_attention", "Needs attention"]])),
+      topicTable(page, { none: query.filter || query.status || query.offset ? "No topic matches." : NO_TOPICS }),
       offsetPager(page.topics?.length, page.total),
     ),
   ],

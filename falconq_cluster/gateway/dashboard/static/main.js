@@ -15,7 +15,7 @@ import { consumersPage, topicsPage } from "./lists.js";
 import { overviewPage } from "./overview.js";
 import { currentRoute, href, hrefWith } from "./route.js";
 import { schedulesPage } from "./schedules.js";
-import { inUnits } from "./settings.js";
+import { followWorkQueue, inUnits } from "./settings.js";
 import { areAllServing, shardsPage } from "./shards.js";
 import { store } from "./store.js";
 import { signInForm, tokensPage } from "./tokens.js";
@@ -183,7 +183,9 @@ document.addEventListener("submit", (event) => {
 });
 document.addEventListener("input", ({ target }) => {
   if (target.form?.dataset.do === "filter") HANDLERS.filter(target.form);
-  if (target.dataset.kind) target.nextElementSibling.textContent = inUnits(target.name, target.value);
+  if (!target.dataset.kind) return;
+  target.nextElementSibling.textContent = inUnits(target.name, target.value);
+  followWorkQueue(target);
 });
 addEventListener("redraw", render);
 addEventListener("hashchange", async () => {

@@ -16,11 +16,13 @@ const SCHEDULES_SHOWN = 4;
 
 // `links` has the address behind each tile that leads somewhere.
 export function totalTiles(totals, links) {
-  const { needingAttention, skippingSchedules, deadLetters } = totals;
-  const attention = { tone: needingAttention || skippingSchedules ? "warn" : "", address: skippingSchedules && !needingAttention ? links.schedules : links.attention };
-  const among = skippingSchedules ? `${count(needingAttention, "consumer")}, ${count(skippingSchedules, "schedule")}` : `of ${count(totals.consumers, "consumer")}`;
+  const { needingAttention, skippingSchedules, deadLetters, topicsNeedingAttention: topicCount = 0 } = totals;
+  const total = topicCount + needingAttention + skippingSchedules;
+  const address = topicCount ? links.topics : skippingSchedules && !needingAttention ? links.schedules : links.attention;
+  const kinds = [topicCount && count(topicCount, "topic"), count(needingAttention, "consumer"), skippingSchedules && count(skippingSchedules, "schedule")];
+  const among = total > needingAttention ? kinds.filter(Boolean).join(", ") : `of ${count(totals.consumers, "consumer")}`;
   return tiles(
-    tile("Need attention", number(needingAttention + skippingSchedules), among, attention),
+    tile("Need attention", number(total), among, { tone: total ? "warn" : "", address }),
     tile("Backlog", number(totals.backlog), "undelivered or to be retried", { address: links.backlog }),
     tile("In flight", number(totals.inFlight), "not acknowledged yet", { address: links.inFlight }),
     tile("Delayed", number(totals.delayed), "not due yet", { address: links.delayed }),
@@ -31,6 +33,7 @@ export function totalTiles(totals, links) {
 
 const LINKS = {
   attention: "#/consumers?status=needs_attention",
+  topics: "#/topics?status=needs_attention",
   schedules: "#/schedules?status=needs_attention",
   backlog: "#/consumers?sort=backlog",
   inFlight: "#/consumers?sort=inFlight",

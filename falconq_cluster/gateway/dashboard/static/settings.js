@@ -79,11 +79,25 @@ function rows(name, field, value) {
 
 // Shows `values`, or else the defaults. `isShown` selects settings by name. Groups of settings come last.
 export function settingsFields({ properties }, values, { mayEdit = true, isShown = () => true } = {}) {
-  // The word `workQueue` only sets other settings, and can't be taken back.
-  const isWorkQueue = values?.retention?.acked && values.overflow === "reject";
-  const shown = Object.entries(properties).filter(([name]) => isShown(name) && !(isWorkQueue && name === "workQueue"));
+  const shown = Object.entries(properties).filter(([name]) => isShown(name));
   shown.sort(([, a], [, b]) => Boolean(a.properties) - Boolean(b.properties));
-  return make("fieldset", { class: "plain", disabled: !mayEdit }, shown.map(([name, field]) => rows(name, field, values ? values[name] : field.default)));
+  return make("fieldset", { class: "plain", disabled: !mayEdit }, shown.map(([name, field]) => rows(name, field, values?.[name] ?? field.default)));
+}
+
+// Makes the form show what the node would store: a work queue removes finished jobs, and drops no others.
+export function followWorkQueue(changed) {
+  const { workQueue, overflow, "retention.acked": acked, "retention.ms": age } = changed.form.elements;
+  if (!workQueue || !acked) return;
+  if (changed === workQueue && workQueue.checked) {
+    if (!acked.checked && age.value === age.dataset.initial) {
+      age.value = "";
+      age.dispatchEvent(new Event("input", { bubbles: true }));
+    }
+    acked.checked = true;
+    overflow.value = "reject";
+  } else if ([acked, overflow].includes(changed) && !(acked.checked && overflow.value === "reject")) {
+    workQueue.checked = false;
+  }
 }
 
 function valueOf({ name, value, checked, dataset: { kind } }) {

@@ -26,7 +26,7 @@ const reported = (title, cell) => ({ title, class: "n", cell: (row) => (row.stat
 
 function attention(row) {
   if (!row.totals) return muted("–");
-  const counts = [["consumer", row.totals.needingAttention], ["schedule", row.totals.skippingSchedules]].filter(([, value]) => value);
+  const counts = [["topic", row.totals.topicsNeedingAttention], ["consumer", row.totals.needingAttention], ["schedule", row.totals.skippingSchedules]].filter(([, value]) => value);
   const links = counts.map(([noun, value]) => link(`${addressOf(row, `${noun}s`)}&status=needs_attention`, badge(count(value, noun), "warn")));
   return links.length ? make("span", { class: "badges" }, links) : muted("0");
 }

@@ -9,6 +9,7 @@ import { bytes, count, duration, exact, number } from "./format.js";
 import { NO_CONSUMERS, consumerTable, listQuery } from "./lists.js";
 import { delayedTab, messagesTab, readPartitions } from "./messages.js";
 import { totalTiles } from "./overview.js";
+import { fillMeter, roomBadges, roomNotice } from "./room.js";
 import { href } from "./route.js";
 import { schedulesTab } from "./schedules.js";
 import { loadSchema, settingsFields } from "./settings.js";
@@ -103,13 +104,14 @@ const tabOf = (path) => (Object.hasOwn(TABS, path[2]) ? TABS[path[2]] : overview
 
 export const topicPage = {
   async load({ path, query }, previous) {
-    const [info, tab] = [await get(topicPath(path[1])), tabOf(path)];
+    const tab = tabOf(path);
+    const [info, { topics }] = await Promise.all([get(topicPath(path[1])), get("v1/cluster/topics", { topic: path[1] })]);
     if (info.error) return { info, data: previous?.data };
     const isLoaded = tab.isStatic && previous?.data && !previous.data.error;
-    return { info, data: isLoaded ? previous.data : await tab.load(info, query) };
+    return { info, row: topics?.[0], data: isLoaded ? previous.data : await tab.load(info, query) };
   },
 
-  view({ info, data }, { path, query }) {
+  view({ info, row, data }, { path, query }) {
     const [topic, current, trail] = [path[1], tabOf(path), [["Topics", href("topics")]]];
     if (info.error) return [pageTitle(topic, { trail }), empty(info.error)];
     const [queue, hasOutcomes] = [info.sqsQueue, info.stored.outcomeBytes > 0];
@@ -118,12 +120,22 @@ export const topicPage = {
       `${info.levels.length} ${info.levels.length === 1 ? "priority" : "priorities"}`,
       info.retention.ms ? `retention ${duration(info.retention.ms)}` : "no age limit",
       ...(info.retention.bytes ? [`at most ${bytes(info.retention.bytes)}`] : []),
+      ...(info.retention.messages ? [`at most ${count(info.retention.messages, "message")}`] : []),
       queue ? `visibility timeout ${duration(queue.visibilityTimeoutMs)}` : `lease ${duration(info.leaseMs)}`,
       ...(queue?.deadLetterQueue ? [`to ${queue.deadLetterQueue} after ${count(queue.maxReceiveCount, "receive")}`] : []),
       ...(hasOutcomes ? [`outcomes ${bytes(info.stored.outcomeBytes)}`] : []),
     ];
     const kinds = [queue && badge(queue.fifo ? "SQS FIFO queue" : "SQS queue", "info"), queue?.isDeadLetterQueue && badge("Dead-letter queue")];
-    const notes = [kinds, info.holdsDeadLetters && badge("Dead-letter topic"), muted(summary.join(" · "))];
+    const lostCount = info.stored.lostDeadLetters;
+    const notes = [
+      kinds,
+      info.workQueue && badge("Work queue", "info"),
+      info.holdsDeadLetters && badge("Dead-letter topic"),
+      roomBadges(row),
+      lostCount > 0 && badge(`${count(lostCount, "dead letter")} lost`, "bad"),
+      typeof row?.fill === "number" && fillMeter(row),
+      muted(summary.join(" · ")),
+    ];
     // Above a list of dead letters, "Purge" and "Delete topic" would seem to mean those.
     const names = current === deadLettersTab ? [] : [!info.holdsDeadLetters && "publish", "purge", hasOutcomes && "deleteOutcomes", "deleteTopic"];
     const actions = names.map((name) => name && actionButton(name, { topic }));
@@ -136,6 +148,7 @@ export const topicPage = {
     return [
       pageTitle(topic, { trail, notes, actions }),
       make("nav", { class: "tabs", "aria-label": "Topic" }, tabs),
+      roomNotice(topic, row),
       data.error ? empty(data.error) : current.view(data, info, query),
     ];
   },

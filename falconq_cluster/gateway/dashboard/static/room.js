@@ -1,0 +1,61 @@
+// Shows how full a topic is, what waits for room in it, and what it has lost.
+
+import { track } from "./charts.js";
+import { make } from "./dom.js";
+import { count, duration } from "./format.js";
+import { href } from "./route.js";
+import { store } from "./store.js";
+import { badge, link, muted, userText } from "./widgets.js";
+
+const ATTENTION = {
+  lost_messages: ["Lost messages", "bad"],
+  waiting_for_room: ["Work waits for room", "bad"],
+  full: ["Full", "bad"],
+  nearly_full: ["Nearly full", "warn"],
+};
+
+// During an upgrade, a row may come from a node that lacks these fields.
+const reasonsOf = (row) => row?.attention ?? [];
+const percent = (fill) => `${Math.floor(fill * 100 + 1e-6)}%`;
+
+export const roomBadges = (row) => reasonsOf(row).filter((reason) => reason in ATTENTION).map((reason) => badge(...ATTENTION[reason]));
+
+export function fillMeter(row) {
+  if (typeof row?.fill !== "number") return muted("–");
+  const tone = reasonsOf(row).includes("full") ? "bad" : reasonsOf(row).includes("nearly_full") ? "warn" : "published";
+  return make("div", { class: "meter", title: "The used share of its tightest limit" }, track([tone, Math.min(row.fill, 1)]), percent(row.fill));
+}
+
+const settingsLink = (topic, text) => (store.may("manage", topic) ? link(href("topics", topic, "settings"), text) : text);
+
+function remedy({ topic, limit }) {
+  const name = make("code", {}, limit);
+  if (limit === "disk_low_bytes") return ["The disks have less room than ", name, " asks for, so enlarge them."];
+  if (limit.startsWith("token.")) return ["The limit to raise is the quota ", make("code", {}, limit.slice("token.".length)), " of the token that writes."];
+  if (limit !== "retention" && !limit.startsWith("quotas.")) return ["The limit to raise is the nodes' setting ", name, "."];
+  return ["The limit to raise is ", topic ? settingsLink(topic, ["that topic's ", name]) : ["that topic's ", name], "."];
+}
+
+// `subject` says what waits, such as "Its forwards have".
+export function waitText(subject, wait) {
+  const target = wait.topic ? link(href("topics", wait.topic), wait.topic) : "a topic that this token can't see";
+  const waited = duration(Math.max(Date.now() - Date.parse(wait.since), 1000));
+  const refusal = wait.detail && [make("br"), "The last refusal was: ", userText(wait.detail), "."];
+  return [`${subject} waited ${waited} for room in `, target, ". No job fails meanwhile. ", remedy(wait), refusal];
+}
+
+export function roomNotice(topic, row) {
+  const has = (reason) => reasonsOf(row).includes(reason);
+  const advice = ["Let its workers finish jobs, retry or delete its dead letters, or ", settingsLink(topic, "raise its limit"), "."];
+  const lines = [
+    has("lost_messages") && [
+      `Retention has dropped ${count(row.newLostMessages, "message")} that somebody still needed, in the last 15 minutes. To keep the next ones, `,
+      settingsLink(topic, "raise its retention"),
+      ".",
+    ],
+    has("full") && ["The topic is full, so it refuses new messages. ", advice],
+    has("nearly_full") && [`The topic is ${percent(row.fill)} full, and refuses new messages at its limit. `, advice],
+    row?.waitingForRoom && waitText("Accepted work has", row.waitingForRoom),
+  ].filter(Boolean);
+  return lines.length > 0 && make("div", { class: "notice warn", "data-key": "room" }, lines.map((line) => make("p", {}, line)));
+}
