@@ -9,6 +9,7 @@ from functools import partial
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster.support.full_pipeline import CONSUMER, LIMIT, SOURCE, TARGET, dead_letters, full_pipeline
+from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.waiting import until, wait_for
 
 RECENTLY_LOST = "topic_recently_lost_messages"
@@ -119,3 +120,20 @@ async def test_what_retention_drops_right_after_an_outage_is_a_new_loss(make_clu
     node.start()
     await cluster.wait_ready()
     await shows(http, node, RECENTLY_LOST, {"jobs": 3})
+
+
+async def test_a_topic_that_moves_to_another_shard_brings_no_new_loss(tmp_path, http):
+    with sharded(tmp_path, http) as shards:
+        await shards.form(1, 1)
+        await shards.place(slow="shard-0")
+        source, target = shards.node("shard-0"), shards.node("shard-1")
+        await asyncio.gather(has_sampled_twice(http, source), has_sampled_twice(http, target))
+        await call(http, source, "PUT", "topics/slow", {"retention": {"messages": 2}})
+        await call(http, source, "PUT", "topics/slow/consumers/absent", {})
+        await call(http, source, "POST", "topics/slow/messages:batch", [{"message": 1}] * 7)
+        await shows(http, source, RECENTLY_LOST, {"slow": 5})
+        await shards.run("shard", "move", "slow", "shard-1")
+        await has_sampled_twice(http, target)
+        assert await rows(http, target, RECENTLY_LOST) == {}
+        await call(http, target, "POST", "topics/slow/messages", {"message": 1})
+        await shows(http, target, RECENTLY_LOST, {"slow": 1})
