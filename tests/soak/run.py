@@ -5,7 +5,7 @@ faults, and a third shard is split off. Afterwards each actor drains its topics 
 memory is measured under abandoned requests, and the stores of each shard are compared byte for byte.
 
 A run also fails if it never used a feature that an actor declares, or a route of the OpenAPI document that is not
-listed in `UNUSED_ROUTES`. A new route therefore cannot be forgotten here.
+listed in `UNUSED_ROUTES`. `make test` already fails for a route that routes.py does not name.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import aiohttp
 from rich.console import Console
 
 from chaos.cluster.resources import Sample, watch
-from tests.cluster.support.clients import Answer, Http, described
+from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node
 from tests.cluster.support.shards import Shards
@@ -32,6 +32,7 @@ from tests.soak import impatient, operators, sqs
 from tests.soak.actors import actors_of
 from tests.soak.bounds import SETTINGS, Bound, Kept, bounds_of, watch_kept
 from tests.soak.kills import WEIGHTS, Faults, kill_in, whole
+from tests.soak.routes import SHARD_ROUTES, UNUSED_ROUTES, documented_routes
 from tests.soak.world import ADMIN, ADMIN_TOKEN, RELAYED, REQUEST_SECONDS, Actor, World
 
 SPLIT_AT = 0.3
@@ -39,20 +40,6 @@ SPLIT_AT = 0.3
 PROGRESS_SECONDS = 10.0
 OVERTIME_SECONDS = 600.0
 """Clients retry without a limit, so a run that takes this much longer than planned is ended as a failure."""
-
-UNUSED_ROUTES = {
-    # These serve static files.
-    *("GET /", "GET /dashboard", "GET /dashboard/{file}", "GET /v1/docs", "GET /v1/openapi.json"),
-    # The simulation and tests/cluster change members, remove shards and restore shard 0.
-    *("POST /v1/cluster/members", "DELETE /v1/cluster/members/{member}"),
-    *("DELETE /v1/shards/{shard}", "POST /v1/shards:adopt"),
-    # They also move families.
-    *("GET /v1/shards/{shard}/moves", "POST /v1/shards/{shard}/moves", "POST /v1/shards/{shard}/moves:abort"),
-}
-SHARD_ROUTES = {
-    *("POST /v1/shards", "PATCH /v1/shards/{shard}", "PUT /v1/families/{family}"),
-    *("POST /v1/shards/{shard}/split", "POST /v1/shards/{shard}/accept", "GET /v1/cluster/backup"),
-}
 
 
 @dataclass(slots=True)
@@ -132,8 +119,7 @@ def unused_features(world: World, actors: Sequence[Actor], plan: Plan) -> list[s
     if plan.has_shards:
         features |= {RELAYED, operators.SPLIT, kill_in(operators.SOURCE), kill_in(operators.TARGET)}
         features |= set() if plan.only else {sqs.RELAYED, impatient.RELAYED}
-    paths = described().document["paths"]
-    routes = set() if plan.only else {f"{method.upper()} {path}" for path in paths for method in paths[path]}
+    routes = set() if plan.only else documented_routes()
     routes -= world.routes | UNUSED_ROUTES | (set() if plan.has_shards else SHARD_ROUTES)
     return sorted({feature for feature in features if not world.counts[feature]} | routes)
 

@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 
 from tests.cluster.support.harness import Cluster
+from tests.soak.routes import SCRIPT_ROUTES
 from tests.soak.scripts.client import Client
 from tests.soak.scripts.scripts import SCRIPTS, play
 from tests.soak.world import Outcome, World, drain, take
@@ -68,6 +69,7 @@ async def test_each_script_passes_with_correct_responses_and_fails_with_altered_
         true = {name: World(nodes, session, random.Random(1)) for name in SCRIPTS}
         await asyncio.gather(*(play(world, name) for name, world in _apart(true, 0)))
         assert [world.examples for world in true.values() if world.failures] == []
+        assert SCRIPT_ROUTES.difference(*(world.routes for world in true.values())) == set()
         lying = {name: Lying(nodes, session, random.Random(1)) for name in SCRIPTS}
         await asyncio.gather(*(play(world, name) for name, world in _apart(lying, 1)))
         assert [name for name, world in lying.items() if not world.failures] == []
