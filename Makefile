@@ -23,7 +23,7 @@ endef
 
 .DEFAULT_GOAL := help
 .PHONY: help run test test-all quick prove prove-fixed fuzz chaos partitions power-loss soak stress bench bench-compare lint format site audit clean
-.PHONY: tutorial first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
+.PHONY: tutorial manual-programs first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
 .PHONY: reference typescript-types django-tasks
 .PHONY: deploy kube-chaos kube-test
@@ -118,7 +118,7 @@ kube-chaos: ## Chaos Mesh's kills, or the files in ARGS, on Kubernetes under the
 
 ##@ Long checks
 
-release-check: $(VENV)/.installed ## All long checks with fresh seeds, in about 50 minutes; needs root
+release-check: $(VENV)/.installed ## Every stage of CI, and all long checks with fresh seeds, in about 100 minutes; needs root
 	$(BIN)/python -m tests.release_check $(ARGS)
 
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on; fails if a feature never ran
@@ -175,8 +175,11 @@ rolling-update: $(VENV)/.installed ## Pods are updated and rolled back under 500
 first-run: $(VENV)/.installed ## `make run`, the README and all help in a fresh copy, with the newest and the image's versions; needs the package index
 	$(BIN)/python -m pytest -q -s tests/first_run.py
 
-tutorial: $(VENV)/.installed ## The tutorial and the manual's Python, each with the wheel and the packages that it names; needs the package index
+tutorial: $(VENV)/.installed ## The tutorial, the extras and the client alone, each with the wheel and the packages that it names; needs the package index
 	$(BIN)/python -m pytest -q tests/tutorial.py tests/client_alone.py
+
+manual-programs: $(VENV)/.installed ## The types and imports of the Python on all pages, with the wheel; needs the package index
+	$(BIN)/python -m pytest -q tests/manual_programs.py
 
 interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more
 	$(BIN)/python -m tests.interpreters $(ARGS)

@@ -1,7 +1,8 @@
 """How tests are spread over workers, and what each folder of them took.
 
 A file's tests stay on one worker, so that they can share a cluster. Files with real processes run beside each other,
-because they mostly wait. The longest go first.
+because they mostly wait. The longest go first. The scenarios of workers wait for leases, so each kind of worker is a
+group of its own, with its own node.
 """
 
 from __future__ import annotations
@@ -49,6 +50,8 @@ WITH_IMAGE = ("deploy/test_containers.py", "deploy/test_compose.py", "deploy/tes
 COMPUTING = ("sim", "unit")
 FIRST = (*WITH_IMAGE, "deploy", "e2e", "chaos", "clients", "fuzz", "cluster", "sim", "unit")
 """The beginnings of paths, in the order in which workers take them."""
+BY_KIND = "clients/workers/"
+"""Here a file is divided by its tests' parameter `kind`."""
 NICE = 10
 
 
@@ -56,20 +59,30 @@ def _path(item: pytest.Item) -> str:
     return item.path.relative_to(ROOT).as_posix()
 
 
+def _group(item: pytest.Item) -> str:
+    """Returns the name that the tests of one worker share."""
+    path = _path(item)
+    if path in WITH_IMAGE:
+        return "image"
+    if (folder := path.partition("/")[0]) in WHOLE_FOLDERS:
+        return folder
+    if path.startswith(BY_KIND) and hasattr(item, "callspec") and "kind" in item.callspec.params:
+        return f"{path}-{item.callspec.params['kind']}"
+    return path
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Groups and orders the tests for `-n`; without it they run as they were collected."""
     if not hasattr(config, "workerinput"):
         return
-    count = Counter(item.path for item in items)
-    rank = {item.path: [_path(item).startswith(start) for start in FIRST].index(True) for item in items}
-    items.sort(key=lambda item: (rank[item.path], -count[item.path]))
-    for item in items:
-        folder = _path(item).partition("/")[0]
-        if _path(item) in WITH_IMAGE:
-            item.add_marker(pytest.mark.xdist_group("image"))
-        elif folder != "sim":
-            item.add_marker(pytest.mark.xdist_group(folder if folder in WHOLE_FOLDERS else _path(item)))
+    groups = {item: _group(item) for item in items}
+    count = Counter((item.path, groups[item]) for item in items)
+    rank = {item.path: [_path(item).startswith(start) for start in (*FIRST, "")].index(True) for item in items}
+    items.sort(key=lambda item: (rank[item.path], -count[item.path, groups[item]], groups[item]))
+    for item, group in groups.items():
+        if not group.startswith("sim/"):
+            item.add_marker(pytest.mark.xdist_group(group))
 
 
 def pytest_collection_finish() -> None:

@@ -3,12 +3,14 @@
 Rules:
 - The package is installed from the unpacked archive, and what a node needs from wheels alone: no compiler.
 - A Python that is not on the machine is fetched from conda-forge if `micromamba` is there, and else named as left out.
+  With FALCONQ_REQUIRE_ALL that is a failure.
 - `make test` has the newest dependencies in CI, so one of these Pythons gets the lowest ones that have wheels for it.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import shutil
 import subprocess
@@ -91,6 +93,8 @@ def main() -> None:
         python = find(version)
         if python is None:
             print(f"-- Python {version} is left out: neither it nor micromamba is installed")
+            if os.environ.get("FALCONQ_REQUIRE_ALL"):
+                failed.append(version)
             continue
         with TemporaryDirectory() as folder:
             if not passes(python, tests or [*TESTS], Path(folder), is_lowest=version == WITH_LOWEST):

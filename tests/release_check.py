@@ -1,4 +1,7 @@
-"""`make release-check` runs all long checks with a fresh seed, goes on after a failure, and ends with a summary."""
+"""`make release-check` runs every stage of CI, and then all long checks with a fresh seed.
+
+It goes on after a failure, and ends with a summary.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 FRESH_SEEDS = range(10_000_000, 2**31)
 """These lie above all seeds that other targets use by default."""
+ALL_STAGES = [".ci/run", "--all", "--keep-going"]
+"""This leaves out no stage, whatever its record says."""
 
 
 def checks(seed: int) -> dict[str, list[str]]:
@@ -50,14 +55,15 @@ def run_all(commands: list[list[str]]) -> bool:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=secrets.choice(FRESH_SEEDS), help="repeat a run with its seed")
-    parser.add_argument("--only", nargs="+", choices=checks(0), help="run only these targets")
+    parser.add_argument("--only", nargs="+", choices=["ci", *checks(0)], help="run only these checks")
     parser.add_argument("--dry-run", action="store_true", help="show what each target would run")
     options = parser.parse_args()
     print(f"The seed is {options.seed}.")
     # An empty ARGS keeps this program's own arguments from reaching the targets through MAKEFLAGS.
     make = ["make", "--no-print-directory", *(["--dry-run"] if options.dry_run else []), "ARGS="]
-    chosen = {name: words for name, words in checks(options.seed).items() if name in (options.only or [name])}
-    sys.exit(not run_all([[*make, name, *words] for name, words in chosen.items()]))
+    commands = {"ci": ["echo", *ALL_STAGES] if options.dry_run else ALL_STAGES}
+    commands |= {name: [*make, name, *words] for name, words in checks(options.seed).items()}
+    sys.exit(not run_all([command for name, command in commands.items() if name in (options.only or [name])]))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Which tests `make test` runs. `make test-all` runs every test.
+"""Which tests `make test` and each stage of `.ci/run` run. `make test-all` runs every test.
 
 A test belongs to the short suite if it lies in one of the `SHORT` paths and has neither of these marks:
 
@@ -8,6 +8,8 @@ A test belongs to the short suite if it lies in one of the `SHORT` paths and has
 
 The short suite needs only Python. To keep that true on every machine, its tests find no program on the PATH except
 those of the virtual environment, and a skip counts as a failure.
+
+Every other test belongs to the one stage that tests/ci/stages.py gives its file.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.ci.stages import STAGES, stage_of
 from tests.deploy.tools import need
 
 ROOT = Path(__file__).parent
@@ -40,9 +43,9 @@ ADVICE = "`make test` needs only Python and skips nothing. tests/suites.py says 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--suite",
-        choices=("all", "short", "rest"),
+        choices=("all", "short", *(name for name, stage in STAGES.items() if stage.tests)),
         default="all",
-        help="short: the tests of `make test`; rest: all others. Tests that are named by their path always run.",
+        help="The tests of `make test` (short), or of a stage of CI. Tests that are named by their path always run.",
     )
 
 
@@ -50,8 +53,14 @@ def suite_of(config: pytest.Config) -> str:
     return "all" if config.args_source is pytest.Config.ArgsSource.ARGS else config.getoption("suite")
 
 
-def is_short(item: pytest.Item) -> bool:
-    return any(map(item.path.is_relative_to, SHORT)) and not any(map(item.get_closest_marker, MARKS))
+def stage_of_file(path: Path) -> str:
+    return stage_of(path.relative_to(ROOT.parent).as_posix())
+
+
+def home_of(item: pytest.Item) -> str:
+    """Returns the one suite that runs this test."""
+    is_short = any(map(item.path.is_relative_to, SHORT)) and not any(map(item.get_closest_marker, MARKS))
+    return "short" if is_short else stage_of_file(item.path)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -60,10 +69,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The short suite does not import the other tests, which would take seconds in each worker."""
-    if suite_of(config) != "short":
-        return None
-    is_wanted = any(collection_path.is_relative_to(path) or path.is_relative_to(collection_path) for path in SHORT)
+    """A suite does not import the tests of the others, which would take seconds in each worker."""
+    if (suite := suite_of(config)) == "short":
+        is_wanted = any(collection_path.is_relative_to(path) or path.is_relative_to(collection_path) for path in SHORT)
+    else:
+        is_wanted = suite == "all" or collection_path.is_dir() or stage_of_file(collection_path) == suite
     return None if is_wanted else True
 
 
@@ -72,7 +82,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     kept, dropped = [], []
     for item in items:
-        (kept if is_short(item) == (suite == "short") else dropped).append(item)
+        (kept if home_of(item) == suite else dropped).append(item)
     config.hook.pytest_deselected(items=dropped)
     items[:] = kept
 

@@ -74,8 +74,6 @@ def on_named_cluster(context: str, arguments: list[str], images: dict[str, str])
 def main() -> int:
     parser = argparse.ArgumentParser("make kube-test ARGS=", description=__doc__, allow_abbrev=False)
     parser.add_argument("--short", action="store_true", help="only install, and kill pods and containers under load")
-    parser.add_argument("--build-only", action="store_true", help="only install the programs and build the images")
-    parser.add_argument("--may-skip", action="store_true", help="succeed if this machine can't run a cluster")
     parser.add_argument("--context", help="a disposable cluster, in which the tests create and delete namespaces")
     parser.add_argument("--image", help="with --context: this source's image, with a tag")
     parser.add_argument("--judge-image", help="with --context: the judge's image, with a tag")
@@ -93,10 +91,9 @@ def main() -> int:
             parser.error(f"--context needs {', '.join(missing)}")
         return on_named_cluster(options.context, arguments, {name: getattr(options, name) for name in OWN_IMAGES})
     if reason := why_impossible():
-        print(f"SKIPPED: the tests on Kubernetes did not run. {reason} Name another cluster with --context.")
-        return 0 if options.may_skip else 1
+        sys.exit(f"The tests on Kubernetes can't run here. {reason} Name another cluster with --context.")
     build(is_short=options.short)
-    return 0 if options.build_only else on_own_cluster(arguments)
+    return on_own_cluster(arguments)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`make test` and the rest of the tests share no test and miss none, and `make test` needs only Python."""
+"""`make test` and the other stages of CI share no test and miss none, and `make test` needs only Python."""
 
 import os
 import re
@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from tests import suites
+from tests.ci.stages import STAGES
 from tests.clients import tools as npm
 from tests.clients import typescript
 from tests.cluster.support.pages import put_program
@@ -41,7 +42,9 @@ def outcomes(folder, *words):
     (folder / "tests/unit").mkdir(parents=True)
     shutil.copy(suites.__file__, folder / "tests/copied_suites.py")
     (folder / "tests/unit/test_a.py").write_text(TESTS)
-    (folder / "tests/test_b.py").write_text("def test_elsewhere(): pass")
+    for file, name in (("test_b", "elsewhere"), ("e2e/test_c", "page"), ("e2e/test_site", "site")):
+        (folder / f"tests/{file}.py").parent.mkdir(exist_ok=True)
+        (folder / f"tests/{file}.py").write_text(f"def test_{name}(): pass")
     (folder / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers =\n  slow\n  needs")
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "copied_suites", "-v", *words]
     environment = {"PATH": os.defpath, "PYTHONPATH": f"{folder}/tests:{tools.ROOT}"}
@@ -53,9 +56,15 @@ def test_the_short_suite_fails_a_test_that_skips_or_runs_a_program(tmp_path):
     assert outcomes(tmp_path, "--suite=short") == {"fast": "PASSED", "skips": "FAILED", "unmarked_program": "FAILED"}
 
 
-def test_the_rest_has_all_other_tests(tmp_path):
+def test_a_stage_that_always_runs_has_the_slow_unit_tests_and_those_that_no_stage_names(tmp_path):
     passed = dict.fromkeys(("slow", "with_program", "elsewhere"), "PASSED")
-    assert outcomes(tmp_path, "--suite=rest") == passed | {"without_program": "SKIPPED"}
+    assert outcomes(tmp_path, "--suite=sim") == passed | {"without_program": "SKIPPED"}
+    assert not STAGES["sim"].paths
+
+
+@pytest.mark.parametrize(("stage", "test"), [("browser", "page"), ("site", "site")])
+def test_a_file_that_one_stage_names_is_left_out_by_the_stage_of_its_folder(tmp_path, stage, test):
+    assert outcomes(tmp_path, f"--suite={stage}") == {test: "PASSED"}
 
 
 def test_a_test_that_is_named_by_its_path_always_runs(tmp_path):

@@ -1,0 +1,65 @@
+"""Adds to the chosen stages the steps that install what they need."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from tests.ci.stages import Share, Stage
+
+NARROWING = ("ARGS", "LOWEST", "MAKEFLAGS", "MFLAGS", "MAKELEVEL", "PYTEST_ADDOPTS")
+"""With one of these variables, a stage could pass although it ran only some of its tests."""
+
+
+def steps_for(stages: Sequence[Stage]) -> list[Stage]:
+    """Returns the steps of a run in their order. `make test` ends before any optional tool is installed."""
+    packages = " ".join(sorted({name for stage in stages for name in stage.packages}))
+    tools = " ".join(sorted({name for stage in stages for name in stage.tools}))
+    first = [_setup("prerequisites", ".ci/install packages python3 python3-venv make")]
+    if packages:
+        download = _setup("download", f".ci/install download {packages}", "prerequisites")
+        first.append(replace(download, share=Share.BACKGROUND))
+    first.append(_setup("environment", "make .venv/.installed", "prerequisites"))
+    # The audit has an environment of its own, and uses the core that pip leaves idle.
+    first += [
+        replace(s, after=("prerequisites" if s.name == "audit" else "environment",)) for s in stages if s.is_plain
+    ]
+
+    optional = []
+    if packages:
+        optional.append(_setup("packages", f".ci/install packages {packages}", "download", "test"))
+    if any(stage.tests for stage in stages):
+        optional.append(_setup("lowest-versions", "make .venv-lowest/.installed", "environment", "test"))
+    if tools:
+        optional.append(replace(_setup("tools", f".ci/install tools {tools}", "environment", "test"), is_plain=False))
+    return first + optional + [replace(s, after=(*s.after, *_installers(s))) for s in stages if not s.is_plain]
+
+
+def _setup(name: str, command: str, *after: str) -> Stage:
+    return Stage(name=name, about="", command=command, share=Share.SMALL, after=after, is_plain=True, is_setup=True)
+
+
+def _installers(stage: Stage) -> list[str]:
+    needs = {"environment": True, "packages": stage.packages, "lowest-versions": stage.tests, "tools": stage.tools}
+    return [name for name, is_needed in needs.items() if is_needed]
+
+
+def environment_of(step: Stage, root: Path) -> dict[str, str]:
+    """Returns the variables for a step that starts now."""
+    # Without bytecode, each process would compile the same sources again.
+    variables = {name: text for name, text in os.environ.items() if name not in (*NARROWING, "PYTHONDONTWRITEBYTECODE")}
+    # Some tools behave differently when CI is set, so a run by hand sets it too.
+    variables |= {"CI": "true", "PYTHONUNBUFFERED": "1"}
+    path, tools = variables.get("PATH", os.defpath), root / ".venv-tools"
+    if step.is_plain:
+        variables.pop("FALCONQ_REQUIRE_ALL", None)
+        # Debian's Python comes first, because it is faster than a default build of pyenv.
+        return variables | {"PATH": f"/usr/bin:{path}"}
+    return variables | {
+        "FALCONQ_REQUIRE_ALL": "1",
+        "PYTHON": str((root / ".venv/bin/python").resolve()),
+        # Debian's Go has a compiled standard library. The tools come last, because their Python is for them alone.
+        "PATH": f"/usr/lib/go/bin:{tools}/node:{path}:{tools}/bin",
+    }

@@ -1,0 +1,105 @@
+"""Remembers with which content of its paths a stage has passed.
+
+A *fingerprint* has a hash for each of a stage's paths. It comes from the files in the working tree, so it needs no
+history, survives a rebase, and sees uncommitted changes. A pass leaves its fingerprint in `build/ci/passed`, which Git
+ignores. `.ci/run --record` copies it to `.ci/passed`, and only such a *record* leaves a stage out.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from tests.ci.stages import Stage, covers, stage_of
+
+DEFINITION = "its definition"
+WHOLE = "everything"
+"""This line hashes all others, so that Git can't merge two records into one of a pass that never happened."""
+
+
+class Records:
+    """The passes of the stages in one working tree."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.recorded = root / ".ci/passed"
+        self.seen = root / "build/ci/passed"
+
+    def fingerprint(self, stage: Stage) -> str | None:
+        """Returns None if the stage has no paths, or if Git can't list the files."""
+        if not stage.paths or (files := self.files()) is None:
+            return None
+        contents = {DEFINITION: [repr((stage.shell_command, stage.packages, stage.tools)).encode()]}
+        for path in (*stage.paths, *(f"Makefile:{name}" for name in targets_of(stage))):
+            contents[path] = self.content(path, files)
+        for path in stage.tests:
+            own = [file for file in files if covers(path, file) and stage_of(file) == stage.name]
+            contents[path] = self.content(path, own)
+        lines = "".join(f"{_hash(parts)} {name}\n" for name, parts in sorted(contents.items()))
+        return f"{_hash([lines.encode()])} {WHOLE}\n{lines}"
+
+    def files(self) -> list[str] | None:
+        """Returns all files that Git does not ignore, whether or not they are committed."""
+        command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+        try:
+            listed = subprocess.run(command, cwd=self.root, capture_output=True, check=True).stdout
+        except (OSError, subprocess.CalledProcessError):
+            return None
+        return sorted({name for name in os.fsdecode(listed).split("\0") if (self.root / name).is_file()})
+
+    def content(self, path: str, files: list[str]) -> list[bytes]:
+        """Returns what a path stands for: a rule of the Makefile, or each file's name, executable bit and bytes."""
+        makefile, _, target = path.partition(":")
+        if target:
+            return re.findall(rf"^{target}:.*\n(?:\t.*\n)*".encode(), (self.root / makefile).read_bytes(), re.MULTILINE)
+        found = [(name, self.root / name) for name in files if covers(path, name)]
+        return [
+            b"%b\0%d\0%b" % (os.fsencode(name), file.stat().st_mode & 0o100, file.read_bytes()) for name, file in found
+        ]
+
+    def why_needed(self, stage: Stage) -> str:
+        """Returns why a whole run includes the stage, or an empty string if it may be left out."""
+        if not stage.paths:
+            return "it always runs"
+        if (now := self.fingerprint(stage)) is None:
+            return "Git can't list the files"
+        if (recorded := _read(self.recorded / stage.name)) is None:
+            return "it has no recorded pass"
+        if now == recorded:
+            return ""
+        changed = [line.partition(" ")[2] for line in now.splitlines()[1:] if line not in recorded.splitlines()]
+        return f"something has changed in {', '.join(changed or [DEFINITION])}"
+
+    def note(self, stage: Stage, fingerprint_before: str | None, *, has_passed: bool) -> None:
+        """Remembers a pass, unless the stage's files changed while it ran. A failure erases an earlier pass."""
+        (self.seen / stage.name).unlink(missing_ok=True)
+        if has_passed and fingerprint_before and fingerprint_before == self.fingerprint(stage):
+            self.seen.mkdir(parents=True, exist_ok=True)
+            (self.seen / stage.name).write_text(fingerprint_before)
+
+    def can_record(self, stage: Stage) -> bool:
+        """Returns whether the stage has passed here with its present files, and its record does not say so yet."""
+        seen = _read(self.seen / stage.name)
+        return seen is not None and seen == self.fingerprint(stage) != _read(self.recorded / stage.name)
+
+    def record(self, stage: Stage) -> None:
+        self.recorded.mkdir(parents=True, exist_ok=True)
+        (self.recorded / stage.name).write_bytes((self.seen / stage.name).read_bytes())
+
+
+def targets_of(stage: Stage) -> list[str]:
+    return re.findall(r"\bmake ([a-z-]+)", stage.command)
+
+
+def _hash(parts: list[bytes]) -> str:
+    return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for part in parts)).hexdigest()[:20]
+
+
+def _read(file: Path) -> str | None:
+    with suppress(FileNotFoundError):
+        return file.read_text()
+    return None

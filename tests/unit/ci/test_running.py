@@ -1,0 +1,215 @@
+"""`.ci/run` with small stages in a small repository."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.ci import __main__ as program
+from tests.ci.records import Records
+from tests.ci.stages import Share, Stage
+from tests.cluster.support.pages import put_program
+
+pytestmark = pytest.mark.needs("bash", "git", "make")
+MAKEFILE = ".venv/.installed:\n\t@test ! -e broken\n\noutside:\n\t@test ! -e fails && echo $(ARGS) > build/arguments\n"
+FOREVER = "trap 'touch build/cleaned; exit 1' INT; touch build/began; while :; do sleep 0.05; done"
+UNTIL_BEGAN = "until [ -e build/began ]; do sleep 0.05; done"
+
+
+def stage(name, command="true", share=Share.WHOLE, **more):
+    return Stage(name=name, about="A stage", command=command, share=share, **more)
+
+
+CORE, OUTSIDE = stage("core"), stage("outside", "make outside", paths=("watched",))
+
+
+def git(root, *words):
+    command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", *words]
+    return subprocess.run(command, cwd=root, check=True, capture_output=True, text=True).stdout
+
+
+def commit(root):
+    git(root, "add", ".")
+    git(root, "commit", "-m", "Change something")
+
+
+@pytest.fixture
+def root(tmp_path):
+    root = tmp_path / "repository"
+    put_program(root / ".ci/install", "#!/bin/sh\n")
+    (root / "watched").mkdir()
+    for name, text in (("Makefile", MAKEFILE), (".gitignore", "/build/\n*.pyc\n"), ("watched/file", "first")):
+        (root / name).write_text(text)
+    git(root, "init")
+    commit(root)
+    return root
+
+
+@pytest.fixture
+def run(root, capfd):
+    """Runs the program, and returns its exit code and the results in its table, except for those of the setup."""
+    handlers = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)}
+
+    def run(*words, stages=(CORE, OUTSIDE), root=root):
+        code = program.main(words, {each.name: each for each in stages}, root)
+        run.output = capfd.readouterr().out
+        rows = dict(re.findall(r"^(\S+) [ \d]+ (\D.*)$", run.output.partition("== Times")[2], re.MULTILINE))
+        return code, {each.name: rows[each.name] for each in stages if each.name in rows}
+
+    yield run
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+@pytest.fixture
+def recorded(run, root):
+    run("outside")
+    run("--record")
+    commit(root)
+
+
+def test_a_stage_runs_until_its_pass_is_recorded_and_is_then_left_out_with_the_reason(run, root):
+    for _ in range(2):
+        assert run() == (0, {"core": "passed", "outside": "passed"})
+        assert "Run `.ci/run --record`" in run.output
+        assert git(root, "status", "--porcelain") == ""
+    run("--record")
+    assert git(root, "status", "--porcelain", "-uall") == "?? .ci/passed/outside\n"
+    assert run() == (0, {"core": "passed", "outside": f"left out: {program.UNCHANGED}"})
+    assert run("--changed") == (0, {"outside": f"left out: {program.UNCHANGED}"})
+
+
+def test_a_stage_that_is_named_and_a_run_of_all_ignore_the_record(run, recorded):
+    assert run("outside") == (0, {"outside": "passed"})
+    assert run("--all") == (0, {"core": "passed", "outside": "passed"})
+
+
+def test_a_record_holds_in_a_shallow_clone_after_other_files_and_the_history_have_changed(root, recorded, tmp_path):
+    (root / "other").write_text("")
+    (root / "Makefile").write_text(f"{MAKEFILE}\nother:\n\ttrue\n")
+    git(root, "checkout", "--orphan", "rewritten")
+    commit(root)
+    git(root, "clone", "--depth=1", root.as_uri(), clone := tmp_path / "clone")
+    (clone / "watched/ignored.pyc").write_text("")
+    assert Records(clone).why_needed(OUTSIDE) == ""
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ("echo second > watched/file", "watched"),
+        ("touch watched/new", "watched"),
+        ("rm watched/file", "watched"),
+        ("mv watched/file watched/renamed", "watched"),
+        ("chmod +x watched/file", "watched"),
+        (r"printf '\ttrue\n' >> Makefile", "Makefile:outside"),
+    ],
+)
+def test_an_uncommitted_change_counts(root, recorded, change, named):
+    subprocess.run(change, shell=True, cwd=root, check=True)
+    assert Records(root).why_needed(OUTSIDE) == f"something has changed in {named}"
+
+
+def test_a_changed_command_counts(root, recorded):
+    assert "its definition" in Records(root).why_needed(replace(OUTSIDE, command="make outside ARGS=--more"))
+
+
+def test_a_stage_runs_where_git_cannot_list_the_files(run, root, recorded):
+    shutil.rmtree(root / ".git")
+    (root / ".git").write_text("It is no repository.")
+    assert run()[1]["outside"] == "passed"
+
+
+@pytest.mark.parametrize("case", ["never ran", "failed later", "changed later", "changed meanwhile", "impossible"])
+def test_only_a_pass_with_the_present_files_is_recorded(run, root, case):
+    differences = {"changed meanwhile": {"command": "echo 2 > watched/file"}, "impossible": {"precondition": "false"}}
+    stages = [replace(OUTSIDE, **differences.get(case, {}))]
+    if case != "never ran":
+        assert run(stages=stages)[0] == 0
+    if case == "failed later":
+        (root / "fails").touch()
+        assert run(stages=stages)[0] == 1
+    (root / "watched/file").write_text("second" if case == "changed later" else "first")
+    run("--record", stages=stages)
+    assert "has not passed here" in run.output
+    assert not (root / ".ci/passed").exists()
+
+
+def test_the_callers_arguments_do_not_narrow_a_stage(run, root, monkeypatch):
+    monkeypatch.setenv("ARGS", "-k one")
+    monkeypatch.setenv("MAKEFLAGS", " -- ARGS=-k")
+    run("outside")
+    assert (root / "build/arguments").read_text() == "\n"
+
+
+def test_a_stage_that_the_machine_cannot_run_is_left_out_unless_it_was_asked_for(run):
+    stages = [replace(OUTSIDE, precondition="echo It needs root. >&2; false")]
+    assert run(stages=stages) == (0, {"outside": "left out: this machine can't run it: It needs root."})
+    assert run("--all", stages=stages) == (1, {"outside": "FAILED: this machine can't run it: It needs root."})
+
+
+def test_a_failure_interrupts_what_runs_leaves_out_the_rest_and_is_shown_before_the_table(run, root):
+    stages = [stage("fails", f"{UNTIL_BEGAN}; echo the $((1+1))nd cause; exit 3"), CORE]
+    assert run(stages=[*stages, stage("seeds", FOREVER, Share.BACKGROUND)]) == (
+        1,
+        {
+            "fails": "FAILED: exit code 3; see build/ci/fails.log",
+            "core": "left out: fails has failed",
+            "seeds": "stopped: fails has failed",
+        },
+    )
+    assert (root / "build/cleaned").exists()
+    assert "== The last lines of fails\nthe 2nd cause\n\n== Times" in run.output
+
+
+def test_a_failure_in_the_background_fails_the_run(run):
+    stages = [stage("core", FOREVER), stage("seeds", f"{UNTIL_BEGAN}; false", Share.BACKGROUND)]
+    code, results = run(stages=stages)
+    assert (code, results["core"]) == (1, "stopped: seeds has failed")
+
+
+def test_a_step_that_ignores_the_interrupt_is_killed(run, monkeypatch):
+    monkeypatch.setattr("tests.ci.runner.STOP_SECONDS", 0.1)
+    deaf = stage("deaf", "trap '' INT; touch build/began; sleep 600", Share.BACKGROUND)
+    assert run(stages=[stage("fails", f"{UNTIL_BEGAN}; false"), deaf])[1]["deaf"] == "stopped: fails has failed"
+
+
+def test_a_run_can_keep_going_but_not_without_what_a_stage_needs(run, root):
+    stages = [stage("fails", "false"), replace(CORE, after=("fails",))]
+    code, results = run("--keep-going", stages=stages)
+    assert (code, results["core"]) == (1, "passed")
+    (root / "broken").touch()
+    assert run("--keep-going", stages=[CORE]) == (1, {"core": "left out: it needs environment"})
+
+
+def test_an_interrupted_run_fails_and_still_prints_its_table(run):
+    stages = [stage("core", f"kill -TERM {os.getpid()}; {FOREVER}"), OUTSIDE]
+    reason = "the run was interrupted"
+    assert run(stages=stages) == (1, {"core": f"stopped: {reason}", "outside": f"left out: {reason}"})
+
+
+def test_stages_run_side_by_side_only_while_their_shares_fit_and_their_lines_do_not_mix(run):
+    stages = [
+        stage("first", f"echo a; {UNTIL_BEGAN}; echo b; touch build/first", Share.MOST),
+        stage("second", "echo c; touch build/began", Share.SMALL),
+        stage("third", "test -e build/first && echo d", Share.THIRD),
+    ]
+    assert run(stages=stages)[0] == 0
+    assert re.findall(r"^\w$", run.output, re.MULTILINE) == ["a", "b", "c", "d"]
+
+
+def test_the_program_needs_only_the_standard_library_and_refuses_an_unknown_stage():
+    def output(word):
+        command = [sys.executable, "-S", "-m", "tests.ci", word, "model"]
+        done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+        return done.returncode, (done.stdout + done.stderr).splitlines()[-1]
+
+    assert output("--list") == (0, "model         The model with fixed seeds.")
+    code, refusal = output("tests")
+    assert (code, "there is no stage tests; the stages are test, cluster" in refusal) == (2, True)
