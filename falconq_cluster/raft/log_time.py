@@ -7,6 +7,7 @@ Rules:
 - The reading of log time is what entries are stamped with. The machine subtracts the steps back that operators have
   asked for (machine/operations/clock.py), so whoever compares the reading with a wall clock adds them to that clock.
 - Elapsed time measures promises such as leases: it follows the leader's monotonic clock alone and never steps.
+- It stands still while the cluster has no leader, beyond the time of an election. Nobody can extend a lease then.
 - A reading of elapsed time belongs to the term of the leader that made it.
 """
 
@@ -20,6 +21,8 @@ DRAW_PERCENT = 5
 """How much faster or slower than the monotonic clock log time may run to meet the wall clock."""
 STEP_MS_MIN = 5000
 """A smaller difference to the wall clocks is left to the draw, which ends it within two minutes."""
+LEADERLESS_MS_MAX = 1000
+"""Only this much of the time without a leader counts as elapsed."""
 
 
 class LogTime:
@@ -31,6 +34,8 @@ class LogTime:
         self._elapsed_ms = 0
         self._term = 0
         """Term of the leader that made `_elapsed_ms`."""
+        self.led_ms = 0
+        """The elapsed time in the last keepalive that this node has sent or received."""
         self._read_ms = clock.monotonic_ms()
         self._is_known = False
         self._aim: tuple[int, int] | None = None
@@ -101,6 +106,7 @@ class LogTime:
             start_ms = ordered[(len(ordered) - 1) // 2] if ordered else 0
         self._aim = None
         counted_ms = self.elapsed_ms() if self._term == last_term else 0
+        counted_ms = min(counted_ms, max(self.led_ms, last_elapsed_ms) + LEADERLESS_MS_MAX)
         self.heard(max(last_stamp_ms, start_ms), max(last_elapsed_ms, counted_ms), term)
 
     def begin_counting(self) -> None:

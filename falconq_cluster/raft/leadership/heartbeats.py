@@ -155,7 +155,7 @@ class Heartbeats:
         if frame.term == library.term and library.leader == peer:
             core.election.leader_heard()
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
-            core.log_time.excess_ms = frame.excess_ms
+            core.log_time.excess_ms, core.log_time.led_ms = frame.excess_ms, frame.elapsed_ms
             self._observe()  # Requests may wait for a leader or its time, and a resting one causes no step.
         if frame.round != NO_ROUND and not core.disk_health.is_hung():
             core.network.send(peer, KeepaliveReply(frame.term, frame.round, core.clock.wall_ms()))

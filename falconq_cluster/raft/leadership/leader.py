@@ -238,6 +238,7 @@ class LeaderDuties:
         self._replication.note_lag()
         self._follow_wall_clocks()
         log_time_ms, elapsed_ms = core.log_time.lead_ms(), core.log_time.elapsed_ms()
+        core.log_time.led_ms = elapsed_ms
         number = self.confirming.begin_round() if wants_replies else NO_ROUND
         core.send_to_others(Keepalive(core.library.term, number, log_time_ms, elapsed_ms, core.log_time.excess_ms))
         self.confirming.settle()

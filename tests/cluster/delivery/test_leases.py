@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from tests.cluster.support import queues
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.lease_workers import LEASE_MS, Queue, Troubled, end_of, given_at
@@ -255,3 +256,20 @@ async def test_over_kills_of_the_leader_a_message_is_with_one_worker_at_a_time_a
     assert redelivered > MESSAGES // 10
     print(f"\n{MESSAGES} messages, {sum(map(len, deliveries.seen.values()))} deliveries, {KILLS} kills")
     await cluster.compare_stores()
+
+
+async def test_a_lease_outlasts_an_outage_that_one_node_has_survived(cluster, http):
+    survivor = await cluster.leader()
+    others = await cluster.followers()
+    jobs = queues.Queue(http, survivor.url, "jobs")
+    await jobs.put(leaseMs=6000)
+    await jobs.publish("work")
+    [job] = await jobs.pull()
+    for node in others:
+        node.kill()
+    await asyncio.sleep(7)  # The outage must last longer than the lease.
+    others[0].start()
+    await cluster.wait_ready()
+    assert await jobs.pull(wait_ms=200) == []
+    await jobs.settle(ack=[job["lease"]["id"]])
+    assert not (await jobs.call("GET", "/consumers/c")).get("failed")

@@ -54,6 +54,16 @@ def test_a_new_leader_starts_at_the_last_stamp_or_the_extrapolation_whichever_is
 
 
 @pytest.mark.rule("P11")
+def test_of_an_outage_that_this_node_has_survived_only_a_second_counts_as_elapsed(clocks: TwoClocks):
+    log_time = LogTime(clocks)
+    log_time.heard(70_000, 60_000, 1)
+    log_time.led_ms = 60_000
+    clocks.now_ms += 300_000
+    log_time.begin_leading(term=2, last_term=1, last_stamp_ms=20_000, last_elapsed_ms=10_000, walls_ms=[START_MS])
+    assert (log_time.now_ms(), log_time.elapsed_ms()) == (370_000, 61_000)
+
+
+@pytest.mark.rule("P11")
 @pytest.mark.parametrize(
     ("walls", "median"), [([9000], 9000), ([9000, 1], 1), ([9000, 8000, 1], 8000), ([10**15, 8000, 9000], 9000)]
 )
@@ -75,8 +85,9 @@ def test_a_node_that_has_just_started_takes_the_reading_of_a_member_that_has_one
     assert not log_time.is_known
     log_time.learned(70_000, 60_000, 1)
     clocks.now_ms += 100
-    log_time.begin_leading(term=2, last_term=1, last_stamp_ms=500, last_elapsed_ms=400, walls_ms=[START_MS])
     assert (log_time.now_ms(), log_time.elapsed_ms()) == (70_100, 60_100)
+    log_time.begin_leading(term=2, last_term=1, last_stamp_ms=500, last_elapsed_ms=400, walls_ms=[START_MS])
+    assert (log_time.now_ms(), log_time.elapsed_ms()) == (70_100, 1400), "that member may have counted an outage"
 
 
 def test_of_what_members_told_the_highest_of_each_reading_counts(clocks: TwoClocks):
