@@ -39,6 +39,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.machine import Applied, Machine
+from falconq_cluster.machine.room import NEW_WORK, Claim
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, TopicConfig
 from falconq_cluster.machine.versions import require_version
 from falconq_cluster.machine.views.topics import Views
@@ -227,11 +228,11 @@ class BrokerEngine:
         deadline_ms: int,
         done: Callable[[ProposalResult], None],
         is_promised: bool = False,
-        uses_reserve: bool = False,
+        claim: Claim = NEW_WORK,
     ) -> Waiter:
         """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused.
 
-        With `uses_reserve` it is accepted work (machine/room.py).
+        The `claim` says whether it is accepted work (machine/room.py).
         """
         if self._leaderless.is_too_long:
             raise self._limits.no_leader("there is no leader with a quorum; nothing was applied")
@@ -245,7 +246,7 @@ class BrokerEngine:
             self._turn_soon()  # It takes all that is submitted until then, and forgets this reading.
         if operation.adds_messages:
             if self._disks_low:
-                self._check_disks(operation, uses_reserve=uses_reserve)
+                self._check_disks(operation, claim)
             self.limiters.spend(operation, is_promised=is_promised)
         cursors = 1
         if type(operation) is not Append:
@@ -255,15 +256,14 @@ class BrokerEngine:
         waiter = self.outbox.submit(
             operation, deadline_ms=deadline_ms, done=done, partitions=cursors, is_promised=is_promised
         )
-        if uses_reserve:
-            waiter.uses_reserve = self._state()[0].cluster.version >= UseReserve.since
+        if claim is not NEW_WORK and self._state()[0].cluster.version >= UseReserve.since:
+            waiter.claim = claim
         self._gathering.submitted(is_of_worker=operation.is_of_worker)
         return waiter
 
-    def _check_disks(self, operation: ClientOperation, *, uses_reserve: bool) -> None:
+    def _check_disks(self, operation: ClientOperation, claim: Claim) -> None:
         """Raises: disk_low if the disks, which are low, have no room for the operation."""
-        percent = self._limits.reserve_percent if uses_reserve else 0
-        if members := self._raft.disks_low(disk_depth_allowed(self.views(), operation, percent, self.disk_mark_bytes)):
+        if members := self._raft.disks_low(disk_depth_allowed(self.views(), operation, claim, self.disk_mark_bytes)):
             raise disk_low(members)
 
     def join(self, waiter: Waiter, size_bytes: int, *, goes_last: bool = False) -> None:

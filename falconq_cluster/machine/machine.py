@@ -363,7 +363,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
         case AckAndAppend():
             return ack_and_append(tx, operation)
         case UseReserve():
-            tx.claim = Claim(min(max(operation.percent, 0), RESERVE_PERCENT_MAX))
+            percent = min(max(operation.percent, 0), RESERVE_PERCENT_MAX)
+            tx.claim = Claim(percent, operation.source, operation.is_circular)
         case RetryJobs():
             return act_on_jobs(tx, operation)
         case ChangeMessage():

@@ -5,8 +5,8 @@ such as a forward. If it were refused like new work, a full cluster could never 
 
 - A write that adds no more than it frees always passes.
 - Accepted work may go beyond a limit, into its *reserve*. One write of any size passes while the reserve is unused.
-- The second half of the reserve is only for writes into a topic that is nearly empty. Otherwise the first stage of a
-  pipeline would take all of it, and leave none for the later stages, which free the room.
+- The second half of the reserve is only for writes into a topic that is nearly empty, or that waits for their own.
+  Otherwise the first stage of a pipeline would take all of it, and leave none for the stages that free the room.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `REMAINS_FACTOR_MAX`.
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
@@ -57,7 +57,9 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
     reserve_percent: int = 0
     """The size of a limit's reserve. It is 0 for new work."""
     source: str = ""
-    """The topic of the jobs that the write settles or replaces."""
+    """The topic of the jobs that need the write, or that it replaces."""
+    is_circular: bool = False
+    """Whether the written topic is that one, or waits for room in it. Waiting would then free nothing."""
     freed_count: int = 0
     freed_bytes: int = 0
     """These messages of that topic are certain to leave it."""
@@ -68,7 +70,11 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
     def under(self, *, covers_source: bool) -> Claim:
         """Returns the claim under one limit. It frees nothing there unless the limit covers its source."""
-        return self if covers_source else Claim(self.reserve_percent)
+        return self if covers_source else Claim(self.reserve_percent, is_circular=self.is_circular)
+
+    def freeing(self, source: str, count: int, size: int) -> Claim:
+        """Returns the claim of a write by which these messages leave that topic."""
+        return Claim(self.reserve_percent, source, self.is_circular, count, size)
 
     def depth_allowed(self, most: int, backlog: int, added: int, freed: int) -> Depth:
         """Returns how far the write may go beyond a limit. The arguments have that limit's unit."""
@@ -76,7 +82,7 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
             return Depth.BEYOND
         if not self.is_accepted:
             return Depth.WITHIN
-        return Depth.LAST_RESERVE if backlog * NEARLY_EMPTY_SHARE <= most else Depth.RESERVE
+        return Depth.LAST_RESERVE if self.is_circular or backlog * NEARLY_EMPTY_SHARE <= most else Depth.RESERVE
 
 
 NEW_WORK = Claim()
@@ -95,7 +101,7 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0) -> b
     if used <= most or used + added <= most + reserve // 2:
         depth = Depth.RESERVE
     else:
-        depth = Depth.LAST_RESERVE if used < most + reserve else Depth.BEYOND
+        depth = Depth.LAST_RESERVE if used < most + max(reserve, 2) else Depth.BEYOND
     return depth <= claim.depth_allowed(most, usage.backlog, added, freed)
 
 

@@ -443,7 +443,7 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     yield 0, [AppendManyKept(0, "history", parts[:1], may_create=True, keeps_ms=[1]), lease("history", "c", 1)]
     for topic, count in (("work", 2), ("history", 1)):
         steps = AppendManyKept(0, topic, parts[:count], False, (), DedupeId("step", 0, bytes(16)), keeps_ms=[0] * count)
-        yield 0, [UseReserve(50), ForwardJobs(0, topic, "c", [(0, 0, NONCE)], steps, {})]
+        yield 0, [UseReserve(50, topic, is_circular=True), ForwardJobs(0, topic, "c", [(0, 0, NONCE)], steps, {})]
     kinds = (1, SettleKind.REJECT), (2, SettleKind.ACK)
     yield 0, [Settle(0, "work", "c", [SettleItem(kind, 0, offset, NONCE) for offset, kind in kinds])]
     yield 0, [SetTopic(0, "work.dead", 0, is_change=True, given=TopicSettings(retention=Retention(ms=1000)))]

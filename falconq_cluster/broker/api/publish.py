@@ -15,6 +15,7 @@ from falconq_cluster.broker.api.token_quota import KeyName
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Uniqueness, key_in_batch
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, RecordError, pack_record
+from falconq_cluster.machine.room import NEW_WORK, Claim
 
 Priority = str | int | None
 """A level's name or position (higher is more urgent). None is the least urgent level."""
@@ -84,8 +85,12 @@ class PublishBatch(msgspec.Struct):
     """Whether a missing topic is created, provided that the node's settings allow it."""
     uses_reserve: bool = False
     """Whether it is accepted work (machine/room.py)."""
-    settles: tuple[str, str, list[tuple[int, int, bytes]]] | None = None
-    """The topic, the consumer and the leases of a forward."""
+    source: tuple[str, str] | None = None
+    """The topic and the consumer of the jobs that need it, if those are known."""
+    leases: Sequence[tuple[int, int, bytes]] = ()
+    """Those that it settles, if it is a forward."""
+    claim: Claim = NEW_WORK
+    """The publisher derives this from the three before it."""
 
     def add(
         self,

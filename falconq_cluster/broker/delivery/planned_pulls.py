@@ -15,6 +15,7 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.batching import cursors_max
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES, LeaseEach, LeasePull, LeasePullExisting
+from falconq_cluster.machine.room import NEW_WORK, Claim
 
 POLLS_MAX = 128
 """This many polls share an operation, which leaves room in its command for their acknowledgements."""
@@ -87,11 +88,12 @@ class PullPlanner:
     def _propose(self, key: Hashable | None, poll: Poll) -> _PlannedPull:
         planned, version = _PlannedPull(key, poll), self._engine.views().version
         waits = self._engine.room_waits
+        is_awaited = waits.known and waits.is_relieved_by(poll.request.topic)
         planned.waiter = self._engine.submit(
             poll.operation(version),
             deadline_ms=poll.request.deadline_ms,
             done=partial(self._applied, planned),
-            uses_reserve=bool(waits.known) and waits.is_relieved_by(poll.request.topic),
+            claim=Claim(self._engine.limits.reserve_percent) if is_awaited else NEW_WORK,
         )
         if key is not None and version >= LeaseEach.since:
             self._latest[key] = planned

@@ -22,6 +22,7 @@ from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, With
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.room import NEW_WORK
 from falconq_cluster.machine.state.state import TopicState
 
 BLOCKED_MAX = MachineLimits().blocked_max
@@ -100,15 +101,15 @@ def batch_operations(
     # Only the last append of each place may grow: an earlier one would change the order.
     open_merges: dict[_Place, _Merge] = {}
     merges: list[_Merge] = []
-    uses_reserve = False
+    claim = NEW_WORK
     for waiter in waiters:
-        if waiter.uses_reserve is not uses_reserve:
-            uses_reserve = waiter.uses_reserve
-            batched.append(BatchedOperation(UseReserve(limits.reserve_percent if uses_reserve else 0), []))
+        if waiter.claim is not claim and waiter.claim != claim:
+            claim = waiter.claim
+            batched.append(BatchedOperation(UseReserve(claim.reserve_percent, claim.source, claim.is_circular), []))
         remaining_ms = max(0, waiter.deadline_ms - now_ms) + limits.expiry_allowance_ms
         not_after_ms = -(-(log_time_ms + remaining_ms) // EXPIRY_GRAIN_MS) * EXPIRY_GRAIN_MS
         operation = waiter.operation
-        single = None if waiter.keeps_route or uses_reserve else _single(operation)
+        single = None if waiter.keeps_route or claim.reserve_percent else _single(operation)
         if single is None or (
             isinstance(single, Part) and any(_timing(single)) and not may_delay_many(operation.topic)
         ):

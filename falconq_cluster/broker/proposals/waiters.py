@@ -20,6 +20,7 @@ from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError, copied
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
+from falconq_cluster.machine.room import NEW_WORK
 
 
 class ProposalResult(msgspec.Struct, frozen=True):
@@ -72,6 +73,7 @@ class Waiter:
     __slots__ = (
         "_done",
         "_owner",
+        "claim",
         "deadline_ms",
         "is_cancelled",
         "is_of_worker",
@@ -82,7 +84,6 @@ class Waiter:
         "request_count",
         "size_bytes",
         "submitted_ms",
-        "uses_reserve",
     )
 
     def __init__(
@@ -109,7 +110,7 @@ class Waiter:
         """It stays true when the operation is replaced by one that serves several workers."""
         self.keeps_route = False
         """Its submitter chooses other partitions by itself when the topic has got some (P16)."""
-        self.uses_reserve = False
+        self.claim = NEW_WORK
         """Whether the machine is to treat it as accepted work (machine/room.py)."""
         self.request_count = 1
         """The number of requests that share the operation."""

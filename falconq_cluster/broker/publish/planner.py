@@ -239,7 +239,7 @@ class Plan:
         count_max, bytes_max = planner.plain.count_max, planner.plain.bytes_max
         if (keep_ms := options.keep_outcome_ms) > planner.limits.keep_outcome_ms_max:
             raise keeps_too_long(keep_ms, planner.limits)
-        if not keep_ms and batch.settles is None:  # The machine compares the default with what a step inherits.
+        if not keep_ms and not batch.leases:  # The machine compares the default with what a step inherits.
             keep_ms = self.topic.later.keep_outcome_ms or 0
         if batch.is_atomic:
             return _Shape(timing, True, None, count_max, bytes_max, keep_ms)

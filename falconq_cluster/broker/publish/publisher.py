@@ -17,7 +17,7 @@ from falconq_cluster.broker.publish.submission import Done, Wrap
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.room.claims import claim_of_batch
 from falconq_cluster.errors import FalconQError, detached
-from falconq_cluster.machine.room import NEW_WORK, Claim
+from falconq_cluster.machine.room import Claim
 
 
 class Publisher:
@@ -49,6 +49,7 @@ class Publisher:
         """
         self._outbox.check_wait()
         if batch.uses_reserve:
+            batch.claim = self._claim_of(batch)
             done = partial(self._note_waits, batch, done)
         pending = PendingPublish(batch, deadline_ms, done, wrap)
         if account is None or (account.usage is None and account.token_quota is None):
@@ -56,10 +57,9 @@ class Publisher:
             return pending
         keys = None if account.token_quota is None else account.token_quota.keys
         if keys is not None and (names := set(batch.dedupe_keys())):
-            claim = Claim(self._engine.limits.reserve_percent) if batch.uses_reserve else NEW_WORK
-            pending.release = keys.try_reserve(batch.topic, names, claim)
+            pending.release = keys.try_reserve(batch.topic, names, batch.claim)
             if pending.release is None:
-                keys.reserve_new(batch.topic, names, claim, partial(self._reserved, pending, account))
+                keys.reserve_new(batch.topic, names, batch.claim, partial(self._reserved, pending, account))
                 return pending
         try:
             self._admit(pending, account)
@@ -70,6 +70,12 @@ class Publisher:
             raise
         return pending
 
+    def _claim_of(self, batch: PublishBatch) -> Claim:
+        source = "" if batch.source is None else batch.source[0]
+        return Claim(
+            self._engine.limits.reserve_percent, source, self._engine.room_waits.waits_for(batch.topic, source)
+        )
+
     def _note_waits(self, batch: PublishBatch, done: Done, result: PublishResult | FalconQError) -> None:
         """Passes on the result of accepted work, whose sender will wait if it has found no room."""
         error = result if isinstance(result, FalconQError) else next(iter(result.errors.values()), None)
@@ -78,7 +84,8 @@ class Publisher:
         done(result)
 
     def _note_wait(self, batch: PublishBatch, error: FalconQError) -> None:
-        self._engine.room_waits.note(batch.topic, error, None if batch.settles is None else batch.settles[:2])
+        source = batch.source if batch.source and self._engine.views().consumer_exists(*batch.source) else None
+        self._engine.room_waits.note(batch.topic, error, source)
 
     def _reserved(
         self, pending: PendingPublish, account: Account | None, release: Callable[[], None] | FalconQError
@@ -100,7 +107,7 @@ class Publisher:
             usage.check_rates()
             if not usage.has_room(size := batch.payload_bytes):
                 views = self._engine.views()
-                claim = claim_of_batch(views, batch, self._engine.limits.reserve_percent)
+                claim = claim_of_batch(views, batch)
                 # The credit counts whole records, so the messages must too, or many small ones would gain room.
                 added = sum(map(len, batch.records)) if claim.freed_bytes else size
                 usage.check_stored(added, claim, views.backlog_bytes(batch.topic))

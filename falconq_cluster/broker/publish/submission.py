@@ -150,7 +150,7 @@ class Submission:
                     deadline_ms=self._deadline_ms,
                     done=done,
                     is_promised=True,
-                    uses_reserve=self._batch.uses_reserve,
+                    claim=self._batch.claim,
                 )
             except FalconQError as error:
                 self._engine.outbox.withdraw(1)

@@ -1,6 +1,6 @@
-"""Finds the claims of writes, for the limits that a node checks before it proposes: a token's quotas and low disks.
+"""Finds the credit of writes, for the limits that a node checks before it proposes: a token's quotas and low disks.
 
-A claim takes reads of the store, so it is looked for only once a write does not fit without one.
+The credit takes reads of the store, so it is looked for only once a write does not fit without it.
 """
 
 from __future__ import annotations
@@ -20,30 +20,29 @@ LOOKUPS_MAX = 100
 """A batch is credited with this many of the unique jobs that it replaces."""
 
 
-def claim_of_batch(views: Views, batch: PublishBatch, reserve_percent: int) -> Claim:
-    """Returns the batch's claim. `reserve_percent` is the node's setting."""
-    percent = reserve_percent if batch.uses_reserve else 0
-    if batch.settles is not None:
-        return views.claim_of_forward(*batch.settles, percent)
+def claim_of_batch(views: Views, batch: PublishBatch) -> Claim:
+    """Returns the batch's claim with its credit."""
+    if batch.source is not None and batch.leases:
+        return views.claim_of_forward(*batch.source, batch.leases, batch.claim)
     unique = {each.unique.unique_key: None for each in batch.options.values() if each.unique is not None}
-    return _of_replacements(views, batch.topic, list(unique)[:LOOKUPS_MAX], percent)
+    return _of_replacements(views, batch.topic, list(unique)[:LOOKUPS_MAX], batch.claim)
 
 
-def disk_depth_allowed(views: Views, operation: ClientOperation, percent: int, mark_bytes: int) -> Depth:
-    """Returns how low the disks may be for this operation. `percent` is 0 for new work."""
+def disk_depth_allowed(views: Views, operation: ClientOperation, claim: Claim, mark_bytes: int) -> Depth:
+    """Returns how low the disks may be for this operation."""
     if isinstance(operation, Redrive | RedriveMessage | RedriveInOrder | RedriveFromQueue):
         return Depth.LAST_RESERVE  # A dead letter is deleted when its job returns, and only a retry lets that job end.
-    claim, written = Claim(percent), operation
+    written: ClientOperation = operation
     if isinstance(operation, AckAndAppend):
-        claim = views.claim_of_forward(operation.topic, operation.consumer, operation.leases, percent)
+        claim = views.claim_of_forward(operation.topic, operation.consumer, operation.leases, claim)
         written = operation.append
     elif isinstance(operation, AppendUnique):
-        claim = _of_replacements(views, operation.topic, [operation.unique_key], percent)
+        claim = _of_replacements(views, operation.topic, [operation.unique_key], claim)
     parts = written.parts if isinstance(written, AppendMany) else [written] if isinstance(written, Append) else []
     added = sum(len(part.records) for part in parts)
     return claim.depth_allowed(mark_bytes, views.backlog_bytes(written.topic), added, claim.freed_bytes)
 
 
-def _of_replacements(views: Views, topic: str, unique_keys: Iterable[str], percent: int) -> Claim:
+def _of_replacements(views: Views, topic: str, unique_keys: Iterable[str], claim: Claim) -> Claim:
     sizes = [size for key in unique_keys if (size := views.waiting_size(topic, key))]
-    return Claim(percent, topic, len(sizes), sum(sizes)) if sizes else Claim(percent)
+    return claim.freeing(topic, len(sizes), sum(sizes)) if sizes else claim

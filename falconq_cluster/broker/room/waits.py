@@ -33,7 +33,7 @@ class RoomWait(msgspec.Struct, frozen=True, gc=False):
     limit: str
     """The name of the limit, which is one of a few: see `limit_of`."""
     source: tuple[str, str] | None
-    """The topic and the consumer whose forwards wait. It is None for a schedule, and for a worker's own publish."""
+    """The topic and the consumer whose jobs wait. It is None for a schedule, and for a publish that names none."""
     detail: str
     """The last refusal, which says what to do."""
     since_ms: int
@@ -82,6 +82,19 @@ class RoomWaits:
     def current(self) -> list[RoomWait]:
         self._forget_over()
         return [wait for wait, _ in self.known.values()]
+
+    def waits_for(self, topic: str, other: str) -> bool:
+        """Whether the topic is the other one, or its jobs wait for room in that, directly or through further topics."""
+        if topic == other or not self.known:
+            return topic == other
+        targets: dict[str, list[str]] = {}
+        for wait in self.current():
+            if wait.source is not None:
+                targets.setdefault(wait.source[0], []).append(wait.target)
+        reached = [topic]
+        while reached and reached[-1] != other:
+            reached += targets.pop(reached.pop(), ())
+        return bool(reached)
 
     def is_relieved_by(self, topic: str) -> bool:
         """Whether finishing this topic's jobs may free room that accepted work waits for."""

@@ -25,9 +25,9 @@ from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
     PROBLEMS_OF_WRITES,
     Body,
-    Choice,
     HttpOperation,
     HttpReply,
+    Parameter,
     Text,
 )
 from falconq_cluster.gateway.http.gate import units_of_body
@@ -73,17 +73,17 @@ from falconq_cluster.gateway.ports import Begun
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import PublishAnswer
 from falconq_cluster.gateway.routes.replay import REPLAY, ReplayRoutes
+from falconq_cluster.machine.state.names import is_name
 
 PRIORITY = "FalconQ-Priority"
 KEY = "FalconQ-Key"
 RAW_HEADERS = (PRIORITY, KEY, DELAY.name, TTL.name, DUE.name, EXPIRES.name, KEEP.name)
 """A JSON body has fields in place of these headers."""
 CONTENT_TYPE_CHARS_MAX = 256
-USE_RESERVE = Choice(
+USE_RESERVE = Parameter(
     name="FalconQ-Use-Reserve",
-    text="`true` says that a job which is already running needs this publish in order to end. Like a forward, it may "
-    "then use the reserve of a limit that refuses new work.",
-    choices=("false", "true"),
+    text="Says that a running job needs this publish in order to end, so that it may use the reserve of a limit, like "
+    "a forward. Its value is that job's topic and consumer, such as `orders/billing`, or `true` if they are unknown.",
 )
 
 PUBLISH_EXAMPLE = {"message": {"order": 17}, "priority": "high", "partitionKey": "customer-4"}
@@ -294,7 +294,7 @@ class LanePublishes:
         if _TRACESTATE in headers:
             batch.tracestate = read_tracestate(headers.getall(_TRACESTATE))
         if _USE_RESERVE in headers:
-            batch.uses_reserve = _uses_reserve(headers.getall(_USE_RESERVE))
+            _read_reserve(batch, headers.getall(_USE_RESERVE), request)
         read_message(batch, data, self._depth_max, key=key)
         return self._service.begin_publish(batch, account=request.caller, deadline_ms=request.deadline_ms, done=done)
 
@@ -311,18 +311,25 @@ def _is_json_publish(topic: str, content_type: str | None) -> bool:
 
 def traced_batch(request: Request) -> PublishBatch:
     """Returns an empty batch with the request's topic, trace context and claim to the reserve. Raises: bad_request."""
-    return PublishBatch(
+    batch = PublishBatch(
         request.topic,
         traceparent=read_traceparent(request.headers(TRACEPARENT.name)),
         tracestate=read_tracestate(request.headers(TRACESTATE.name)),
-        uses_reserve=_uses_reserve(request.headers(USE_RESERVE.name)),
     )
+    if values := request.headers(USE_RESERVE.name):
+        _read_reserve(batch, values, request)
+    return batch
 
 
-def _uses_reserve(values: Sequence[str]) -> bool:
-    if values and (len(values) > 1 or values[0] not in USE_RESERVE.choices):
-        raise bad_field(USE_RESERVE.name, f"header '{USE_RESERVE.name}' must be given once, as true or false")
-    return bool(values) and values[0] == "true"
+def _read_reserve(batch: PublishBatch, values: Sequence[str], request: Request) -> None:
+    """A wait is shown for the job's consumer, so only a token that may consume there can name it."""
+    topic, _, consumer = values[0].partition("/")
+    if len(values) > 1 or not (values[0] == "true" or (is_name(topic) and is_name(consumer))):
+        text = f"header '{USE_RESERVE.name}' must be given once, as a job's topic and consumer such as a/b, or as true"
+        raise bad_field(USE_RESERVE.name, text)
+    batch.uses_reserve = True
+    if consumer and (request.caller is None or request.caller.may(Role.CONSUME, topic)):
+        batch.source = topic, consumer
 
 
 def refuse_raw_headers(request: Request, names: Sequence[str] = RAW_HEADERS) -> None:

@@ -66,6 +66,9 @@ class UseReserve(Operation, frozen=True, tag=191):
     since: ClassVar[int] = RESERVE_VERSION
     percent: int
     """The size of each limit's reserve, or 0 for new work."""
+    source: str = ""
+    is_circular: bool = False
+    """Both are as in a `Claim`."""
 
 
 def capacity_of(limits: dict[str, int], own: MachineLimits) -> Capacity:

@@ -23,14 +23,14 @@ def claim_of_forward(
     reader: Reader,
     read: Callable[[bytes], bytes],
     settles: tuple[TopicState, str, Iterable[tuple[int, int, bytes]]],
-    reserve_percent: int,
+    claim: Claim,
 ) -> Claim:
-    """Returns the claim of a forward that settles these leases of a consumer. `read` returns a record batch."""
+    """Credits the claim of a forward that settles these leases of a consumer. `read` returns a record batch."""
     topic, name, leases = settles
     consumer, count, size, read_bytes = topic.consumers.get(name), 0, 0, 0
     # With a second consumer, the message may stay for as long as that one likes.
     if consumer is None or len(topic.consumers) > 1 or not removes_settled(state, topic):
-        return Claim(reserve_percent, topic.name)
+        return claim.freeing(topic.name, 0, 0)
     ends: dict[bytes, list[int]] = {}
     for partition, offset, nonce in dict.fromkeys(leases):
         held = consumer.in_flight.get(partition, offset)
@@ -45,4 +45,4 @@ def claim_of_forward(
             ends[key], read_bytes = [0, *record_ends(read(key))], read_bytes + batch.size
         count += 1
         size += ends[key][number + 1] - ends[key][number] if key in ends else batch.size // batch.record_count
-    return Claim(reserve_percent, topic.name, count, size)
+    return claim.freeing(topic.name, count, size)

@@ -51,7 +51,6 @@ from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.operations.retention import SLACK_BYTES, SLACK_COUNT, is_near_dropping
 from falconq_cluster.machine.operations.splitting import StoredMessage
 from falconq_cluster.machine.operations.unique_rows import locate, read_row, write_row
-from falconq_cluster.machine.room import Claim
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, STRICT
 from falconq_cluster.machine.transaction import Transaction
@@ -255,7 +254,7 @@ def _refusal_of_replacement(
     page = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, job_id[0], job_id[1] >> PAGE_BITS), JobsRow)
     # A delayed message takes no room that `retention` counts, so it frees none for one that is stored at once.
     if isinstance(found, StoredMessage) or due_ms_of(tx, part):
-        tx.claim = Claim(claim.reserve_percent, topic.name, 1, size)
+        tx.claim = claim.freeing(topic.name, 1, size)
     refusal, tx.claim = refusal_of_full(tx, topic, [part], int(is_kept and page.job(job_id[1]) is None)), claim
     return refusal
 

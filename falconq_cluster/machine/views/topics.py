@@ -156,13 +156,13 @@ class Views(StoredMessages):
         return 0 if topic is None else topic.retained_bytes + topic.delayed_bytes
 
     def claim_of_forward(
-        self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], reserve_percent: int
+        self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim
     ) -> Claim:
-        """Returns the claim of a forward that settles these leases."""
+        """Credits the claim of a forward that settles these leases."""
         if (topic := self._topic(name)) is None:
-            return Claim(reserve_percent)
+            return claim
         reader, settles = self._reader, (topic, consumer, leases)
-        return claim_of_forward(self.state, reader, lambda key: reader.get(key) or b"", settles, reserve_percent)
+        return claim_of_forward(self.state, reader, lambda key: reader.get(key) or b"", settles, claim)
 
     def waiting_size(self, name: str, unique_key: str) -> int:
         """Returns the size of the job that a publish with this unique key would keep or replace, or 0 without one."""

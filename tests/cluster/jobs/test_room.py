@@ -84,10 +84,43 @@ async def test_a_forward_that_is_larger_than_its_job_uses_a_bounded_reserve_and_
     await photos.until_stored(messages=45)
 
 
+async def fill_from_outside(topic):
+    """Fills the topic as far as the forwards of an earlier stage can."""
+    await topic.put(workQueue=True, retention={"messages": 40})
+    assert await topic.fill("fed", headers=USE_RESERVE) == (50, "topic_full")
+
+
+async def test_a_job_publishes_its_next_step_to_its_own_topic_although_earlier_stages_have_filled_that(queue):
+    chain = queue("chain")
+    await fill_from_outside(chain)
+    await chain.pull()
+    assert await chain.fill("next", headers={"FalconQ-Use-Reserve": "chain/c"}) == (10, "topic_full")
+
+
+async def test_jobs_go_round_two_topics_that_earlier_stages_have_filled(queue):
+    fetch, parse = queue("fetch"), queue("parse")
+    for topic in (fetch, parse):
+        await fill_from_outside(topic)
+    [fetched], [parsed] = await fetch.pull(), await parse.pull()
+    assert (await fetch.forward(fetched, "parse", "page")).status == 429
+    assert (await parse.forward(parsed, "fetch", "link")).status == 200
+
+    async def has_passed():
+        return (await fetch.forward(fetched, "parse", "page")).status == 200
+
+    await until("the first forward passes too", has_passed)
+
+
+@pytest.mark.parametrize("value", ["yes", "a/", "a/b/c", "/b"])
+async def test_a_claim_to_the_reserve_that_names_no_job_is_refused(queue, value):
+    answer = await queue("claims").send("POST", "/messages", {"message": 1}, {"FalconQ-Use-Reserve": value})
+    assert (answer.status, answer.body["code"]) == (400, "bad_request")
+
+
 async def test_a_client_that_claims_the_reserve_for_everything_gets_no_more_than_the_reserve(queue):
     greedy = queue("greedy")
     await greedy.put(workQueue=True, retention={"messages": 40})
-    assert await greedy.fill(1, headers=USE_RESERVE) == (50, "topic_full")
+    assert await greedy.fill(1, headers={"FalconQ-Use-Reserve": "greedy/c"}) == (60, "topic_full")
 
 
 @pytest.mark.parametrize("limit", ["retention", "quota", "token"])

@@ -78,7 +78,7 @@ def _append_steps(
     if steps.topic != topic.name:
         return result
     settles = topic, operation.consumer, operation.leases
-    tx.claim = claim_of_forward(tx.state, tx.reader, tx.stored, settles, claim.reserve_percent)
+    tx.claim = claim_of_forward(tx.state, tx.reader, tx.stored, settles, claim)
     result, tx.claim = append_many(tx, steps, is_new=True), claim
     return result
 

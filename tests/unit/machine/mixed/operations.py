@@ -652,7 +652,7 @@ def open_origin(w, kind):
 
 @generates(UseReserve)
 def use_reserve(w, kind):
-    return kind(w.pick(0, 1, 50, 1000))
+    return kind(w.pick(0, 1, 50, 1000), w.pick("", w.topic), w.pick(True, False))
 
 
 @generates(WithinCapacity, weight=0.5)

@@ -72,12 +72,20 @@ class Stage:
     failure_rate: float
     targets: list[Stage] = field(default_factory=list, repr=False)
     fan_out: int = 1
+    publishes: bool = False
+    """Whether its jobs publish their steps and are acknowledged afterwards, as tasks of Celery are."""
     held: list[Held] = field(default_factory=list)
     unfinished: dict[bytes, int] = field(default_factory=dict)
     """By body, how often each accepted job and its steps will still forward."""
     failed_count: int = 0
     letter_count: int = 0
     highest_capacity: int = 0
+
+    def waits_for(self, other, seen=()):
+        awaited = [each for each in self.targets if any(held.forward.topic == each.name for held in self.held)]
+        return self is other or any(
+            each.waits_for(other, (*seen, self.name)) for each in awaited if each.name not in seen
+        )
 
     def reaches(self, other, seen=()):
         return self is other or any(
@@ -106,15 +114,15 @@ class Pipeline:
         ]
         for number, stage in enumerate(self.stages):
             stage.targets = [pick(*self.stages[number : number + 2]), *pick([], [], [pick(*self.stages)])]
-            stage.fan_out = pick(1, 1, FAN_OUT_MAX)
+            stage.fan_out, stage.publishes = pick(1, 1, FAN_OUT_MAX), pick(False, False, True)
         self.quotas = Quotas(remembered_keys=pick(0, 0, 5), in_flight=pick(0, 0, 4))
         self.capacity = WithinCapacity(Capacity(held_max=pick(0, 0, 4), dedupe_per_topic_max=pick(0, 0, 5)))
 
     def pick(self, *choices):
         return self.random.choice(choices)
 
-    def _apply(self, *operations, is_accepted=False):
-        prefix = [self.capacity, *[UseReserve(RESERVE_PERCENT)] * is_accepted]
+    def _apply(self, *operations, claim=None):
+        prefix = [self.capacity, claim] if claim else [self.capacity]
         return self._commit(*prefix, *operations)[len(prefix) :]
 
     def judge(self):
@@ -122,8 +130,8 @@ class Pipeline:
         self._fill()
         if all(each is stage or not each.reaches(stage) for stage in self.stages for each in stage.targets):
             # No reserve covers a lower limit, so only the credit lets a job forward to its own topic then.
-            for stage in (each for each in self.stages if each.limit == "messages" and self.pick(True, False)):
-                stage.capacity = 1
+            for stage in (each for each in self.stages if each.limit == "messages" and not each.publishes):
+                stage.capacity = self.pick(1, stage.capacity)
                 self._configure(stage)
         self._work()
         self._fill()
@@ -189,12 +197,12 @@ class Pipeline:
 
     def _pull(self, stage):
         # A job that waits for room in its own topic leaves its slot to the jobs behind it.
-        free_count = stage.concurrency - sum(held.forward.topic != stage.name for held in stage.held)
+        free_count = stage.concurrency - sum(stage.publishes or held.forward.topic != stage.name for held in stage.held)
         if free_count < 1 or len(stage.held) == len(stage.unfinished):
             return 0
         is_awaited = any(held.forward.topic == stage.name for each in self.stages for held in each.held)
         pull = LeasePull(0, stage.name, CONSUMER, free_count, 1 << 20, LEASE_MS_MAX, 0, self.run.workload.nonce(), 0)
-        (leased,) = self._apply(pull, is_accepted=is_awaited)
+        (leased,) = self._apply(pull, claim=UseReserve(RESERVE_PERCENT) if is_awaited else None)
         if not isinstance(leased, Leased):
             return 0
         items, messages = [], self.node.views.read_ranges(stage.name, [each.messages for each in leased.ranges])
@@ -218,20 +226,31 @@ class Pipeline:
         return len(messages)
 
     def _forward(self, stage):
-        if not stage.held:
-            return 0
-        forwards = [ForwardJobs(0, stage.name, CONSUMER, [held.lease], held.forward, {}) for held in stage.held]
-        waiting, results = [], self._apply(*forwards, is_accepted=True)
-        for held, result in zip(stage.held, results, strict=True):
-            if isinstance(result, Appended | AppendedMany):
-                del stage.unfinished[held.record]
-                self._accepted(self._stage(held.forward.topic), held.forward, held.hops)
-            else:
-                assert result.code in NO_ROOM, result
-                self.counts["waiting forwards"] += 1
-                waiting.append(held)
-        stage.held = waiting
-        return len(results) - len(waiting)
+        count = len(stage.held)
+        for target in (each for each in self.stages if any(held.forward.topic == each.name for held in stage.held)):
+            jobs = [held for held in stage.held if held.forward.topic == target.name]
+            writes = [
+                held.forward
+                if stage.publishes
+                else ForwardJobs(0, stage.name, CONSUMER, [held.lease], held.forward, {})
+                for held in jobs
+            ]
+            results = self._apply(*writes, claim=UseReserve(RESERVE_PERCENT, stage.name, target.waits_for(stage)))
+            for held, result in zip(jobs, results, strict=True):
+                self._forwarded(stage, held, result)
+        return count - len(stage.held)
+
+    def _forwarded(self, stage, held, result):
+        if not isinstance(result, Appended | AppendedMany):
+            assert result.code in NO_ROOM, result
+            self.counts["waiting forwards"] += 1
+            return
+        if stage.publishes:
+            ack = SettleJobs(0, stage.name, CONSUMER, [SettleItem(SettleKind.ACK, *held.lease)], [b""], {})
+            assert not self._commit(ack)[0].failed
+        stage.held.remove(held)
+        del stage.unfinished[held.record]
+        self._accepted(self._stage(held.forward.topic), held.forward, held.hops)
 
     def _stage(self, name):
         return next(each for each in self.stages if each.name == name)
@@ -272,7 +291,9 @@ class Pipeline:
             # Dead letters hold up the topic's own jobs only once they take four times its limit.
             is_blocked = jobs + dead > target.capacity if stage is not target else dead > 4 * target.capacity
             is_in_reserve = jobs + held.count * (1 + OUTCOME_BYTES / JOB_BYTES) > target.capacity * 1.25
-            is_growing = held.count > 1 if stage is target else has_multiplied and target.reaches(stage)
+            is_growing = (
+                held.count > 1 if stage is target and not stage.publishes else has_multiplied and target.reaches(stage)
+            )
             if target.letter_count and is_blocked:
                 self._delete_letters(target)
             elif is_growing and is_in_reserve:

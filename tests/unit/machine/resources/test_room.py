@@ -26,6 +26,12 @@ def test_the_rest_of_the_reserve_is_for_a_topic_that_is_nearly_empty():
     assert filled_by(NEW_WORK, backlog=0) == 160
 
 
+def test_a_write_that_its_own_topic_waits_for_may_use_the_rest_too_also_under_the_smallest_limit():
+    circular = Claim(50, "source", is_circular=True)
+    assert filled_by(circular) == filled_by(circular.under(covers_source=False)) == 240
+    assert [fits(Usage(1, 2, 2), 1, each) for each in (FORWARD, circular)] == [False, True]
+
+
 def test_one_accepted_write_of_any_size_passes_while_the_reserve_is_unused():
     assert fits(Usage(MOST, 160, 160), 10_000, ACCEPTED)
     assert not fits(Usage(MOST, 161, 161), 10_000, ACCEPTED)
@@ -45,7 +51,7 @@ def test_what_ended_jobs_have_left_holds_up_the_jobs_under_the_same_limit_only_a
 
 
 def test_a_claim_frees_nothing_under_a_limit_that_does_not_cover_its_source():
-    claim = Claim(50, "source", 1, 100)
+    claim = ACCEPTED.freeing("source", 1, 100)
     assert (claim.under(covers_source=True), claim.under(covers_source=False)) == (claim, ACCEPTED)
 
 
