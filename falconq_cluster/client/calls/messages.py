@@ -30,6 +30,7 @@ from falconq_cluster.client.calls.building import (
 )
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
+from falconq_cluster.client.reserve import reserve_headers
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
 from falconq_cluster.client.values import Duration, Key, Moment, key_text, milliseconds, rfc3339
 
@@ -177,7 +178,7 @@ def publish(
         path("v1", "topics", topic, "messages"),
         _published,
         encode_message(new),
-        {**JSON, **key_header(idempotency_key)},
+        {**JSON, **key_header(idempotency_key), **reserve_headers.get()},
     )
 
 
@@ -193,7 +194,7 @@ def publish_batch(
         path("v1", "topics", topic, "messages:batch", atomic=atomic or None),
         _results,
         _encode_messages(messages),
-        {**JSON, **key_header(idempotency_key)},
+        {**JSON, **key_header(idempotency_key), **reserve_headers.get()},
     )
 
 
@@ -213,7 +214,7 @@ def publish_bytes(
         path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
         _results,
         b"".join(_BINARY_RECORD.pack(1 + len(each), _NO_KEY, _NO_HEADERS) + each for each in payloads),
-        {**COMPACT, **key_header(idempotency_key)},
+        {**COMPACT, **key_header(idempotency_key), **reserve_headers.get()},
     )
 
 
@@ -251,7 +252,7 @@ def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int
         path("v1", "topics", topic, "messages:batch", atomic=True if key else None),
         _nothing_failed if key else _failures,
         lines,
-        {**LINES, **MINIMAL, **({"Idempotency-Key": key} if key else {})},
+        {**LINES, **MINIMAL, **({"Idempotency-Key": key} if key else {}), **reserve_headers.get()},
         is_traced=False,  # The request carries messages of many spans.
     )
 
@@ -273,7 +274,8 @@ def publish_unique_lines(topic: str, lines: Sequence[bytes], stored: set[int]) -
         return failures
 
     target = path("v1", "topics", topic, "messages:batch")
-    return Call("POST", target, read, b"\n".join(lines), {**LINES, **key_header(None)}, is_traced=False)
+    headers = {**LINES, **key_header(None), **reserve_headers.get()}
+    return Call("POST", target, read, b"\n".join(lines), headers, is_traced=False)
 
 
 def consume(

@@ -372,7 +372,10 @@ class Leases:
 
 
 def is_transient(error: ProblemError) -> bool:
-    """Returns whether the error may go away by itself, as an outage or an overload does."""
+    """Returns whether the error may go away by itself, as a lack of room (every 429) or an outage does.
+
+    That includes `UnknownOutcome`, so a publish that is sent again needs the same idempotency key.
+    """
     return error.code.is_retryable or error.code.code == UnknownOutcome.kind
 
 

@@ -1,0 +1,37 @@
+"""Which publishes ask for the reserve, and which errors are worth waiting out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from falconq_cluster.client.calls import messages
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import CLASSES
+from falconq_cluster.client.reserve import use_reserve
+from falconq_cluster.client.workers.leases import is_transient
+
+PUBLISHES: dict[str, Callable[[], Call[Any]]] = {
+    "single": lambda: messages.publish("t", 1),
+    "batch": lambda: messages.publish_batch("t", [1]),
+    "bytes": lambda: messages.publish_bytes("t", [b"1"]),
+    "lines": lambda: messages.publish_lines("t", b"{}", key=None),
+    "unique lines": lambda: messages.publish_unique_lines("t", [b"{}"], set()),
+}
+NO_ROOM = ["topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full", "overloaded"]
+OUTAGES = ["unreachable", "no_leader", "not_ready", "shard_unavailable", "family_moving", "unknown_outcome"]
+FINAL = ["lease_lost", "forbidden", "topic_not_found", "body_too_large", "bad_request", "key_reused"]
+
+
+@pytest.mark.parametrize("build", PUBLISHES.values(), ids=PUBLISHES)
+def test_only_a_publish_for_accepted_work_asks_for_the_reserve(build: Callable[[], Call[Any]]) -> None:
+    with use_reserve():
+        assert build().headers["FalconQ-Use-Reserve"] == "true"
+    assert "FalconQ-Use-Reserve" not in build().headers
+
+
+@pytest.mark.parametrize("code", NO_ROOM + OUTAGES + FINAL)
+def test_a_lack_of_room_and_an_outage_are_transient_and_other_refusals_are_final(code: str) -> None:
+    assert is_transient(CLASSES[code]("refused")) == (code not in FINAL)
