@@ -41,6 +41,7 @@ import type {
 } from "./types.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
+import { isInHandler } from "./worker/stacks.js";
 import type { Handler, PullExtras, Pulled, Queue, Settings, WorkerOptions } from "./worker/types.js";
 import { Worker } from "./worker/worker.js";
 
@@ -84,7 +85,8 @@ export class Client {
     } = messageFields(options) as PublishOptions;
     const path = `${topicPath(topic)}/messages`;
     const json = toJson({ ...fields, message });
-    return (await this.#transport.ask({ path, json, idempotencyKey, timeoutMs, signal })).body as Published;
+    const call = { path, json, idempotencyKey, timeoutMs, signal, isAcceptedWork: isInHandler };
+    return (await this.#transport.ask(call)).body as Published;
   }
 
   /**
@@ -119,7 +121,7 @@ export class Client {
       if (reason) throw reason;
     };
     try {
-      await this.#transport.ask({ path, json, idempotencyKey, timeoutMs, signal, check });
+      await this.#transport.ask({ path, json, idempotencyKey, timeoutMs, signal, check, isAcceptedWork: isInHandler });
     } catch (error) {
       if (!(error instanceof FalconQError) || results.length === 0) throw error;
       if (error instanceof UnknownOutcome) results = results.map((result) => (isTransient(result) ? error : result));

@@ -36,6 +36,10 @@ export interface Call extends WithUnits<CallOptions> {
   headers?: Record<string, string>;
   /** Whether the request is retried after it may have taken effect. The default is true. */
   isRepeatable?: boolean;
+  /** If this is false, a 429 or a failure of every node ends the call, and its caller decides when to try again. */
+  mayPause?: boolean;
+  /** Says whether a publish may use the reserve. It is asked only after a 429, because finding that out is costly. */
+  isAcceptedWork?: () => boolean;
   /** With this id, a retry gets the leases of a pull whose response was lost. */
   pullId?: string;
   idempotencyKey?: string;
@@ -76,6 +80,8 @@ const UPLOADED_CHARS_PER_MS = 125;
 const PAUSE_MS = { first: 50, most: 1000 };
 /** These errors are no reason to leave the responding node, which still serves other topics. */
 const OTHER_SHARD_CODES = ["shard_unavailable", "family_moving", "wrong_shard"];
+/** With this header, a publish may go beyond a limit, into its reserve. Nodes before 0.6.0 ignore it. */
+const USE_RESERVE = "FalconQ-Use-Reserve";
 
 export class Transport {
   readonly timeoutMs: number;
@@ -149,7 +155,8 @@ export class Transport {
         if (response) call.onRefusal?.(error);
         let pauseMs = 0;
         if (response && error.status === 429) {
-          pauseMs = retryAfterMs(response);
+          if (!headers[USE_RESERVE] && call.isAcceptedWork?.()) headers[USE_RESERVE] = "true";
+          else pauseMs = retryAfterMs(response);
         } else if (isTransient(error)) {
           const next = (index + 1) % count;
           // Concurrent calls that fail at one node move the client only once.
@@ -158,6 +165,7 @@ export class Transport {
           if (++failureCount % count === 0) pauseMs = backoffMs(failureCount / count);
         }
         if (mayBeDone && call.isRepeatable === false) throw error;
+        if (pauseMs > 0 && call.mayPause === false) throw mayBeDone ? asUnknown(error, idempotencyKey) : error;
         if (isTransient(error) && performance.now() + pauseMs < lastStart) {
           await sleep(pauseMs, signal);
           continue;

@@ -94,6 +94,8 @@ class Call(Generic[T]):
     """How long the node may wait for messages. This time is added to the deadline."""
     is_repeatable: bool = True
     """Whether a retry is harmless after an unknown outcome."""
+    may_pause: bool = True
+    """If this is false, a 429 or a failure of every node ends the call, and its caller decides when to try again."""
     done_codes: frozenset[str] = frozenset()
     """Error codes that mean success when they are the response to a retry after an unknown outcome."""
     result_codes: frozenset[str] = frozenset()
@@ -231,8 +233,7 @@ def _retried(
         is_foreign_success = isinstance(reply, Reply) and reply.status in SUCCESSES and not reply.is_success
         if is_foreign_success or not (error.code.is_retryable or (is_unknown and call.is_repeatable)):
             if may_be_done and (isinstance(error, NEVER_LOOKED_AT) or error.code.code in call.ambiguous_codes):
-                text = f"{_named(call)} got no response and may have taken effect; its retry failed: {error.message}"
-                raise UnknownOutcome(text) from error
+                raise _unknown_after(call, error) from error
             raise error
         may_be_done = may_be_done or is_unknown
         if is_unknown and call.retry_headers is not None:
@@ -249,6 +250,10 @@ def _retried(
                 if nodes is configured:
                     wait_s, pause_s = pause_s * (1 + nodes.chance()) / 2, min(pause_s * 2, PAUSE_S_MAX)
                 nodes = configured
+        if wait_s and not call.may_pause:
+            if may_be_done and not is_unknown:
+                raise _unknown_after(call, error) from error
+            raise error
         if nodes.now() + wait_s >= deadline:
             raise _given_up(error, refusal, may_be_done=may_be_done, timeout_s=timeout_s) from refusal
         if wait_s:
@@ -321,6 +326,11 @@ def _proxy_error(reply: Reply, call: Call[T], node: Node) -> ProblemError:
 def _no_response(call: Call[T], text: str, *, was_sent: bool) -> ProblemError:
     """A GET changes nothing, so its outcome is never unknown."""
     return (UnknownOutcome if was_sent and call.method != "GET" else Unreachable)(text)
+
+
+def _unknown_after(call: Call[T], error: ProblemError) -> UnknownOutcome:
+    text = f"{_named(call)} got no response and may have taken effect; its retry failed: {error.message}"
+    return UnknownOutcome(text)
 
 
 def _named(call: Call[T]) -> str:

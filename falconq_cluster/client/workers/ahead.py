@@ -28,6 +28,8 @@ SETTINGS_S = 5.0
 REFRESH_S = 4.0
 REFUSED_S = 60.0
 """The pause after a pull was refused for lack of room, as under a token's quota, which a worker can't look up."""
+BACK_PRESSURE_S = 1.0
+"""The pause after a forward to another worker's topic was refused."""
 SUSPECT_COUNT = 3
 """From this delivery on, and in its last one, a job is not leased ahead."""
 SUSPECT_S = 1.0

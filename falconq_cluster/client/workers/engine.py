@@ -4,6 +4,7 @@
 - It leases only what it can start now or within milliseconds, which leaves the rest to other workers.
 - It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
 - It extends a lease while the handler runs, and cancels a handler whose lease is lost or whose job is cancelled.
+- It keeps a job whose forward finds no room, and goes on pulling if that room is in a topic of its own.
 - It runs a job alone if that may be killing its processes.
 - When it stops, it lets handlers finish and releases the other messages, so that none waits for its lease to expire.
 - It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
@@ -27,18 +28,26 @@ from typing import TypeVar
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.messages import forward_encoded
 from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import DiskLow, ProblemError, TopicNotFound
+from falconq_cluster.client.errors import ProblemError, TopicNotFound
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
-from falconq_cluster.client.workers.ahead import AHEAD_S, OVERDUE_S, REFUSED_S, SETTINGS_S, SUSPECT_S, Ahead
+from falconq_cluster.client.workers.ahead import (
+    AHEAD_S,
+    BACK_PRESSURE_S,
+    OVERDUE_S,
+    REFUSED_S,
+    SETTINGS_S,
+    SUSPECT_S,
+    Ahead,
+)
 from falconq_cluster.client.workers.failures import Sweeper, conclude
+from falconq_cluster.client.workers.forwards import Forwards, is_lack_of_room
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.job import Job, encoded_forward, jobs_of
+from falconq_cluster.client.workers.job import Job, jobs_of
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
@@ -141,6 +150,14 @@ class Engine:
             on_no_room=partial(self._ahead.pause, REFUSED_S),
             on_progress=self._report,
         )
+        self._forwards = Forwards(
+            self._ask,
+            {each.topic for each in self.sources},
+            timeout_s=self._timeout_s,
+            send_progress=self._send_progress,
+            on_wait=self._forward_waits,
+            on_ended=self._forward_ended,
+        )
 
         self.has_interrupted_jobs = False
         """Whether its stop has given up a running job."""
@@ -149,7 +166,6 @@ class Engine:
         """What a handler's thread asks of the engine runs in this context, and not in that of its job."""
         self._unfinished: dict[str, float] = {}
         """The jobs that wait for a handler, run or are being forwarded: their lease ids, and since when."""
-        self._forwards: set[asyncio.Task[None]] = set()
         self._requested_count = 0
         """The number of messages that the pulls in progress may return."""
         self._recent: deque[tuple[Sequence[str], Sequence[str]]] = deque(maxlen=self._pull_count + 1)
@@ -168,6 +184,10 @@ class Engine:
         self.has_finished = False
         """Whether it waits for no handler and no outcome any more."""
         self.stuck: HandlersStuck | None = None
+        self._outage: ProblemError | None = None
+        """The error of a forward that has ended a drain."""
+        self._outage_since = math.inf
+        """Since when forwards have reached no working node."""
         self.done_count = 0
         """The number of messages whose handlers have succeeded."""
         self.ended: Future[None] = Future()
@@ -183,6 +203,16 @@ class Engine:
     def is_busy(self) -> bool:
         """Whether a job is unfinished, or the cluster has yet to learn an outcome."""
         return bool(self._unfinished) or not self._is_settled
+
+    @property
+    def is_working(self) -> bool:
+        """Like `is_busy`, without the jobs that are set aside, which may end only after further pulls."""
+        return self._placed_count > 0 or not self._is_settled
+
+    @property
+    def _placed_count(self) -> int:
+        """The number of unfinished jobs that count toward the concurrency, or are leased ahead."""
+        return len(self._unfinished) - self._forwards.aside_count
 
     @property
     def _is_settled(self) -> bool:
@@ -233,14 +263,15 @@ class Engine:
         finally:
             self.has_finished = True
             self.runner.close()
-            for task in (greeting, *tasks, *self._forwards):
+            self._forwards.release_all()
+            for task in (greeting, *tasks):
                 task.cancel()
         log.info("%s has stopped after %d successful jobs.", name, self.done_count)
         for end in await asyncio.gather(*tasks, greeting, return_exceptions=True):
             if isinstance(end, Exception):
                 raise end
-        if self.stuck is not None:
-            raise self.stuck
+        if (error := self._outage or self.stuck) is not None:
+            raise error
 
     async def _greet(self) -> None:
         """Warns of a wrong address or topic, since a pull takes long to fail for the one and works for the other."""
@@ -311,9 +342,11 @@ class Engine:
     def _room(self) -> tuple[int, int]:
         """Returns how many jobs to pull now, and how many the worker may hold beyond its concurrency."""
         options, ahead_count = self._options, self._ahead.count(time.monotonic())
-        count = options.concurrency + ahead_count - len(self._unfinished) - self._requested_count
+        count = options.concurrency + ahead_count - self._placed_count - self._requested_count
         # It pulls when half of what it leased ahead has started. The rest keeps the handlers busy until the response.
-        is_enough = count >= min(ahead_count // 2, options.pull_max) and not self._host.is_isolating
+        is_enough = count >= min(ahead_count // 2, options.pull_max)
+        if self._host.is_isolating or self._forwards.is_full:
+            is_enough = False
         for leases in self._leases.values():
             # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
             if leases.is_congested and not (leases.is_failing and self._is_spread):
@@ -394,12 +427,14 @@ class Engine:
         log.warning(text, job.id, self._source.topic)
         host.is_isolating = True
         try:
-            while any(engine.is_busy for engine in host.engines) and not self.runner.is_stopped:
+            while any(engine.is_working for engine in host.engines) and not self.runner.is_stopped:
                 if time.monotonic() > deadline:
                     break
                 await asyncio.sleep(ALONE_LOOK_S)
             self._receive([job], is_ahead=False)
             while job.lease.id in self._unfinished and not self.runner.is_stopped:
+                if self._forwards.is_waiting(job.lease.id):  # Its handler has ended, and others may free the room.
+                    break
                 await self._wait_for_move()
             self._suspects.clear(job)
         finally:
@@ -415,7 +450,7 @@ class Engine:
         """
         count, ahead_count = self._room()
         is_ahead = ahead_count > 0 and not self.runner.is_stopped
-        if not self._unfinished and not (is_ahead and self._has_backlog):
+        if not self._placed_count and not (is_ahead and self._has_backlog):
             self.wake()
         elif is_ahead:
             self._has_outcomes.set()
@@ -497,7 +532,7 @@ class Engine:
                 return
         self._ahead.pace.begun(now)
         self.runner.begin([list(jobs)] if self._takes_batches else jobs)
-        if self._overdue is None and len(self._unfinished) > self._options.concurrency:
+        if self._overdue is None and self._placed_count > self._options.concurrency:
             self._overdue = asyncio.get_running_loop().call_later(OVERDUE_S, self._release_overdue)
 
     def _release(self, jobs: Iterable[Job]) -> None:
@@ -513,7 +548,7 @@ class Engine:
         """Releases the jobs that were leased ahead if the first of them has waited for too long."""
         self._collect()
         self._overdue = None
-        ahead_count = len(self._unfinished) - self._options.concurrency
+        ahead_count = self._placed_count - self._options.concurrency
         try:
             since = self._unfinished[jobs_of(self.runner.waiting[0])[0].lease.id]
         except IndexError:
@@ -549,7 +584,8 @@ class Engine:
             state = job.__dict__  # Its properties would cost as much as the rest of this loop.
             lease_id, error = job.lease.id, state.get("failure", raised)
             if error is None and "forwarded" in state and lease_id in self._leases_of(job):
-                self._begin_forward(job)
+                # The job is unfinished until the response, so that the next message of its key waits for it.
+                self._forwards.begin(job, self._source_of(job), self._leases_of(job))
                 continue
             del self._unfinished[lease_id]
             if job.ordering is not None:
@@ -577,41 +613,24 @@ class Engine:
         self._release(rest)
         return following
 
-    def _begin_forward(self, job: Job) -> None:
-        """The job is unfinished until the response, so that the next message of its key waits for it."""
-        leases, lease_id = self._leases_of(job), job.lease.id
+    async def _send_progress(self, job: Job) -> None:
+        self._has_outcomes.set()
+        await self._wait_until(lambda: not self._leases_of(job).has_progress(job.lease.id), self._timeout_s)
 
-        async def forward() -> None:
-            assert job.forwarded is not None
-            if leases.hasten_progress(lease_id):
-                self._has_outcomes.set()
-                await self._wait_until(lambda: not leases.has_progress(lease_id), self._timeout_s)
-            leases.begin_forward(lease_id)
-            call = forward_encoded(*self._source_of(job), [lease_id], job.forwarded.topic, encoded_forward(job))
-            while True:
-                try:
-                    await self._ask(call, self._timeout_s)
-                    return
-                except ProblemError as error:
-                    # Full disks refuse every forward, so a failed try would only repeat the work.
-                    if not isinstance(error.__cause__, DiskLow) or job.is_cancelled:
-                        raise
-                    log.warning("Message %s waits with its forward: %s", job.id, error.__cause__)
-                await asyncio.sleep(PAUSE_S)
+    def _forward_waits(self, error: ProblemError, is_aside: bool) -> None:  # noqa: FBT001
+        now = time.monotonic()
+        self._outage_since = math.inf if is_lack_of_room(error) else min(self._outage_since, now)
+        if self._is_draining and now - self._outage_since >= self._timeout_s:
+            self._outage = self._outage or error
+            self._forwards.release_all()
+            self.stop()
+        if not is_aside:
+            self._ahead.pause(BACK_PRESSURE_S)  # However quick the handlers are, more jobs would only wait too.
+        self._has_moved.set()
 
-        if job.keeps_outcome and job.result is not None:
-            log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
-        task = asyncio.create_task(forward())
-        self._forwards.add(task)
-        task.add_done_callback(partial(self._forward_ended, job))
-
-    def _forward_ended(self, job: Job, task: asyncio.Task[None]) -> None:
-        self._forwards.remove(task)
-        error = Released() if task.cancelled() else task.exception()
-        self._leases_of(job).end_forward(job.lease.id, is_settled=error is None)
+    def _forward_ended(self, job: Job, error: BaseException | None) -> None:
+        self._outage_since = math.inf
         if error is not None:
-            if isinstance(error, Exception):
-                log.error("Message %s of topic %s could not be forwarded.", job.id, self._source.topic, exc_info=error)
             self._ended([(job, error)])
             return
         del self._unfinished[job.lease.id]
@@ -659,6 +678,7 @@ class Engine:
                     self._order.extended(request.extended, sent_at=sent_at, lost=lost)
                     if result.cancelled:
                         self._cancel(set(result.cancelled))
+                self._forwards.give_up(lost)
                 if lost and not self._takes_batches:
                     self._give_up(set(lost))
                 self._has_moved.set()
@@ -677,6 +697,7 @@ class Engine:
     def _cancel(self, lease_ids: Collection[str]) -> None:
         """Tells the handlers of cancelled jobs, once. A batch is interrupted only if all of its jobs are cancelled."""
         self._release_now(self._order.take(lease_ids))
+        self._forwards.give_up(lease_ids)
         if not self._takes_batches:
             self._release_waiting(lease_ids)
         for running in self.runner.running.copy().values():
@@ -710,7 +731,7 @@ class Engine:
         self.wake()
         last_pulls = asyncio.create_task(self._end_pulls(pulls, deadline))
         last_pulls.add_done_callback(lambda _: self._has_moved.set())
-        await self._wait_for_handlers(deadline)
+        deadline = await self._wait_for_jobs(deadline)
         await self._end_handlers()
         await self._wait_until(lambda: last_pulls.done() or self._is_aborted, math.inf)
 
@@ -721,11 +742,7 @@ class Engine:
         patience_s = min(deadline + CANCEL_S + SETTLE_S - time.monotonic(), self._timeout_s + PAUSE_S)
         await self._wait_until(lambda: is_over() or self._is_aborted, patience_s - SETTLE_S)
         await self._wait_until(is_over, SETTLE_S / 2)
-        for task in self._forwards:  # Its job is then released, which fails if the forward has arrived after all.
-            task.cancel()
-        if self._forwards:
-            text = "The worker of topic %s releases %d jobs whose forwards were not accepted, as by a full topic."
-            log.warning(text, self._source.topic, len(self._forwards))
+        self._forwards.release_all()
         await self._wait_until(is_over, SETTLE_S / 2)
         last_pulls.cancel()
         if self._host.is_supervised and not self._is_aborted:
@@ -748,19 +765,25 @@ class Engine:
             task.cancel()
         await asyncio.wait(pulls)
 
-    async def _wait_for_handlers(self, deadline: float) -> None:
+    async def _wait_for_jobs(self, deadline: float) -> float:
+        """Waits for handlers and forwards. Returns the deadline, which it sets if the worker had none."""
         wait_s = FIRST_REPORT_S
         while not await self._wait_until(
             lambda: len(self._unfinished) == self.watch.pending_count or self._is_aborted,
             min(wait_s, deadline - time.monotonic()),
         ):
+            running = self.runner.running.copy().values()
+            if self._options.stop_s is None and self._forwards and not running:
+                deadline = min(deadline, time.monotonic() + STOP_S)  # Unlike a thread, a forward can be ended safely.
             if (left_s := deadline - time.monotonic()) <= 0:
-                return
-            if running := self.runner.running.copy().values():
+                break
+            if running or self._forwards:
                 limit = "without a limit, which stop_s would set," if left_s == math.inf else f"up to {left_s:.0f} s"
+                awaited = self.watch.described(running) if running else self._forwards.described()
                 text = "The worker of topic %s is stopping, and waits %s for %s."
-                log.warning(text, self._source.topic, limit, self.watch.described(running))
+                log.warning(text, self._source.topic, limit, awaited)
             wait_s = REPORT_S
+        return deadline
 
     async def _end_handlers(self) -> None:
         """Cancels the handlers that still run, and releases their jobs, unless a supervisor must end their work."""

@@ -62,6 +62,7 @@ class Job(Message, Generic[Body], frozen=True):
         Nothing is sent until the handler returns, so this is not awaited. If the handler raises, nothing is published.
         A job can forward up to 400 messages, all to one topic. With `keep_key` and `keep_priority`, those that have
         no partition key or priority of their own get this job's. The target must then have that level.
+        If the target has no room or the cluster is down, the job waits, and its try does not fail.
         """
         _refuse_copy(self, "forward")
         given = listed(messages, "messages", of_messages=True)

@@ -8,7 +8,8 @@ handler ends while the engine abandons it, the one who removes it from `running`
 
 Each call has a context of its own, so that its variables don't reach the next. A task's is a copy of the context in
 which the runner was created. A plain call's is a copy of its thread's, because a copy shares the values, and libraries
-keep objects there that only one thread may use, such as sockets.
+keep objects there that only one thread may use, such as sockets. In both, publishes use the reserve, since they are
+part of work that the cluster has accepted.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from queue import SimpleQueue
 from types import FrameType
 from typing import Any, NoReturn
 
+from falconq_cluster.client.reserve import USE_RESERVE, reserve_headers
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
 from falconq_cluster.client.workers.host import Host
@@ -260,6 +262,8 @@ class Threads(Runner):
 
     def _serve(self) -> None:
         thread_id = threading.get_ident()
+        reserve_headers.set(USE_RESERVE)
+        own_variable_count = 1 + self._has_time_limit
         context: contextvars.Context | None
         while self._calls.get():
             self._is_thread_called = False
@@ -287,7 +291,7 @@ class Threads(Runner):
                 else:
                     if type(work) is list or "failure" in work.__dict__:
                         error = context.run(self._conclude, work, None)
-                if len(context) > self._has_time_limit:  # Most calls set no variable, and a time limit sets one.
+                if len(context) > own_variable_count:  # Most calls set no variable.
                     _keep_thread_locals(context)
                 if self._has_time_limit and (own or error is not None):
                     for pause_s in self._waits_for_offloads(work, error, own):
@@ -313,6 +317,7 @@ class Tasks(Runner):
         """Without a time limit, only a stop gives calls up, and all at once. So they share their offloads."""
         self._context = contextvars.copy_context()
         self._context.run(offloads.current.set, self._common)
+        self._context.run(reserve_headers.set, USE_RESERVE)
         self._thread_id = threading.get_ident()
         self._tasks: set[asyncio.Task[None]] = set()
         """The tasks that occupy one of the `count` places. Only the handler's loop uses this."""

@@ -4,10 +4,12 @@ A program gets one argument, a JSON object:
 
 | field | meaning |
 |---|---|
-| `url`, `topic`, `consumer` | What the worker pulls from. |
+| `url`, `topic`, `consumer` | What the worker pulls from. If `consumer` is null, the worker names none. |
 | `mode` | `run`, `drain`, or `twice`, which runs the same worker again after its first run. |
 | `options` | `concurrency`, `leaseMs`, `waitMs`, `stopTimeoutMs`, `timeLimitMs`, `warnAfterMs`, `leaseAhead`, `name`. |
 | `timeoutMs` | The client's timeout, if it is not the default. |
+| `token` | The client's token, if it has one. |
+| `handlesBatches` | If true, a Python worker has a batch handler, which takes the steps of one job after the other. |
 | `tokenCalls` | If present, the token is a function. Its first calls do what this list says: `raise` or `hang`. |
 | `gate` | The path of a file that the test creates to let handlers go on. |
 
@@ -40,6 +42,8 @@ A message is `{"name": …, "steps": [[step, argument], …]}`, and its handler 
 | `count` | counts from the job's progress to this number, and reports each as its progress. |
 | `oversize` | reports a progress that is too large, and then one that is no JSON, and has a `refused` event for each. |
 | `forward` | forwards its name to this topic, with the job's key. |
+| `spawn` | takes `[topic, count, size]`, and forwards so many jobs without steps, named `NAME.0` and so on. |
+| `publish` | publishes its name to this topic with the worker's client. |
 | `cancelled` | raises `Cancelled`. |
 | `tenant` | sets the tenant. |
 | `keep` | has a variable that reports when it is freed. |

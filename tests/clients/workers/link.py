@@ -1,7 +1,8 @@
-"""A link between a worker and a node on loopback. It can be slow, refuse forwards, and count what pulls request."""
+"""A link between a worker and a node on loopback. It can be slow, refuse requests, and count them."""
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 import socketserver
@@ -11,10 +12,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 PART_BYTES = 8_192
-DISK_LOW = (
-    b"HTTP/1.1 429 Too Many Requests\r\nFalconQ-Node: n1\r\nRetry-After: 1\r\nConnection: close\r\n"
-    b"Content-Type: application/problem+json\r\nContent-Length: 128\r\n\r\n%-128s"
-) % b'{"type":"urn:falconq:problem:disk_low","code":"disk_low","status":429,"detail":"disks are low","retryable":true}'
+
+
+def refusal(code: str, status: int) -> bytes:
+    """Returns a node's response with this error, which asks for a longer pause than any test lasts."""
+    problem = {"code": code, "status": status, "detail": f"the link says {code}", "retryable": True}
+    body = json.dumps({"type": f"urn:falconq:problem:{code}", **problem})
+    head = f"HTTP/1.1 {status} Refused\r\nFalconQ-Node: n1\r\nRetry-After: 3600\r\nConnection: close\r\n"
+    return f"{head}Content-Type: application/problem+json\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
 
 
 class Link(socketserver.ThreadingTCPServer):
@@ -29,25 +34,39 @@ class Link(socketserver.ThreadingTCPServer):
         self.node_port, self.bits_per_second = node_port, bits_per_second
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.pull_counts: list[int] = []
-        self.is_disk_low = False
+        self.forward_count = self.extension_count = 0
+        self.refusal: bytes | None = None
+        """The response that all requests get instead of the node's."""
+        self.forward_refusal: bytes | None = None
+        """The response that forwards get instead of the node's."""
+        self.forward_bytes_max = 0
+        """A forward whose body is smaller passes all the same."""
         self.up, self.down = threading.Lock(), threading.Lock()
 
     def carry(self, source: socket.socket, target: socket.socket, direction: threading.Lock) -> None:
         with suppress(OSError):
             while part := source.recv(PART_BYTES):
-                if self.is_disk_low and b"/forward HTTP/" in part:
-                    source.sendall(DISK_LOW)
+                if direction is self.up and (response := self._inspect(part)) is not None:
+                    source.sendall(response)
                     while source.recv(PART_BYTES):
                         pass
                     break
-                if direction is self.up:
-                    self.pull_counts += map(int, re.findall(rb'"max":(\d+)[,}]', part))
                 if self.bits_per_second:
                     with direction:
                         time.sleep(len(part) * 8 / self.bits_per_second)
                 target.sendall(part)
         with suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
+
+    def _inspect(self, part: bytes) -> bytes | None:
+        """Counts a part of a request, and returns the response if the request must not reach the node."""
+        self.pull_counts += map(int, re.findall(rb'"max":(\d+)[,}]', part))
+        self.extension_count += b'"extend":[{' in part
+        if b"/forward HTTP/" not in part:
+            return self.refusal
+        self.forward_count += 1
+        is_large = int(re.findall(rb"(?i)content-length: (\d+)", part)[0]) > self.forward_bytes_max
+        return self.refusal or (self.forward_refusal if is_large else None)
 
 
 class _Handler(socketserver.BaseRequestHandler):

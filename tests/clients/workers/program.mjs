@@ -6,7 +6,7 @@ import { existsSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Cancelled, Client, Postpone, RejectMessage, RetryLater } from "falconq-cluster";
 
-const { url, topic, consumer, mode, options, timeoutMs, tokenCalls, gate } = JSON.parse(process.argv[2]);
+const { url, topic, consumer, mode, options, timeoutMs, token: fixedToken, tokenCalls, gate } = JSON.parse(process.argv[2]);
 const POLL_MS = 20;
 const tenants = new AsyncLocalStorage();
 const tenant = () => tenants.getStore() ?? "nobody";
@@ -74,6 +74,11 @@ const steps = {
     }
   },
   forward: (to, _, job) => job.forward(to, [{ message: job.message.name }], { keepKey: true }),
+  spawn([to, count, size], _, job) {
+    const next = (_, number) => ({ message: { name: `${job.message.name}.${number}`, steps: [], padding: "x".repeat(size) } });
+    job.forward(to, Array.from({ length: count }, next));
+  },
+  publish: (to, _, job) => client.publish(to, job.message.name),
   cancelled() {
     throw new Cancelled();
   },
@@ -99,8 +104,8 @@ async function handle(job) {
 }
 
 const logger = { info: log("info"), warn: log("warn"), error: log("error") };
-const client = new Client(url, { timeoutMs, token: tokenCalls && token });
-const worker = client.worker(topic, consumer, handle, { ...options, logger });
+const client = new Client(url, { timeoutMs, token: tokenCalls ? token : fixedToken });
+const worker = client.worker(...(consumer ? [topic, consumer] : [topic]), handle, { ...options, logger });
 process.stdin.once("data", async () => {
   await worker.stop();
   process.exit(0);

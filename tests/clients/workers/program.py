@@ -27,7 +27,7 @@ GIVEN = {"retry": RetryLater(3600), "reject": RejectMessage("it is hopeless"), "
 GATE = Path(ARGUMENT["gate"])
 GIVEN["postpone"] = Postpone(0.05)
 POLL_S = 0.02
-WORKERS = []
+WORKERS, CLIENTS = [], []
 NAMES = {"concurrency": "concurrency", "leaseMs": "lease_ms", "waitMs": "wait_ms", "leaseAhead": "lease_ahead"}
 NAMES["name"] = "name"
 SECONDS = {"stopTimeoutMs": "stop_s", "timeLimitMs": "time_limit_s", "warnAfterMs": "warn_after_s"}
@@ -115,6 +115,12 @@ def take(job, step, argument=None):
                 report("refused")
     elif step == "forward":
         job.forward(argument, [job.message["name"]], keep_key=True)
+    elif step == "spawn":
+        to, count, size = argument
+        names = [f"{job.message['name']}.{number}" for number in range(count)]
+        job.forward(to, [{"name": name, "steps": [], "padding": "x" * size} for name in names])
+    elif step == "publish":
+        CLIENTS[0].publish(argument, job.message["name"])
     elif step == "cancelled":
         raise Cancelled
     elif step == "tenant":
@@ -168,6 +174,8 @@ async def handle_async(job):
     for step, *arguments in job.message["steps"]:
         if step == "sleep":
             await asyncio.sleep(arguments[0] / 1000)
+        elif step == "publish":
+            await CLIENTS[0].publish(arguments[0], job.message["name"])
         elif step == "offload":
             await asyncio.to_thread(freeze)
         elif step == "heed":
@@ -185,11 +193,16 @@ async def handle_async(job):
 
 def worker_of(kind):
     timeout_s = ARGUMENT.get("timeoutMs", 30_000) / 1000
-    client = kind(ARGUMENT["url"], token=token if "tokenCalls" in ARGUMENT else None, timeout_s=timeout_s)
+    own_token = token if "tokenCalls" in ARGUMENT else ARGUMENT.get("token")
+    CLIENTS.append(client := kind(ARGUMENT["url"], token=own_token, timeout_s=timeout_s))
     options = {NAMES[name]: value for name, value in ARGUMENT["options"].items() if name in NAMES}
     options |= {SECONDS[name]: value / 1000 for name, value in ARGUMENT["options"].items() if name not in NAMES}
-    WORKERS.append(worker := client.worker(ARGUMENT["topic"], ARGUMENT["consumer"], **options))
-    worker.handler(handle if kind is Client else handle_async)
+    names = filter(None, (ARGUMENT["topic"], ARGUMENT["consumer"]))
+    WORKERS.append(worker := client.worker(*names, **options))
+    if ARGUMENT.get("handlesBatches"):
+        worker.batch_handler(lambda jobs: list(map(handle, jobs)))
+    else:
+        worker.handler(handle if kind is Client else handle_async)
     return worker
 
 

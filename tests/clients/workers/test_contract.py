@@ -2,95 +2,25 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
-import shutil
 import signal
 import socket
-import sys
 from collections import Counter
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 
-from falconq_cluster.client import Client, JobFailed, Nack
+from falconq_cluster.client import JobFailed, Nack
 from falconq_cluster.client.calls.building import as_dictionary, nothing, path
 from falconq_cluster.client.connections.exchange import Call
-from tests.clients.typescript import install
-from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT, Stage
+from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT
+from tests.clients.workers.kinds import SUPERVISED, not_for, own_program, without_supervisor
 from tests.cluster.support.processes import free_ports
-from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+from tests.cluster.support.waiting import wait_for
 
-HERE = Path(__file__).parent
-SUPERVISED = ("supervised_threads", "supervised_asyncio")
-KINDS = ("threads", "asyncio", "typescript", *SUPERVISED)
-"""Each has a fixture `NAME_program`, which returns a command and its working directory."""
 LEASE_MS = 2_000
 NEVER_MS = 3_600_000
-_numbers = itertools.count()
-
-
-@pytest.fixture
-def threads_program():
-    return (sys.executable, str(HERE / "program.py"), "threads"), HERE
-
-
-@pytest.fixture
-def asyncio_program():
-    return (sys.executable, str(HERE / "program.py"), "asyncio"), HERE
-
-
-@pytest.fixture
-def supervised_threads_program():
-    return (sys.executable, str(HERE / "program.py"), "supervised", "threads"), HERE
-
-
-@pytest.fixture
-def supervised_asyncio_program():
-    return (sys.executable, str(HERE / "program.py"), "supervised", "asyncio"), HERE
-
-
-@pytest.fixture(scope="module")
-def typescript_program(tmp_path_factory):
-    project = install(tmp_path_factory.mktemp("typescript"))
-    return ("node", shutil.copy(HERE / "program.mjs", project)), project
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    with single_node(tmp_path_factory.mktemp("node")) as started:
-        yield started
-
-
-def not_for(*kinds, because):
-    """Marks a scenario that does not apply to these kinds of worker."""
-
-    def mark(scenario):
-        scenario.excluded = dict.fromkeys(kinds, because) | getattr(scenario, "excluded", {})
-        return scenario
-
-    return mark
-
-
-without_supervisor = not_for(*SUPERVISED, because="A supervisor ends the work, as test_supervisor.py shows.")
-own_program = not_for(*SUPERVISED, because="The command only runs a worker, once.")
-
-
-def pytest_generate_tests(metafunc):
-    metafunc.parametrize("kind", [kind for kind in KINDS if kind not in getattr(metafunc.function, "excluded", ())])
-
-
-@pytest.fixture
-def stage(kind, node, tmp_path, request):
-    command, directory = request.getfixturevalue(f"{kind}_program")
-    with Client(node.url, timeout_s=DEADLINE_SECONDS) as client, ExitStack() as stack:
-        made = Stage(command, directory, node, client, f"t{next(_numbers)}", tmp_path, stack)
-        made.declare()
-        yield made
 
 
 # A job that succeeds runs once, and a leased job is started or released.
@@ -619,47 +549,6 @@ def test_the_last_progress_of_a_crashed_process_is_stored(stage):
     stage.wait_until_settled(stage.start())
     job = stage.client.job(stage.topic, job_id)
     assert (job.status, job.progress) == ("retrying", 7)
-
-
-@not_for("asyncio", "supervised_asyncio", because="A forward is the same for both kinds of handler.")
-def publish_forward_to_full_topic(stage):
-    target = f"{stage.topic}-full"
-    stage.client.put_topic(target, {"retention": {"messages": 1}, "overflow": "reject"})
-    stage.client.publish(target, 0)
-    return target, stage.publish(["forward", target], is_kept=True)[0]
-
-
-def test_a_time_limit_ends_with_the_handler_although_its_forward_waits_and_another_job_blocks(stage):
-    target, job = publish_forward_to_full_topic(stage)
-    worker = stage.start(timeLimitMs=2_000, concurrency=2)
-    worker.wait_for("the limit has passed", lambda: (stage.client.job(stage.topic, job).running_ms or 0) > 2_500)
-    stage.publish(["block", 600])
-    worker.wait_for("both handlers have ended", lambda: len(worker.events("ended")) >= 2)
-    stage.client.purge_topic(target)
-    stage.wait_until_settled(worker)
-    assert (stage.client.job(stage.topic, job).status, len(worker.events("started"))) == ("acked", 2)
-
-
-@not_for("supervised_asyncio", because="A supervisor treats both kinds of handler alike here.")
-def test_a_forward_waits_for_full_disks_beyond_the_timeout(stage):
-    link = stage.link()
-    link.is_disk_low = True
-    stage.publish(["forward", f"{stage.topic}-next"])
-    worker = stage.start(program={"url": link.url, "timeoutMs": 1_500})
-    worker.wait_for("the warning", lambda: worker.logged("waits with its forward", "disks are low"))
-    link.is_disk_low = False
-    stage.wait_until_settled(worker)
-    stage.assert_each_ran_once(worker)
-    assert stage.client.topic(f"{stage.topic}-next").stored_count == 1
-
-
-def test_a_stop_releases_a_job_whose_forward_waits_for_room(stage):
-    publish_forward_to_full_topic(stage)
-    worker = stage.start(stopTimeoutMs=0)
-    worker.wait_for("the handler has ended", lambda: worker.events("ended"))
-    worker.process.terminate()
-    assert worker.exit_code() == 0
-    stage.assert_released(1)
 
 
 @not_for("supervised_asyncio", because="A supervisor treats both kinds of handler alike here.")

@@ -4,11 +4,13 @@
  * - Jobs start in the order of their delivery. Those that find no free handler soon are released.
  * - The jobs of an ordered key run one after the other, and the rest is released if one fails.
  * - A cancelled job keeps its lease and its place until its handler has ended.
+ * - So does a job whose forward waits, unless it waits for room in the worker's own topic.
  * - A handler beyond its time limit can't be ended. Its delivery fails, and another handler takes its place.
  */
 
 import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
+import type { Forwards } from "./forwards.js";
 import { jobOf } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
@@ -44,12 +46,15 @@ interface Running<T> extends Leased<T> {
   warnAtMs: number;
   timer?: ReturnType<typeof setTimeout>;
   awaits: Awaits | undefined;
+  /** Whether the handler has ended, and the job lasts only for its forward. */
+  isForwarding?: boolean;
 }
 
 export interface Surroundings {
   name: string;
   options: Options;
   leases: Leases;
+  forwards: Forwards;
   ahead: LeaseAhead;
   suspects: Suspects;
   /** This is called whenever there is room for more jobs. */
@@ -81,6 +86,11 @@ export class Handlers<T> {
   /** The number of sequences that have a handler or wait for one. */
   get count(): number {
     return this.#active.size + this.#waiting.length;
+  }
+
+  /** Whether no job is unfinished, not even one that is set aside. */
+  get isIdle(): boolean {
+    return this.count === 0 && this.#around.forwards.count === 0;
   }
 
   /** Takes the jobs of a pull, which may have asked for more than can start. */
@@ -123,20 +133,26 @@ export class Handlers<T> {
   }
 
   abort(reason: Error): void {
-    for (const { lease } of this.#running) lease.abort(reason);
+    for (const { lease } of this.#withHandlers()) lease.abort(reason);
   }
 
   /** Stops looking after the handlers that still run. */
   abandon(): void {
-    for (const running of this.#running) this.#forget(running);
+    for (const running of this.#withHandlers()) this.#forget(running);
   }
 
   /** Returns the ids and ages of the oldest running jobs, or an empty string. */
   describeRunning(): string {
-    const oldest = [...this.#running].slice(0, NAMED_JOBS_MAX);
+    const all = this.#withHandlers();
+    const oldest = all.slice(0, NAMED_JOBS_MAX);
     const named = oldest.map(({ delivery, startedAt }) => `${delivery.id} (${seconds(performance.now() - startedAt)})`);
-    const restCount = this.#running.size - named.length;
+    const restCount = all.length - named.length;
     return named.join(", ") + (restCount > 0 ? ` and ${restCount} more` : "");
+  }
+
+  /** Returns the running jobs whose handlers have not ended. */
+  #withHandlers(): Running<T>[] {
+    return [...this.#running].filter(({ isForwarding }) => !isForwarding);
   }
 
   #fill(): void {
@@ -246,21 +262,30 @@ export class Handlers<T> {
     { to, texts }: NonNullable<Lease["forwarded"]>,
     value: unknown,
   ): Promise<boolean> {
-    const { name, leases, options } = this.#around;
+    const { name, leases, forwards, options, onRoom } = this.#around;
     const { lease, delivery } = running;
     clearTimeout(running.timer);
+    this.#warnIfLong(running);
+    running.warnAtMs = Number.POSITIVE_INFINITY;
+    running.isForwarding = true;
+    running.awaits?.close();
     lease.endTimeLimit();
     if (delivery.keepsOutcome && value !== undefined && value !== null) {
       options.logger.warn(`The result of message ${delivery.id} is not stored, because its job forwards messages.`);
     }
     try {
       if (delivery.ordering) await leases.flush(); // It must not overtake the ack of an earlier job of its key.
-      return await leases.forward(lease, to, texts);
+      const setAside = () => this.#vacate(running.sequence);
+      if (await forwards.send({ lease, delivery, to, texts, setAside })) return true;
+      leases.release(lease);
+      return false;
     } catch (error) {
       if (leases.finish(lease, outcomeOfError(lease.id, error))) {
         options.logger.error(`Message ${delivery.id} of ${name} could not be forwarded.`, error);
       }
       return false;
+    } finally {
+      if (!this.#active.has(running.sequence)) onRoom(); // A job that was set aside has no place to vacate.
     }
   }
 

@@ -135,34 +135,22 @@ export class Leases {
     this.#guard.setProgress(lease.id, text);
   }
 
-  /** Acknowledges the lease with its forwarded messages, and returns whether it was still held. */
-  async forward(lease: Lease, to: string, texts: string[]): Promise<boolean> {
-    if (this.#progress.has(lease)) await this.#progress.send([lease]).catch(() => {}); // The work is done.
-    if (!this.#held.has(lease)) return false;
-    this.#forwarding.add(lease);
-    try {
-      await this.#sendForward(lease, to, texts);
-    } finally {
-      this.#forwarding.delete(lease);
-    }
-    this.#held.delete(lease);
-    lease.forget();
-    return true;
+  /** Sends the lease's last progress, which a node takes only while the lease lasts. A failure of that is ignored. */
+  async sendProgress(lease: Lease): Promise<void> {
+    if (this.#progress.has(lease)) await this.#progress.send([lease]).catch(() => {});
   }
 
-  /** Full disks refuse every forward, so it waits for room. A failed try would only repeat the work. */
-  async #sendForward(lease: Lease, to: string, texts: string[]): Promise<unknown> {
-    const { signal } = this.#closed;
-    while (true) {
-      let refusal: FalconQError | undefined;
-      try {
-        return await this.#queue.forward(lease.id, to, texts, { signal, onRefusal: (error) => (refusal = error) });
-      } catch (error) {
-        if (refusal?.code !== "disk_low" || lease.isCancelled || signal.aborted) throw error;
-        this.#logger.warn(`A message of ${this.#queue.name} waits with its forward: ${refusal.message}`);
-      }
-      await sleep(PAUSE_MS, signal);
-    }
+  /** Returns whether the lease is still held. If so, an extension may find it gone from now on, which is no loss. */
+  beginForward(lease: Lease): boolean {
+    if (this.#held.has(lease)) this.#forwarding.add(lease);
+    return this.#held.has(lease);
+  }
+
+  endForward(lease: Lease, isSettled: boolean): void {
+    this.#forwarding.delete(lease);
+    if (!isSettled) return;
+    this.#held.delete(lease);
+    lease.forget();
   }
 
   /** Returns the message to the cluster, which does not count that as a failure. */

@@ -9,6 +9,7 @@
 
 import { describe, FalconQError, isTransient } from "../errors.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
+import { Forwards } from "./forwards.js";
 import { Guard } from "./guard.js";
 import { Handlers, type Leased } from "./handlers.js";
 import type { Lease } from "./lease.js";
@@ -42,6 +43,7 @@ export class Run<T> {
   readonly #queue: Queue<T>;
   readonly #options: Options;
   readonly #leases: Leases;
+  readonly #forwards: Forwards;
   readonly #ahead: LeaseAhead;
   #budget: ByteBudget;
   readonly #suspects: Suspects;
@@ -61,6 +63,7 @@ export class Run<T> {
     this.#queue = queue;
     this.#options = options;
     this.#leases = new Leases(queue, options, new Guard(queue, options, mayExit));
+    this.#forwards = new Forwards(queue, this.#leases, options.logger);
     this.#ahead = new LeaseAhead(queue, options.concurrency, this.#abandoned.signal);
     this.#budget = new ByteBudget(options.leaseMs);
     this.#suspects = new Suspects(queue);
@@ -69,13 +72,14 @@ export class Run<T> {
       name: queue.name,
       options,
       leases: this.#leases,
+      forwards: this.#forwards,
       ahead: this.#ahead,
       suspects: this.#suspects,
       onRoom,
     });
   }
 
-  /** Whether a job is unfinished, or the cluster has yet to learn an outcome. */
+  /** Whether a job is unfinished, or the cluster has yet to learn an outcome. Jobs that are set aside don't count. */
   get isBusy(): boolean {
     return this.#handlers.count > 0 || !this.#leases.isSettled;
   }
@@ -111,6 +115,7 @@ export class Run<T> {
   async releaseAll(): Promise<void> {
     this.stop();
     this.#abandoned.abort();
+    this.#forwards.abandon();
     this.#leases.releaseAll();
     this.#handlers.abort(new Error("the worker's process is ending"));
     await waitAtMost(SETTLE_MS, this.#leases.settled());
@@ -130,7 +135,7 @@ export class Run<T> {
   }
 
   async #idle(): Promise<void> {
-    while (this.#handlers.count > 0) await this.#handlerEnded();
+    while (!this.#handlers.isIdle) await this.#handlerEnded();
   }
 
   /** A pull waits for a missing topic, and retries a wrong address for a long time. This tells of both at once. */
@@ -183,11 +188,11 @@ export class Run<T> {
       this.#leases.lingerMs = aheadCount > 0 ? AHEAD_MS : 0;
       const room = concurrency + aheadCount - this.#handlers.count;
       if (isolation !== undefined) await waitAtMost(PAUSE_MS, isolation);
-      else if (room < Math.max(aheadCount / 2, 1)) await this.#handlerEnded();
+      else if (room < Math.max(aheadCount / 2, 1) || this.#forwards.isFull) await this.#handlerEnded();
       else if (this.#leases.hasResultBacklog) await waitAtMost(AHEAD_MS, this.#leases.settled());
       else {
         // Only an empty pull that follows all outcomes shows that nothing is left.
-        const mayBeLast = isDrain && this.#handlers.count === 0;
+        const mayBeLast = isDrain && this.#handlers.isIdle;
         if (mayBeLast) await this.#leases.settled();
         const waitMs: number = isDrain && !isRateLimited ? 0 : this.#options.waitMs;
         try {
@@ -195,7 +200,7 @@ export class Run<T> {
           isRateLimited = pulled.isRateLimited;
           if (pulled.deliveries.length === 0 && isDrain && !isRateLimited) {
             if (mayBeLast) return;
-            if (this.#handlers.count > 0) await waitAtMost(this.#options.waitMs, this.#handlerEnded());
+            if (!this.#handlers.isIdle) await waitAtMost(this.#options.waitMs, this.#handlerEnded());
           }
         } catch (error) {
           if (signal.aborted) return;
@@ -275,7 +280,10 @@ export class Run<T> {
     }
     const otherCount = this.#handlers.count;
     this.#handlers.receive([job], false);
-    while (this.#handlers.count > otherCount && !signal.aborted) await this.#handlerEnded();
+    // A job whose forward waits has run, and other jobs may have to free the room.
+    while (this.#handlers.count > otherCount && !this.#forwards.isWaiting(job.lease) && !signal.aborted) {
+      await waitAtMost(PAUSE_MS, this.#handlerEnded());
+    }
     this.#suspects.clear(job.delivery);
   }
 
@@ -295,6 +303,7 @@ export class Run<T> {
     const running = this.#handlers.describeRunning();
     if (running) logger.warn(`The worker of ${this.#queue.name} releases jobs whose handlers still run: ${running}.`);
     this.#handlers.abandon();
+    this.#forwards.abandon();
     this.#leases.releaseAll();
     await this.#leases.close(Math.min(Math.max(endsAt - performance.now(), SETTLE_MS), this.#queue.timeoutMs));
   }
@@ -302,7 +311,7 @@ export class Run<T> {
   async #reportUntil(signal: AbortSignal): Promise<void> {
     await sleep(REPORT_MS.first, signal);
     while (!signal.aborted) {
-      const running = this.#handlers.describeRunning();
+      const running = this.#handlers.describeRunning() || this.#forwards.describe();
       if (running)
         this.#options.logger.warn(`The worker of ${this.#queue.name} is stopping, and waits for ${running}.`);
       await sleep(REPORT_MS.later, signal);

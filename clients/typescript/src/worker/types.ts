@@ -18,6 +18,7 @@ export interface Job<T = unknown> extends Delivery<T> {
    * Has the worker publish up to 400 messages to one topic, atomically with this job's acknowledgement.
    * Each is an object, as in `publishBatch`: `job.forward("receipts", [{ message: receipt }])`.
    * Nothing is sent until the handler returns, so this is not awaited. If the handler throws, nothing is published.
+   * If the target has no room or the cluster is down, the job waits, and its try does not fail.
    */
   forward(to: string, messages: readonly NewMessage[], options?: ForwardOptions): void;
 }
@@ -101,7 +102,7 @@ export interface Queue<T = unknown> {
   pull(options: PullOptions & Pick<Settlement, "ack">, extras: PullExtras): Promise<Pulled<T>>;
   settle(settlement: Settlement, options: CallOptions): Promise<Settled>;
   /** Acknowledges the lease, and publishes the messages that have this JSON. */
-  forward(leaseId: string, to: string, texts: string[], options: Pick<Call, "signal" | "onRefusal">): Promise<unknown>;
+  forward(leaseId: string, to: string, texts: string[], options: Pick<Call, "signal" | "mayPause">): Promise<unknown>;
   /** Returns where another thread can post a settlement. */
   settleTargets(): Target[];
   readTopic(options: CallOptions, isFresh?: boolean): Promise<Settings>;

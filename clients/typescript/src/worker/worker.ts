@@ -58,7 +58,8 @@ export class Worker<T = unknown> {
   /**
    * Works until nothing is left to deliver, and returns how many messages were handled successfully.
    *
-   * It waits for a delivery rate, but not for delayed messages or for retries that are not due. It can be called again.
+   * It waits for a delivery rate and for room for its forwards, but not for delayed messages or for retries that are
+   * not due. It can be called again.
    */
   drain(options: RunOptions = {}): Promise<number> {
     return this.#work(true, options);

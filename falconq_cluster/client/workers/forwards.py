@@ -1,0 +1,246 @@
+"""Sends the forwards of a worker's jobs, and waits with those that find no room or no cluster.
+
+The handler's work is done by then, so a transient error never fails the try. The job keeps its lease, and its forward
+is sent again until the response is final, the lease is lost, the job is cancelled, or the worker stops. The lease is
+the forward's idempotency key, so that is safe after an unknown outcome too.
+
+Each forward is first sent at once. Those that are refused form a line for each source and target. A line sends one of
+them at a time as a probe, at least every `PROBE_S_MAX`, because the nodes report a wait only while they see it. Each
+one that gets through lets two more follow, so a line empties quickly without flooding a topic that is still full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from http import HTTPStatus
+from operator import attrgetter
+from typing import TypeGuard
+
+from falconq_cluster.client.calls.messages import forward_encoded
+from falconq_cluster.client.errors import ProblemError, UnknownOutcome
+from falconq_cluster.client.workers.job import Job, encoded_forward
+from falconq_cluster.client.workers.leases import Leases, Source, is_transient
+from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.client.workers.pulls import Ask
+
+log = logging.getLogger("falconq.client")
+
+FIRST_PROBE_S, PROBE_S = 0.05, 0.5
+"""The pause between a line's probes doubles from the first time to the second, whatever `Retry-After` says."""
+PROBES_PER_S, PROBE_S_MAX = 20, 4.0
+"""Many lines pause for longer, so that together they keep to this rate, but none for longer than this time."""
+FOLLOWERS_MAX = 16
+"""So many forwards of a line are sent at a time once there is room."""
+ASIDE_BYTES_MAX = 64 * 1024 * 1024
+"""A worker stops pulling while the jobs that are set aside have this much, with what they forward."""
+JOB_BYTES = 4096
+"""A job that is set aside counts with this much more, for the objects around it."""
+LOG_S, LOGS_MAX = 60.0, 10
+"""A wait is logged once in this time for each target and cause, and in at most so many lines."""
+
+
+@dataclass(slots=True, eq=False)
+class _Forward:
+    """The forward of one job, from the end of its handler until its outcome."""
+
+    job: Job
+    source: Source
+    target: str
+    size: int = 0
+    """The size of the request."""
+    line: _Line | None = None
+    """The line that it has joined after its first refusal."""
+    task: asyncio.Task[bool] = field(init=False)
+
+
+class _Line:
+    """The refused forwards of one consumer to one topic."""
+
+    def __init__(self, pause_s_max: Callable[[], float]) -> None:
+        self.members: set[_Forward] = set()
+        self.since = time.monotonic()
+        self.is_logged = False
+        self._turns: dict[_Forward, asyncio.Event] = {}
+        """The members that are not being sent, in the order of their last refusals."""
+        self._is_turn_of_smallest = False
+        self._pause_s, self._pause_s_max = FIRST_PROBE_S, pause_s_max
+        self._timer = asyncio.get_running_loop().call_later(FIRST_PROBE_S, self._probe)
+
+    async def wait_for_turn(self, forward: _Forward) -> None:
+        self._turns[forward] = turn = asyncio.Event()
+        await turn.wait()
+
+    def leave(self, forward: _Forward, *, is_answered: bool) -> None:
+        """Removes a member. If that has got a final response, others may get one too."""
+        self.members.remove(forward)
+        self._turns.pop(forward, None)
+        if not self.members:
+            self._timer.cancel()
+        elif is_answered:
+            self._timer.cancel()
+            self._pause_s = FIRST_PROBE_S
+            self._timer = asyncio.get_running_loop().call_later(FIRST_PROBE_S, self._probe)
+            self._send_next(FOLLOWERS_MAX)
+            self._send_next(FOLLOWERS_MAX)
+
+    def _probe(self) -> None:
+        self._send_next(1)
+        self._pause_s = min(self._pause_s * 2, self._pause_s_max())
+        self._timer = asyncio.get_running_loop().call_later(self._pause_s, self._probe)
+
+    def _send_next(self, sending_max: int) -> None:
+        """Takes in turn the smallest, which is the likeliest to fit, and the one that has waited longest."""
+        turns = self._turns
+        if turns and len(self.members) - len(turns) < sending_max:
+            self._is_turn_of_smallest = not self._is_turn_of_smallest
+            chosen = min(turns, key=attrgetter("size")) if self._is_turn_of_smallest else next(iter(turns))
+            turns.pop(chosen).set()
+
+
+class Forwards:
+    """The forwards in progress of one engine. Only the engine's event loop may use it.
+
+    A job that waits for room in a topic of its own worker is *set aside*: it no longer counts toward the worker's
+    concurrency, because the jobs that would free that room are behind it. Any other waiting job keeps its place, which
+    slows the worker down to the pace of the next topic.
+    """
+
+    def __init__(
+        self,
+        ask: Ask,
+        own_topics: Collection[str],
+        *,
+        timeout_s: float,
+        send_progress: Callable[[Job], Awaitable[None]],
+        on_wait: Callable[[ProblemError, bool], None],
+        on_ended: Callable[[Job, BaseException | None], None],
+    ) -> None:
+        """`on_wait` gets each transient error, and whether its job is set aside. `on_ended` gets None for a success."""
+        self._ask, self._own_topics, self._timeout_s = ask, own_topics, timeout_s
+        self._send_progress, self._on_wait, self._on_ended = send_progress, on_wait, on_ended
+        self._forwards: dict[str, _Forward] = {}
+        """The forwards by the lease ids of their jobs."""
+        self._lines: dict[tuple[Source, str], _Line] = {}
+        self._logged_at: dict[tuple[str, str], float] = {}
+        self._aside_bytes = 0
+        self.aside_count = 0
+        self.is_full = False
+        """Whether the jobs that are set aside have reached `ASIDE_BYTES_MAX`."""
+
+    def __len__(self) -> int:
+        return len(self._forwards)
+
+    def is_waiting(self, lease_id: str) -> bool:
+        """Returns whether this job's forward has been refused, and has not ended."""
+        return (forward := self._forwards.get(lease_id)) is not None and forward.line is not None
+
+    def begin(self, job: Job, source: Source, leases: Leases) -> None:
+        """Sends what the job's handler has forwarded. `leases` goes on extending its lease."""
+        assert job.forwarded is not None
+        if job.keeps_outcome and job.result is not None:
+            log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
+        self._forwards[job.lease.id] = forward = _Forward(job, source, job.forwarded.topic)
+        forward.task = asyncio.create_task(self._send(forward, leases))
+        forward.task.add_done_callback(partial(self._ended, forward, leases))
+
+    def give_up(self, lease_ids: Iterable[str]) -> None:
+        """Ends the waits of jobs that are cancelled or have lost their leases. A first request may still succeed."""
+        for lease_id in filter(self.is_waiting, lease_ids):
+            self._forwards[lease_id].task.cancel()
+
+    def release_all(self) -> None:
+        """Ends all forwards. Their jobs are then released, which fails for one whose forward has arrived after all."""
+        if ended := [each for each in self._forwards.values() if not each.task.cancelling() and each.task.cancel()]:
+            text = "The worker of topic %s releases the jobs of %s, which will run again."
+            log.warning(text, ended[0].source.topic, self.described())
+
+    def described(self) -> str:
+        """Returns the number and the targets of the forwards, for the log."""
+        targets = sorted({each.target for each in self._forwards.values()})
+        return _described(len(self), targets[0]) + (" and others" if len(targets) > 1 else "")
+
+    async def _send(self, forward: _Forward, leases: Leases) -> bool:
+        """Returns False if the job was cancelled, or its lease lost. Raises: ProblemError for a final refusal."""
+        job, lease_id = forward.job, forward.job.lease.id
+        if leases.hasten_progress(lease_id):
+            await self._send_progress(job)
+        call = forward_encoded(*forward.source, [lease_id], forward.target, encoded_forward(job))
+        call, forward.size, may_be_done = replace(call, may_pause=False), len(call.body), False
+        while lease_id in leases:
+            leases.begin_forward(lease_id)
+            try:
+                await self._ask(call, self._timeout_s)
+            except ProblemError as error:
+                if not is_transient(error):
+                    raise
+                if job.is_cancelled:
+                    break
+                may_be_done = may_be_done or isinstance(error, UnknownOutcome)
+                line = self._refused(forward, error.__cause__ if is_lack_of_room(error.__cause__) else error)
+            else:
+                return True
+            if not may_be_done:  # An extension that now finds the lease gone has found a loss.
+                leases.end_forward(lease_id, is_settled=False)
+            await line.wait_for_turn(forward)
+        return False
+
+    def _refused(self, forward: _Forward, error: ProblemError) -> _Line:
+        key, is_aside = (forward.source, forward.target), forward.target in self._own_topics
+        if (line := forward.line) is None:
+            line = forward.line = self._lines[key] = self._lines.get(key) or _Line(self._pause_s_max)
+            line.members.add(forward)
+            if is_aside:
+                self._count_aside(forward, 1)
+        self._log_wait(forward, line, error)
+        self._on_wait(error, is_aside)
+        return line
+
+    def _ended(self, forward: _Forward, leases: Leases, task: asyncio.Task[bool]) -> None:
+        job, topic, line = forward.job, forward.source.topic, forward.line
+        error = Released() if task.cancelled() else task.exception() or (None if task.result() else Released())
+        del self._forwards[job.lease.id]
+        leases.end_forward(job.lease.id, is_settled=error is None)
+        if line is not None:
+            line.leave(forward, is_answered=not isinstance(error, Released))
+            if forward.target in self._own_topics:
+                self._count_aside(forward, -1)
+            if not line.members:
+                del self._lines[forward.source, forward.target]
+                if line.is_logged and error is None:
+                    text = "The forwards of topic %s to topic %s go on after %.0f s."
+                    log.info(text, topic, forward.target, time.monotonic() - line.since)
+        if isinstance(error, Exception):
+            log.error("Message %s of topic %s could not be forwarded.", job.id, topic, exc_info=error)
+        self._on_ended(job, error)
+
+    def _count_aside(self, forward: _Forward, change: int) -> None:
+        self.aside_count += change
+        self._aside_bytes += change * (JOB_BYTES + len(forward.job.raw) + forward.size)
+        self.is_full = self._aside_bytes >= ASIDE_BYTES_MAX
+
+    def _pause_s_max(self) -> float:
+        return min(max(len(self._lines) / PROBES_PER_S, PROBE_S), PROBE_S_MAX)
+
+    def _log_wait(self, forward: _Forward, line: _Line, error: ProblemError) -> None:
+        now, code = time.monotonic(), error.code.code
+        key = forward.target, code if is_lack_of_room(error) else "outage"
+        self._logged_at = {each: at for each, at in self._logged_at.items() if now - at < LOG_S}
+        if key not in self._logged_at and len(self._logged_at) < LOGS_MAX:
+            self._logged_at[key], line.is_logged = now, True
+            age = f", for {now - line.since:.0f} s so far" if now - line.since >= LOG_S else ""
+            text = "The worker of topic %s waits with %s%s, which costs no try (%s): %s"
+            log.warning(text, forward.source.topic, _described(len(line.members), forward.target), age, code, error)
+
+
+def is_lack_of_room(error: BaseException | None) -> TypeGuard[ProblemError]:
+    """Tells the refusal of a limit from an outage."""
+    return isinstance(error, ProblemError) and error.code.status == HTTPStatus.TOO_MANY_REQUESTS
+
+
+def _described(count: int, target: str) -> str:
+    return f"{count} {'forward' if count == 1 else 'forwards'} to topic {target}"
