@@ -16,7 +16,7 @@ def bill(job: Job[Order]) -> None:
 
 
 def billing_worker(client: Client) -> Worker[Order]:
-    worker = client.worker(ORDERS, "billing", message_type=Order)
+    worker = client.worker(ORDERS, message_type=Order)
     worker.handler(bill)
     return worker
 

@@ -48,7 +48,6 @@ def test_another_order_with_the_same_id_is_refused(web: TestClient) -> None:
 def test_the_web_client_learns_how_billing_went(web: TestClient, falconq_client: Client) -> None:
     soup = Order(id=uuid4(), customer="acme", item="soup", quantity=1)
     tea_job, soup_job = (post(web, order).headers["Location"] for order in (TEA, soup))
-    falconq_client.put_consumer(ORDERS, "billing")
     assert web.get(tea_job).json() == {"status": "waiting", "reason": None}
     assert billing_worker(falconq_client).drain() == 1
     assert web.get(tea_job).json() == {"status": "acked", "reason": None}

@@ -39,7 +39,7 @@ async def place_order(order: Order, request: Request, response: Response) -> dic
 async def billing_state(job_id: str, request: Request) -> dict[str, str | None]:
     queue: AsyncClient = request.app.state.queue
     try:
-        job = await queue.job(ORDERS, job_id, consumer="billing")
+        job = await queue.job(ORDERS, job_id)
     except (BadRequest, MessageNotFound, TopicNotFound) as error:
         raise HTTPException(404, "This job is not known, or has ended more than a day ago.") from error
     except ProblemError as error:

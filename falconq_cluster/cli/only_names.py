@@ -36,11 +36,23 @@ def require_name(typed: str | None, placeholder: str, *, yes: bool) -> None:
         raise stop(f"with --yes, name the {placeholder}", EXIT_USAGE)
 
 
-def consumer_of(client: Client, topic: str, typed: str | None) -> str:
+def consumer_of(client: Client, topic: str, typed: str | None, *, may_create: bool = False) -> str:
+    """Chooses as a worker does. With `may_create`, the topic and its consumer need not exist yet."""
+    from falconq_cluster.client.calls.only_consumer import DEFAULT, consumer_names
+    from falconq_cluster.client.errors import TopicNotFound
+
     if typed is not None:
         return typed
-    found = client.consumers(topic, count=SHOWN_NAMES_MAX + 1, fresh=True)
-    return only([each.consumer for each in found], "consumer", f"topic {topic}")
+    try:
+        names = client.ask(consumer_names(topic))
+    except TopicNotFound:
+        if not may_create:
+            raise
+        names = []
+    if (may_create and not names) or (len(names) > 1 and DEFAULT in names):
+        echo(f"using consumer {DEFAULT}, since the command names none", err=True)
+        return DEFAULT
+    return only(names, "consumer", f"topic {topic}")
 
 
 def schedule_of(client: Client, topic: str, typed: str | None) -> str:

@@ -27,6 +27,7 @@ from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls import schedules as of_schedules
 from falconq_cluster.client.calls import shards as of_shards
 from falconq_cluster.client.calls import topics as of_topics
+from falconq_cluster.client.calls.only_consumer import only_consumer
 from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.connections.credentials import Credentials, Token
 from falconq_cluster.client.connections.exchange import Call
@@ -301,14 +302,23 @@ class Client:
                 return job
 
     def jobs(
-        self, topic: str, consumer: str, status: str, *, key: Key | None = None, error: str | None = None
+        self,
+        topic: str,
+        consumer: str | None = None,
+        status: str | None = None,
+        *,
+        key: Key | None = None,
+        error: str | None = None,
     ) -> Generator[ListedJob, None, None]:
         """Yields a consumer's jobs that are `running`, `retrying`, `waiting`, `delayed`, `dead` or `acked`.
 
         `key` selects those of one partition key, and `error` those whose error contains this text. Only jobs with
         `keep_outcome_ms` are listed as `acked`, the last published first.
+        `jobs(topic, status="dead")` means the topic's only consumer, as for `worker`.
         """
-        after = None
+        status, after = of_jobs.required_status(status), None
+        if consumer is None:
+            consumer = self.ask(only_consumer(topic))
         while True:
             page = self.ask(of_jobs.job_page(topic, consumer, status, key=key, error=error, after=after))
             yield from page.jobs
@@ -316,9 +326,17 @@ class Client:
                 return
 
     def consume(
-        self, topic: str, consumer: str, *, count: int = 1, wait_ms: Duration = 0, attempt: str | None = None
+        self,
+        topic: str,
+        consumer: str | None = None,
+        *,
+        count: int = 1,
+        wait_ms: Duration = 0,
+        attempt: str | None = None,
     ) -> Consumed:
         """Returns the next messages and acknowledges them at once, so they are never delivered again."""
+        if consumer is None:
+            consumer = self.ask(only_consumer(topic, may_create=True))
         with self._attempts.next(topic, consumer, attempt) as used:
             call = of_messages.consume(topic, consumer, count=count, wait_ms=wait_ms, attempt=used.id)
             return used.answered(self.ask(call))
@@ -353,7 +371,7 @@ class Client:
     def worker(
         self,
         topic: str | Spread,
-        consumer: str,
+        consumer: str | None = None,
         *,
         concurrency: int = CONCURRENCY,
         lease_ms: Duration | None = None,
@@ -367,6 +385,9 @@ class Client:
         name: str | None = None,
     ) -> Worker[Body]:
         """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
+
+        Without a `consumer`, it uses the topic's only one, and creates one named `default` if there is none. Among
+        several it uses `default`, and otherwise `run` raises `BadRequest` with their names.
 
         If this process dies, other workers get its messages after `lease_ms`, which by default is that of the
         consumer or its topic. A pull waits up to `wait_ms` for
@@ -407,13 +428,15 @@ class Client:
         )
 
     def events(
-        self, topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False
+        self, topic: str, consumer: str | None = None, *, lease_ms: Duration | None = None, shared: bool = False
     ) -> Generator[Message, None, None]:
         """Yields a consumer's messages as they arrive, and continues at another node when one fails.
 
         A message is acknowledged soon after the caller requests the next one. The stream ends when another stream
         replaces it or the topic is deleted.
         """
+        if consumer is None:
+            consumer = self.ask(only_consumer(topic, may_create=True))
         following = Following(topic, consumer, lease_ms=lease_ms, shared=shared)
         try:
             while not following.is_over:

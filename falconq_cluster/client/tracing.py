@@ -33,8 +33,11 @@ def trace_headers() -> Mapping[str, str]:
     return found
 
 
-def in_trace_of_message(handle: Handle, topic: str, consumer: str, *, is_async: bool) -> Handle:
-    """Wraps the handler in a span that continues the message's trace, if the message has one."""
+def in_trace_of_message(handle: Handle, source: Callable[[], tuple[str, str]], *, is_async: bool) -> Handle:
+    """Wraps the handler in a span that continues the message's trace, if the message has one.
+
+    `source` returns the topic and the consumer, which a worker may learn only after its start.
+    """
     if not HAS_TRACES:
         return handle
 
@@ -43,11 +46,11 @@ def in_trace_of_message(handle: Handle, topic: str, consumer: str, *, is_async: 
             return handle(message)
         if is_async:
             return awaited(message)
-        with _processing(message, topic, consumer):
+        with _processing(message, *source()):
             return handle(message)
 
     async def awaited(message: Message) -> None:
-        with _processing(message, topic, consumer):
+        with _processing(message, *source()):
             await handle(message)
 
     return handled

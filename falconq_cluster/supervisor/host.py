@@ -57,7 +57,8 @@ class SupervisedHost(Host[Engine]):
         self._program, self._shared, self._supervisor_id = program, shared, supervisor_id
         self._states, self._times = shared.states, shared.times
         self.jobs_left = self._jobs_max = program.jobs_max or sys.maxsize
-        self._queues: dict[tuple[Engine, Source], int] = {}
+        self._queues: dict[tuple[Engine, str], int] = {}
+        """The position in the report of each engine's topics."""
         self._reported: dict[Engine, tuple[str | None, int]] = {}
         """The token and the lease duration of each engine, as the supervisor knows them."""
         self._slots: dict[str, int] = {}
@@ -71,10 +72,13 @@ class SupervisedHost(Host[Engine]):
 
     # The ledger.
 
+    def consumer_found(self) -> None:
+        self._report()  # The supervisor repeats the pulls of a child that dies, and needs their consumer.
+
     def pull_sent(self, engine: Engine, source: Source, pull_id: str, count: int) -> None:
         if free := self._reserve(1):
             self._times[free[-1]] = time.monotonic()
-        self._record(self._queues[engine, source], PULLING, [pull_id], [str(count)])
+        self._record(self._queues[engine, source.topic], PULLING, [pull_id], [str(count)])
 
     def pull_ended(self, pull_id: str) -> bool:
         if (slot := self._slots.get(pull_id)) is None:
@@ -88,7 +92,7 @@ class SupervisedHost(Host[Engine]):
         if current and current != self._reported.get(engine):
             self._reported[engine] = current
             self._report()  # One of these jobs may freeze the process before the next report.
-        self._record(self._queues[engine, source], HELD, lease_ids, [job.id for job in jobs])
+        self._record(self._queues[engine, source.topic], HELD, lease_ids, [job.id for job in jobs])
 
     def started(self, work: Work, at: float) -> None:
         if type(work) is list:
@@ -139,7 +143,7 @@ class SupervisedHost(Host[Engine]):
     # Reports and orders.
 
     async def accompany(self) -> None:
-        pairs = [(engine, source) for engine in self.engines for source in engine.sources]
+        pairs = [(engine, source.topic) for engine in self.engines for source in engine.sources]
         self._queues = {pair: number for number, pair in enumerate(pairs)}
         while True:
             self._follow_orders()
@@ -195,7 +199,7 @@ class SupervisedHost(Host[Engine]):
         verdicts = (each for engine in engines for each in engine.watch.verdicts().items())
         report = Report(
             at=now,
-            queues=[_queue(*pair) for pair in self._queues],
+            queues=[_queue(engine, source) for engine in engines for source in engine.sources],
             stop_s=float(max(engine.stop_s for engine in engines)),
             verdicts={
                 lease_id: Verdict(str(outcome), outcome.traceback) if isinstance(outcome, Failed) else Verdict()

@@ -1148,6 +1148,24 @@ def test_selected_dead_letters_return_to_the_failed_consumer_or_are_deleted(scri
     assert len(between.heads) == 1
 
 
+def test_calls_about_jobs_need_no_name_for_the_only_consumer(script):
+    script("""
+    const [first, second] = await client.publishBatch(topic, [{ message: 1 }, { message: 2 }]);
+    await assert.rejects(client.cancelJobs(topic, [first.id]), { code: "consumer_not_found", message: /yet/ });
+    await client.pull(topic, "c");
+    assert.deepEqual((await all(client.jobs(topic, { status: "running" }))).map(({ id }) => id), [first.id]);
+    assert.equal((await client.giveUpJobs(topic, [first.id], { reason: "why" })).count, 1);
+    assert.equal((await client.cancelJobs(topic, [second.id])).count, 1);
+    assert.equal((await client.retryJobs(topic, [first.id], { status: "dead" })).count, 1);
+    await until(async () => (await client.worker(topic, () => {}).drain()) === 1);
+    assert.ok((await client.workers(topic)).some(({ pid }) => pid === process.pid));
+    assert.equal((await client.consumer(topic, { timeoutMs: "1m" })).consumer, "c");
+    await client.putConsumer(topic, "d");
+    await assert.rejects(client.consumer(topic), { code: "bad_request", details: { consumers: ["c", "d"] } });
+    await assert.rejects(client.cancelJobs(topic, first.id), TypeError);
+    """)
+
+
 def test_each_timeout_takes_a_unit_and_an_integer_key_stands_for_its_text(script):
     script("""
     const call = { timeoutMs: "1m" };

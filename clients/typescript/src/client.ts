@@ -6,6 +6,7 @@ import { jobId, messageFields, query, segment } from "./encoding.js";
 import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";
 import { completeOlder, jobName, lookUp, lookUpSteps, type ReadJob, waitFor } from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
+import { findConsumer } from "./only-consumer.js";
 import { isProblem } from "./responses.js";
 import { settleInParts } from "./settling.js";
 import { type Call, type ClientOptions, type Reply, Transport } from "./transport.js";
@@ -42,7 +43,7 @@ import type {
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
 import { isInHandler } from "./worker/stacks.js";
-import type { Handler, PullExtras, Pulled, Queue, Settings, WorkerOptions } from "./worker/types.js";
+import type { Handler, PullExtras, Pulled, Queue, Settings, Source, WorkerOptions } from "./worker/types.js";
 import { Worker } from "./worker/worker.js";
 
 export type { ClientOptions };
@@ -54,6 +55,11 @@ type SettlementWithUnits = Omit<Settlement, "nack" | "extend"> & {
   [Name in "nack" | "extend"]?: WithUnits<NonNullable<Settlement[Name]>[number]>[];
 };
 
+/** Arguments that may begin with a consumer's name. Without one, they mean the topic's only consumer. */
+type OfConsumer<Rest extends unknown[]> = Rest | [string, ...Rest];
+type Action<Options> = [readonly string[], WithUnits<Options>?];
+
+const IDS_ADVICE = 'ids must be an array, such as ["52.0"]';
 /** The number of ids that one request can name. */
 const IDS_MAX = 400;
 /** A read with this parameter sees every write that was confirmed before it, whichever node responds. */
@@ -178,34 +184,30 @@ export class Client {
     return await this.#forward(consumerPath(topic, consumer), leaseIds, to, messageTexts(messages), options);
   }
 
-  /** Returns a worker that calls the handler for each message once it is `run`. */
+  /**
+   * Returns a worker that calls the handler for each message once it is `run`.
+   *
+   * Without a consumer, it uses the topic's only one, and creates one named `default` if there is none. Among several it
+   * uses `default`, and otherwise `run` rejects with their names.
+   */
+  worker<T = unknown>(topic: string, handler: Handler<T>, options?: WithUnits<WorkerOptions>): Worker<T>;
   worker<T = unknown>(
     topic: string,
     consumer: string,
     handler: Handler<T>,
-    options: WithUnits<WorkerOptions> = {},
-  ): Worker<T> {
-    const transport = this.#transport;
-    const path = consumerPath(topic, consumer);
+    options?: WithUnits<WorkerOptions>,
+  ): Worker<T>;
+  worker<T>(topic: string, ...given: OfConsumer<[Handler<T>, WithUnits<WorkerOptions>?]>): Worker<T> {
+    const [consumer, handler, options = {}] = withConsumer(given);
     const headers = identityHeader(options.name);
-    const read = async (path: string, call: CallOptions) => (await transport.ask({ ...call, path })).body as Settings;
-    const queue: Queue<T> = {
+    consumerPath(topic, consumer ?? "default"); // This throws for a name that is not valid.
+    const source: Source<T> = {
       topic,
-      name: `${topic}/${consumer}`,
-      urls: transport.urls,
-      timeoutMs: transport.timeoutMs,
-      pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, headers }),
-      settle: (settlement, call) => this.#settle(settlement, { ...call, path: `${path}/ack`, headers }),
-      forward: (id, to, texts, call) => this.#forward(path, [id], to, texts, call),
-      settleTargets: () =>
-        transport
-          .targets()
-          .map((node) => ({ url: `${node.url}${path}/ack`, headers: { ...node.headers, ...headers } })),
-      readTopic: (call, isFresh) => read(topicPath(topic) + (isFresh ? query(FRESH) : ""), call),
-      readConsumer: (call, isFresh) => read(path + (isFresh ? query(FRESH) : ""), call),
-      readJob: (id, call) => this.job(topic, id, { ...call, consumer }),
+      consumer,
+      findConsumer: (call) => findConsumer(this.#transport, topic, call),
+      queueOf: (found) => this.#queue(topic, found, headers),
     };
-    return new Worker(queue, handler, inMilliseconds(options) as WorkerOptions);
+    return new Worker(source, handler, inMilliseconds(options) as WorkerOptions);
   }
 
   /** Returns the present state of the job whose publish has returned this id. Unlike `wait`, it returns a failed job. */
@@ -263,41 +265,49 @@ export class Client {
     return await waitFor((waitMs, call) => lookUpSteps<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
   }
 
-  /** Yields the consumer's jobs that have a status. `timeoutMs` applies to each page. */
-  jobs(topic: string, consumer: string, filter: WithUnits<JobFilter>): AsyncIterable<ListedJob> {
-    return this.#list<ListedJob>(topic, `${consumerPath(topic, consumer)}/jobs`, "jobs", filter, completeOlder);
+  /** Yields the jobs with a status, of the named consumer or else the only one. `timeoutMs` applies to each page. */
+  jobs(topic: string, filter: WithUnits<JobFilter>): AsyncIterable<ListedJob>;
+  jobs(topic: string, consumer: string, filter: WithUnits<JobFilter>): AsyncIterable<ListedJob>;
+  async *jobs(topic: string, ...given: OfConsumer<[WithUnits<JobFilter>]>): AsyncIterable<ListedJob> {
+    const [consumer, filter] = withConsumer(given);
+    const path = `${await this.#pathOf(topic, consumer, filter)}/jobs`;
+    yield* this.#list<ListedJob>(topic, path, "jobs", filter, completeOlder);
   }
 
   /** Makes retrying and delayed jobs due now, and redrives dead ones to this consumer alone. */
-  async retryJobs(
+  retryJobs(topic: string, ids: readonly string[], options?: WithUnits<RetryOptions>): Promise<Changed>;
+  retryJobs(
     topic: string,
     consumer: string,
     ids: readonly string[],
-    options: WithUnits<RetryOptions> = {},
-  ): Promise<Changed> {
-    return await this.#change(`${consumerPath(topic, consumer)}/jobs/retry`, ids, options);
+    options?: WithUnits<RetryOptions>,
+  ): Promise<Changed>;
+  async retryJobs(topic: string, ...given: OfConsumer<Action<RetryOptions>>): Promise<Changed> {
+    return await this.#act(topic, "retry", given);
   }
 
   /** Makes dead letters of retrying or running jobs. */
-  async giveUpJobs(
+  giveUpJobs(topic: string, ids: readonly string[], options?: WithUnits<GiveUpOptions>): Promise<Changed>;
+  giveUpJobs(
     topic: string,
     consumer: string,
     ids: readonly string[],
-    options: WithUnits<GiveUpOptions> = {},
-  ): Promise<Changed> {
-    return await this.#change(`${consumerPath(topic, consumer)}/jobs/give-up`, ids, options);
+    options?: WithUnits<GiveUpOptions>,
+  ): Promise<Changed>;
+  async giveUpJobs(topic: string, ...given: OfConsumer<Action<GiveUpOptions>>): Promise<Changed> {
+    return await this.#act(topic, "give-up", given);
   }
 
   /** Ends jobs without a retry or a dead letter. A running job is told to stop, and still succeeds if it finishes. */
-  async cancelJobs(
+  cancelJobs(topic: string, ids: readonly string[], options?: WithUnits<RetryOptions>): Promise<Changed>;
+  cancelJobs(
     topic: string,
     consumer: string,
     ids: readonly string[],
-    options: WithUnits<RetryOptions> = {},
-  ): Promise<Changed> {
-    return await this.#change(`${consumerPath(topic, consumer)}/jobs/cancel`, ids, options).catch(
-      tooOld("cancel jobs"),
-    );
+    options?: WithUnits<RetryOptions>,
+  ): Promise<Changed>;
+  async cancelJobs(topic: string, ...given: OfConsumer<Action<RetryOptions>>): Promise<Changed> {
+    return await this.#act(topic, "cancel", given).catch(tooOld("cancel jobs"));
   }
 
   /** Begins to delete all results of the topic, and the outcomes of its ended jobs, whose ids can become unknown. */
@@ -307,8 +317,12 @@ export class Client {
   }
 
   /** Returns the consumer's connected workers, each with its oldest job. */
-  async workers(topic: string, consumer: string, options: WithUnits<CallOptions> = {}): Promise<ConnectedWorker[]> {
-    const { body } = await this.#transport.ask({ ...options, path: `${consumerPath(topic, consumer)}/workers` });
+  workers(topic: string, options?: WithUnits<CallOptions>): Promise<ConnectedWorker[]>;
+  workers(topic: string, consumer: string, options?: WithUnits<CallOptions>): Promise<ConnectedWorker[]>;
+  async workers(topic: string, ...given: OfConsumer<[WithUnits<CallOptions>?]>): Promise<ConnectedWorker[]> {
+    const [consumer, options = {}] = withConsumer(given);
+    const path = `${await this.#pathOf(topic, consumer, options)}/workers`;
+    const { body } = await this.#transport.ask({ ...options, path });
     return (body as { workers: ConnectedWorker[] }).workers;
   }
 
@@ -373,8 +387,11 @@ export class Client {
   }
 
   /** Returns one consumer with its settings and lag. */
-  async consumer(topic: string, consumer: string, options: WithUnits<CallOptions> = {}): Promise<Consumer> {
-    return await this.#read(topic, { ...options, path: consumerPath(topic, consumer) + query(FRESH) });
+  consumer(topic: string, options?: WithUnits<CallOptions>): Promise<Consumer>;
+  consumer(topic: string, consumer: string, options?: WithUnits<CallOptions>): Promise<Consumer>;
+  async consumer(topic: string, ...given: OfConsumer<[WithUnits<CallOptions>?]>): Promise<Consumer> {
+    const [consumer, options = {}] = withConsumer(given);
+    return await this.#read(topic, { ...options, path: (await this.#pathOf(topic, consumer, options)) + query(FRESH) });
   }
 
   /** Deletes the consumer and its position. */
@@ -426,6 +443,42 @@ export class Client {
     await this.#delete(schedulePath(topic, name), "schedule_not_found", options);
   }
 
+  #queue<T>(topic: string, consumer: string, headers: Record<string, string>): Queue<T> {
+    const transport = this.#transport;
+    const path = consumerPath(topic, consumer);
+    const read = async (path: string, call: CallOptions) => (await transport.ask({ ...call, path })).body as Settings;
+    return {
+      topic,
+      name: `${topic}/${consumer}`,
+      urls: transport.urls,
+      timeoutMs: transport.timeoutMs,
+      pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, headers }),
+      settle: (settlement, call) => this.#settle(settlement, { ...call, path: `${path}/ack`, headers }),
+      forward: (id, to, texts, call) => this.#forward(path, [id], to, texts, call),
+      settleTargets: () =>
+        transport
+          .targets()
+          .map((node) => ({ url: `${node.url}${path}/ack`, headers: { ...node.headers, ...headers } })),
+      readTopic: (call, isFresh) => read(topicPath(topic) + (isFresh ? query(FRESH) : ""), call),
+      readConsumer: (call, isFresh) => read(path + (isFresh ? query(FRESH) : ""), call),
+      readJob: (id, call) => this.job(topic, id, { ...call, consumer }),
+    };
+  }
+
+  /** Returns the path of the consumer that is named, or else of the topic's only one. */
+  async #pathOf(topic: string, named: string | undefined, options: WithUnits<CallOptions>): Promise<string> {
+    const consumer = named ?? (await findConsumer(this.#transport, topic, options));
+    if (consumer !== undefined) return consumerPath(topic, consumer);
+    const message = `topic ${topic} has no consumer yet; its first worker will create one`;
+    throw new FalconQError("consumer_not_found", message, { status: 404 });
+  }
+
+  async #act(topic: string, action: string, given: OfConsumer<Action<GiveUpOptions>>): Promise<Changed> {
+    const [consumer, ids, options = {}] = withConsumer(given);
+    if (!Array.isArray(ids)) throw new TypeError(IDS_ADVICE);
+    return await this.#change(`${await this.#pathOf(topic, consumer, options)}/jobs/${action}`, ids, options);
+  }
+
   async #delete(path: string, notFound: string, options: WithUnits<CallOptions>): Promise<void> {
     try {
       await this.#transport.ask({ ...options, method: "DELETE", path });
@@ -468,7 +521,7 @@ export class Client {
 
   /** Posts the ids in as many requests as they need. None is repeated, since a job may have changed again meanwhile. */
   async #change(path: string, ids: readonly string[], options: WithUnits<CallOptions>): Promise<Changed> {
-    if (!Array.isArray(ids)) throw new TypeError('ids must be an array, such as ["52.0"]');
+    if (!Array.isArray(ids)) throw new TypeError(IDS_ADVICE);
     const { timeoutMs, signal, ...fields } = options;
     const left = [...new Set(ids.map(jobId))];
     const changed: Changed = { count: 0, failed: [] };
@@ -539,6 +592,10 @@ export class Client {
     }
     return this.#keepsIntegers ? withExactIntegers(body, text) : body;
   }
+}
+
+function withConsumer<Rest extends unknown[]>(given: OfConsumer<Rest>): [string | undefined, ...Rest] {
+  return (typeof given[0] === "string" ? given : [undefined, ...given]) as [string | undefined, ...Rest];
 }
 
 /** Returns a handler of errors that says what to do if a node lacks a route of release 0.5.0. */

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, Topic, with_connection
+from falconq_cluster.cli.connection import Connection, OptionalConsumer, Topic, with_connection
 from falconq_cluster.cli.message_input import NotJsonError, read_argument
 from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of
 from falconq_cluster.cli.options import AsJson, duration_option, to_ms
@@ -38,7 +38,7 @@ Partition = Annotated[int | None, typer.Option(help="Read this partition, counti
 @with_connection
 def consume(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     *,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new messages until Ctrl-C.")] = False,
     count: Count = None,
@@ -51,11 +51,12 @@ def consume(
     --max to take only a few, 'peek' to look without taking any, or 'pull' and 'ack' to acknowledge after processing.
 
     Examples:
-        falconq consume orders billing --max 3
+        falconq consume orders --max 3
         falconq consume orders billing --follow --json
     """
     printed_count, is_first = 0, True
     with suppress(KeyboardInterrupt), connection.client() as client:
+        consumer = consumer_of(client, topic, consumer, may_create=True)
         while count is None or printed_count < count:
             wanted = PULL_MAX if count is None else min(PULL_MAX, count - printed_count)
             messages = client.pull(topic, consumer, count=wanted, wait_ms=WAIT_MS if follow and not is_first else 0)
@@ -83,7 +84,7 @@ def consume(
 @with_connection
 def pull(
     topic: Topic,
-    consumer: Consumer,
+    consumer: OptionalConsumer = None,
     *,
     count: Annotated[int, typer.Option("--max", min=1, max=LEASES_MAX, help="Lease up to this many messages.")] = 1,
     wait_s: Annotated[float, duration_option("--wait", "Wait up to this long for a message.", most=20)] = 0,
@@ -101,6 +102,7 @@ def pull(
         falconq pull jobs builder --wait 10s --lease 5m > job.json
     """
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer, may_create=True)
         messages = client.pull(topic, consumer, count=count, wait_ms=to_ms(wait_s) or 0, lease_ms=to_ms(lease_s))
         for message in messages:
             _print(message, is_full=True)

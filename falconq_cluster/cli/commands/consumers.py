@@ -159,7 +159,12 @@ def create_consumer(
 @app.command("set")
 @with_connection
 def set_consumer(
-    topic: Topic, consumer: Consumer, settings: Settings = None, *, as_json: AsJson = False, connection: Connection
+    topic: Topic,
+    consumer: OptionalConsumer = None,
+    settings: Settings = None,
+    *,
+    as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
     """Create a consumer, or change some of its settings.
 
@@ -168,19 +173,23 @@ def set_consumer(
 
     Examples:
         falconq consumer set orders billing leaseMs=2m ordering=key
-        falconq consumer set orders billing rate=100/min ratePerKey=5/s,burst=10
+        falconq consumer set orders rate=100/min ratePerKey=5/s,burst=10
     """
+    if consumer is not None and "=" in consumer:
+        settings = [consumer, *(settings or [])]
+        consumer = None
     _put_consumer(connection, topic, consumer, settings_of_arguments(settings or []), as_json=as_json)
 
 
 def _put_consumer(
-    connection: Connection, topic: str, consumer: str, settings: dict[str, Any], *, as_json: bool
+    connection: Connection, topic: str, consumer: str | None, settings: dict[str, Any], *, as_json: bool
 ) -> None:
     from falconq_cluster.client.calls import consumers
 
-    if "=" in consumer:
+    if consumer is not None and "=" in consumer:
         raise stop("name the CONSUMER before its settings, because this command may create it", EXIT_USAGE)
     with connection.client() as client:
+        consumer = consumer_of(client, topic, consumer, may_create=True)
         call = consumers.put_consumer(topic, consumer, settings)
         found, verb = client.ask(with_verb(call))
     show(found, as_json=as_json, text=f"{verb} consumer {topic}/{consumer}")

@@ -10,6 +10,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Answer, Consumer, Keys
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
+from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import setting
 
@@ -29,14 +30,18 @@ def consumers(topic: str, *, after: str | None = None, count: int = 1000, fresh:
     return Call("GET", target, _listed)
 
 
-def consumer(topic: str, name: str, *, fresh: bool = True) -> Call[Consumer]:
-    """Returns one consumer with its lag."""
+def consumer(topic: str, name: str | None = None, *, fresh: bool = True) -> Call[Consumer]:
+    """Returns one consumer with its lag. Without a `name`, that is the topic's only consumer, as for `worker`."""
+    if name is None:
+        return for_only_consumer(topic, lambda found: consumer(topic, found, fresh=fresh))
     target = path("v1", "topics", topic, "consumers", name, consistency="linearizable" if fresh else None)
     return Call("GET", target, reads(Consumer))
 
 
-def keys(topic: str, name: str, *, count: int = 20, fresh: bool = False) -> Call[Keys]:
+def keys(topic: str, name: str | None = None, *, count: int = 20, fresh: bool = False) -> Call[Keys]:
     """Lists the consumer's keys with the largest backlog, up to 50."""
+    if name is None:
+        return for_only_consumer(topic, lambda found: keys(topic, found, count=count, fresh=fresh))
     consistency = "linearizable" if fresh else None
     target = path("v1", "topics", topic, "consumers", name, "keys", max=count, consistency=consistency)
     return Call("GET", target, reads(Keys))
@@ -62,13 +67,17 @@ def seek(topic: str, name: str, to: str | datetime | Mapping[str, Any]) -> Call[
     )
 
 
-def pause(topic: str, name: str) -> Call[Consumer]:
+def pause(topic: str, name: str | None = None) -> Call[Consumer]:
     """Stops deliveries to the consumer until it is resumed."""
+    if name is None:
+        return for_only_consumer(topic, lambda found: pause(topic, found))
     return Call("POST", path("v1", "topics", topic, "consumers", name, "pause"), reads(Consumer))
 
 
-def resume(topic: str, name: str) -> Call[Consumer]:
+def resume(topic: str, name: str | None = None) -> Call[Consumer]:
     """Resumes deliveries to the consumer."""
+    if name is None:
+        return for_only_consumer(topic, lambda found: resume(topic, found))
     return Call("POST", path("v1", "topics", topic, "consumers", name, "resume"), reads(Consumer))
 
 

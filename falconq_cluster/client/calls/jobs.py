@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from types import UnionType
 
 import msgspec
 
 from falconq_cluster.client.answers import Answer, Changed
 from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads, since_release
+from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.job_info import (
@@ -124,6 +126,12 @@ def steps(
     return since_release("0.5.0", "follow steps", Call("GET", target, read, wait_s=wait_ms / 1000))
 
 
+def required_status(status: str | None) -> str:
+    if status is None:
+        raise TypeError('the status is missing; pass it as status="dead", or after the consumer\'s name')
+    return status
+
+
 def job_page(
     topic: str, consumer: str, status: str, *, key: Key | None, error: str | None, after: str | None
 ) -> Call[JobPage]:
@@ -133,37 +141,61 @@ def job_page(
     return Call("GET", target, _read_page)
 
 
-def retry_jobs(topic: str, consumer: str, ids: Iterable[str], *, status: str | None = None) -> list[Call[Changed]]:
+def retry_jobs(
+    topic: str, consumer: str | None = None, ids: Iterable[str] | None = None, *, status: str | None = None
+) -> list[Call[Changed]]:
     """Has retrying, delayed and dead jobs delivered now. A dead job returns to this consumer alone.
 
-    With the `status` by which the jobs were listed, those that have another by now are left as they are.
+    `retry_jobs(topic, ids=[...])` means the topic's only consumer, as for `worker`. With the `status` by which the jobs
+    were listed, those that have another by now are left as they are.
     """
-    return changes(path("v1", "topics", topic, "consumers", consumer, "jobs", "retry"), ids, status=status)
+    return _actions(topic, consumer, "retry", ids, status=status)
 
 
 def give_up_jobs(
-    topic: str, consumer: str, ids: Iterable[str], *, reason: str | None = None, status: str | None = None
+    topic: str,
+    consumer: str | None = None,
+    ids: Iterable[str] | None = None,
+    *,
+    reason: str | None = None,
+    status: str | None = None,
 ) -> list[Call[Changed]]:
     """Makes jobs dead letters of this consumer, with this reason, instead of retrying them.
 
-    With the `status` by which the jobs were listed, those that have another by now are left as they are.
+    `consumer` and `status` are as for `retry_jobs`.
     """
-    target = path("v1", "topics", topic, "consumers", consumer, "jobs", "give-up")
-    return changes(target, ids, reason=reason, status=status)
+    return _actions(topic, consumer, "give-up", ids, reason=reason, status=status)
 
 
-def cancel_jobs(topic: str, consumer: str, ids: Iterable[str], *, status: str | None = None) -> list[Call[Changed]]:
+def cancel_jobs(
+    topic: str, consumer: str | None = None, ids: Iterable[str] | None = None, *, status: str | None = None
+) -> list[Call[Changed]]:
     """Ends jobs as `cancelled` for this consumer, without a retry or a dead letter. A delayed message ends for all.
 
-    The worker of a running job is told to stop, and the job still succeeds if it finishes first. With the `status` by
-    which the jobs were listed, those that have another by now are left as they are.
+    The worker of a running job is told to stop, and the job still succeeds if it finishes first. `consumer` and
+    `status` are as for `retry_jobs`.
     """
-    target = path("v1", "topics", topic, "consumers", consumer, "jobs", "cancel")
-    return [since_release("0.5.0", "cancel jobs", call) for call in changes(target, ids, status=status)]
+    return _actions(topic, consumer, "cancel", ids, status=status)
 
 
-def workers(topic: str, consumer: str) -> Call[list[ConnectedWorker]]:
+def _actions(
+    topic: str, consumer: str | None, action: str, ids: Iterable[str] | None, **fields: object
+) -> list[Call[Changed]]:
+    if ids is None:
+        raise TypeError("the jobs' ids are missing; pass them as ids=[...], or after the consumer's name")
+
+    def build(part: Sequence[str], name: str) -> Call[Changed]:
+        [call] = changes(path("v1", "topics", topic, "consumers", name, "jobs", action), part, **fields)
+        return since_release("0.5.0", "cancel jobs", call) if action == "cancel" else call
+
+    builds = [partial(build, part) for part in in_parts(listed(ids, "ids"))]
+    return [for_only_consumer(topic, each) if consumer is None else each(consumer) for each in builds]
+
+
+def workers(topic: str, consumer: str | None = None) -> Call[list[ConnectedWorker]]:
     """Lists the consumer's workers, each with its host, its process and its oldest job."""
+    if consumer is None:
+        return for_only_consumer(topic, partial(workers, topic))
     target = path("v1", "topics", topic, "consumers", consumer, "workers")
     return Call("GET", target, lambda reply: _read_workers(reply).workers)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -11,6 +12,7 @@ from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client.answers import Answer, Batch, Message, Settled
 from falconq_cluster.client.calls.building import JSON, body, listed, new_key, path, reads, reads_messages
+from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.connections.exchange import Call, Division, Reply
 from falconq_cluster.client.errors import CLASSES, BadRequest, BodyTooLarge, ProblemError
 from falconq_cluster.client.results import encode_result
@@ -152,15 +154,21 @@ def _valid(text: str) -> bytes:
 
 def pull(
     topic: str,
-    consumer: str,
+    consumer: str | None = None,
     *,
     count: int = 1,
     wait_ms: Duration = 0,
     lease_ms: Duration | None = None,
     min_level: str | int | None = None,
 ) -> Call[list[Message]]:
-    """Leases up to 400 messages. A message is delivered again unless it is settled before its lease ends."""
+    """Leases up to 400 messages. A message is delivered again unless it is settled before its lease ends.
+
+    Without a `consumer`, a further request first finds the topic's only one, as for `worker`.
+    """
     wait_ms, lease_ms = milliseconds(wait_ms), milliseconds(lease_ms)
+    if consumer is None:
+        named = partial(pull, topic, count=count, wait_ms=wait_ms, lease_ms=lease_ms, min_level=min_level)
+        return for_only_consumer(topic, named, may_create=True)
 
     def read(reply: Reply) -> list[Message]:
         messages = _pulled(reply)

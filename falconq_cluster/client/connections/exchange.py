@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from email.utils import mktime_tz, parsedate_tz
 from http import HTTPStatus
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
@@ -88,6 +88,7 @@ class Call(Generic[T]):
     target: str
     """The path and the query."""
     read: Callable[[Reply], T]
+    """If this returns another call, that is sent within the same deadline, and its result counts."""
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
     wait_s: float = 0.0
@@ -163,10 +164,15 @@ def exchange(
     """Yields steps for the transport, receives their outcomes, and returns the result. Raises: ProblemError."""
     deadline = configured.now() + timeout_s
     try:
-        return (yield from _retried(call, configured, homes, timeout_s=timeout_s, seeks_leader=seeks_leader))
+        result = yield from _retried(call, configured, homes, timeout_s=timeout_s, seeks_leader=seeks_leader)
     except ProblemError as refusal:
         if call.divide is None or not (division := call.divide(refusal)).calls:
             raise
+    else:
+        if type(result) is not Call:
+            return result
+        following = cast("Call[T]", result)
+        return (yield from exchange(following, configured, homes, timeout_s=max(deadline - configured.now(), 0)))
     results: list[T] = []
     for part in division.calls:
         try:

@@ -26,7 +26,7 @@ class AsyncWorker(BaseWorker[Body]):
         self,
         ask: Ask,
         topic: str | Spread,
-        consumer: str,
+        consumer: str | None,
         options: WorkerOptions,
         *,
         timeout_s: float,

@@ -31,7 +31,7 @@ from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import ProblemError, TopicNotFound
+from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
@@ -52,6 +52,7 @@ from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
 from falconq_cluster.client.workers.middleware import Handling
+from falconq_cluster.client.workers.naming import find_consumer, no_consumer
 from falconq_cluster.client.workers.options import STOP_S, WAIT_MS, WorkerOptions
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.client.workers.pulls import Ask, Pulled, Pulls
@@ -87,7 +88,8 @@ class Plan:
     cluster: str
     """The addresses, for the log."""
     topic: str | Spread
-    consumer: str
+    consumer: str | None
+    """None stands for the topic's only consumer, which each run looks up."""
     options: WorkerOptions
     timeout_s: float
     """The time for each request of a drain, which ends when one fails."""
@@ -107,12 +109,13 @@ class Engine:
         self.plan, self._host, self._options, self._is_draining = plan, host, options, is_draining
         self.header = worker_header(options.name)
         self._is_spread, self._takes_batches = isinstance(topic, Spread), plan.handling.takes_batches
-        self._source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer)
-        self.sources = [Source(each, plan.consumer) for each in getattr(topic, "topics", [topic])]
+        self._source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer or "")
+        self.sources = [Source(each, self._source.consumer) for each in getattr(topic, "topics", [topic])]
+        """The parts of the engine share this list. Its consumer is empty until it is found, if the plan names none."""
 
         handle, is_async = plan.handling.chained()
         if not self._takes_batches:
-            handle = in_trace_of_message(handle, *self._source, is_async=is_async)
+            handle = in_trace_of_message(handle, lambda: self._source, is_async=is_async)
         self._suspects = Suspects(self._ask, host, self._source_of)
         duty = Duty(
             handle=handle,
@@ -240,13 +243,47 @@ class Engine:
     async def run(self) -> None:
         """Raises: ProblemError for an error that a retry can't fix, and HandlersStuck."""
         self._loop = asyncio.get_running_loop()
-        name, options = "The worker of topic {} and consumer {}".format(*self._source), self._options
         if self.runner.is_stopped:
-            log.info("%s does not start, because it was stopped before.", name)
+            log.info("The worker of topic %s does not start, because it was stopped before.", self._source.topic)
             self.has_finished = True
             return
-        log.info("%s has started with concurrency %d at %s.", name, options.concurrency, self.plan.cluster)
         greeting = asyncio.create_task(self._greet())
+        try:
+            if self.plan.consumer is not None or await self._find_consumer(greeting):
+                await self._work(greeting)
+        finally:
+            self.has_finished = True
+            greeting.cancel()
+
+    async def _find_consumer(self, greeting: asyncio.Task[None]) -> bool:
+        """Returns False if the worker is stopped first, or if a drain finds no topic."""
+        finding = find_consumer(
+            self._ask,
+            self._source.topic,
+            [each.topic for each in self.sources],
+            drain_timeout_s=self._timeout_s if self._is_draining else None,
+            on_look=partial(setattr, self, "_is_connected"),
+        )
+        found, stopped = asyncio.create_task(finding), asyncio.create_task(self._stopped.wait())
+        try:
+            await asyncio.wait([found, stopped], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            found.cancel()
+            stopped.cancel()
+        if not found.done():
+            return False
+        if (consumer := found.result()) is None:
+            await greeting  # It explains why there was nothing to do.
+            return False
+        self._source = self._source._replace(consumer=consumer)
+        self._leases = {each._replace(consumer=consumer): leases for each, leases in self._leases.items()}
+        self.sources[:] = self._leases
+        self._host.consumer_found()
+        return True
+
+    async def _work(self, greeting: asyncio.Task[None]) -> None:
+        name, options = "The worker of topic {} and consumer {}".format(*self._source), self._options
+        log.info("%s has started with concurrency %d at %s.", name, options.concurrency, self.plan.cluster)
         following = asyncio.create_task(self.lease_time.follow(self._follow_lease_time))
         following.add_done_callback(lambda _: self.lease_time.is_read.set())
         keeping = [asyncio.create_task(self._keep(leases)) for leases in self._leases.values()]
@@ -310,6 +347,8 @@ class Engine:
                 jobs, suspect = await self._screen(last.jobs)
             except ProblemError as error:
                 self._is_connected = False
+                if self.plan.consumer is None and isinstance(error, ConsumerNotFound):
+                    raise no_consumer(self._source.topic) from error
                 if self._is_draining or not is_transient(error):
                     raise
                 log.warning("A pull from topic %s failed, and will be retried: %s", self._source.topic, error)

@@ -58,6 +58,9 @@ class Host(Generic[Engine]):
     def run_ended(self, error: BaseException | None) -> None:
         """Is called in the engines' thread after their end, with the first of their errors."""
 
+    def consumer_found(self) -> None:
+        """Records that an engine has learnt the consumer of its `sources`, before its first pull."""
+
     def pull_sent(self, engine: Engine, source: Source, pull_id: str, count: int) -> None:
         """Records a pull whose response has not been read."""
 

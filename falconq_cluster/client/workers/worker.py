@@ -28,7 +28,7 @@ class Worker(BaseWorker[Body]):
         self,
         urls: Sequence[str],
         topic: str | Spread,
-        consumer: str,
+        consumer: str | None,
         options: WorkerOptions,
         credentials: Credentials,
         *,

@@ -434,11 +434,23 @@ def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):
     assert "with --yes, name the consumer" in falconq("consumer delete sole --yes", code=2).stderr
     for verb in ("cancel", "give-up"):
         assert "with --yes, name the consumer" in falconq(f"job {verb} sole --status waiting --yes", code=2).stderr
-    assert "name the CONSUMER before" in falconq("consumer set sole rate=5/s", code=2).stderr
+    assert "name the CONSUMER before" in falconq("consumer create sole rate=5/s", code=2).stderr
+    assert "consumer sole/c" in falconq("consumer set sole rate=5/s leaseMs=2m").stdout
+    assert client.consumer("sole", "c").lease_ms == 120_000
     falconq("consumer set sole 1.0")
     for line in ("consumer delete sole", f"job cancel sole {first}", "consumer seek sole latest"):
         assert "name one of 1.0, c" in falconq(line, code=2).stderr
     assert falconq(f"job cancel sole 1.0 {first}").stdout.startswith("cancelled 1 job")
+
+
+def test_taking_messages_without_a_name_creates_the_default_consumer_and_keeps_to_it(falconq, client):
+    assert "there is no topic" in falconq("consume nameless").stderr
+    client.publish_batch("nameless", [1, 2, 3])
+    assert falconq("consume nameless --max 1").stdout == "1\n"
+    client.put_consumer("nameless", "audit")
+    falconq("ack nameless", stdin=falconq("pull nameless").stdout)
+    assert "using consumer default" in falconq("consumer show nameless").stderr
+    assert {each.consumer: each.lag_count for each in client.consumers("nameless")} == {"audit": 3, "default": 1}
 
 
 def test_lists_without_a_topic_cover_the_cluster_and_an_only_schedule_needs_no_name(falconq):

@@ -49,7 +49,7 @@ def test_without_the_library_nothing_is_named(in_span: None, monkeypatch: pytest
     script = Script()
     script.play(publish("t", 1), [reply({"topic": "t"})])
     assert sent_headers(script) == [None]
-    assert in_trace_of_message(print, "t", "c", is_async=False) is print
+    assert in_trace_of_message(print, lambda: ("t", "c"), is_async=False) is print
 
 
 def test_each_message_of_a_producer_names_its_own_span_and_their_common_request_none(in_span: None):
@@ -73,7 +73,7 @@ async def test_a_handler_runs_in_the_trace_of_its_message(is_async: bool):
     async def handle_async(message: Message) -> None:
         handle(message)
 
-    handler = in_trace_of_message(handle_async if is_async else handle, "t", "c", is_async=is_async)
+    handler = in_trace_of_message(handle_async if is_async else handle, lambda: ("t", "c"), is_async=is_async)
     for headers in ({"traceparent": NAMED}, {"a": "b"}, None):
         ended = handler(Message("1.0", 1, "low", 0, 0, "-", headers=headers))
         if is_async:

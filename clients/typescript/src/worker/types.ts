@@ -92,6 +92,16 @@ export interface Pulled<T> {
 
 export type PullExtras = Pick<Call, "onRefusal" | "isUncompressed" | "headers">;
 
+/** What a worker works on. */
+export interface Source<T = unknown> {
+  topic: string;
+  /** Without this, each run finds the topic's only consumer. */
+  consumer: string | undefined;
+  /** Returns nothing if the topic has no consumer yet. */
+  findConsumer(options: CallOptions): Promise<string | undefined>;
+  queueOf(consumer: string): Queue<T>;
+}
+
 /** One consumer of one topic. */
 export interface Queue<T = unknown> {
   topic: string;

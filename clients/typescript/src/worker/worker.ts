@@ -1,11 +1,13 @@
 /** The worker as programs see it: its options, and the ways to start and to stop it. */
 
+import { hasCode } from "../only-consumer.js";
 import type { Logger } from "../types.js";
 import { inRange } from "../waiting.js";
+import { consumerOf, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
 import { isInHandler } from "./stacks.js";
-import type { Handler, Options, Queue, RunOptions, WorkerOptions } from "./types.js";
+import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
 
 const LEASE_MS_MAX = 43_200_000;
 const NAME_CHARS_MAX = 64;
@@ -17,24 +19,26 @@ const STANDARD_ERROR: Logger = {
 };
 
 export class Worker<T = unknown> {
-  readonly #queue: Queue<T>;
+  readonly #source: Source<T>;
   readonly #handler: Handler<T>;
   readonly #options: Options;
-  #isStopped = false;
+  readonly #stopped = new AbortController();
+  #isWorking = false;
   #run: Run<T> | undefined;
   /** This resolves when the latest run or drain has ended, even if that has failed. */
   #ended: Promise<void> = Promise.resolve();
   #running: Promise<void> | undefined;
 
-  constructor(queue: Queue<T>, handler: Handler<T>, options: WorkerOptions) {
-    if (typeof handler !== "function") throw new TypeError("the third argument of worker must be the handler function");
+  constructor(source: Source<T>, handler: Handler<T>, options: WorkerOptions) {
+    if (typeof handler !== "function")
+      throw new TypeError("worker needs the handler function after the topic, or after the consumer's name");
     const { concurrency = 10, leaseMs = 30_000, waitMs = 1000, stopTimeoutMs = 25_000, timeLimitMs } = options;
     const { warnAfterMs = 60_000, leaseAhead = true, logger = STANDARD_ERROR } = options;
     if (typeof leaseAhead !== "boolean") throw new TypeError("leaseAhead must be true or false");
     if (options.name !== undefined && !(typeof options.name === "string" && options.name.length <= NAME_CHARS_MAX)) {
       throw new TypeError(`name must be a string of at most ${NAME_CHARS_MAX} characters`);
     }
-    this.#queue = queue;
+    this.#source = source;
     this.#handler = handler;
     this.#options = {
       concurrency: inRange("concurrency", concurrency, 1),
@@ -71,24 +75,38 @@ export class Worker<T = unknown> {
    * It never rejects. In a handler it resolves at once, because the stop waits for that handler.
    */
   stop(): Promise<void> {
-    this.#isStopped = true;
+    this.#stopped.abort();
     this.#run?.stop();
     return isInHandler() ? Promise.resolve() : this.#ended;
   }
 
   async #work(isDrain: boolean, { signals = [] }: RunOptions): Promise<number> {
-    if (this.#run) throw new Error("the worker is already at work; wait for its run or drain to end");
-    if (this.#isStopped) return 0;
+    if (this.#isWorking) throw new Error("the worker is already at work; wait for its run or drain to end");
+    if (this.#stopped.signal.aborted) return 0;
     const stop = () => void this.stop();
-    const removeListeners = stopOnSignals(signals, { stop, releaseAll: () => run.releaseAll() });
-    const run = new Run(this.#queue, this.#handler, { ...this.#options }, signals.length > 0);
-    this.#run = run;
-    const working = run.work(isDrain).finally(() => {
+    const removeListeners = stopOnSignals(signals, { stop, releaseAll: async () => await this.#run?.releaseAll() });
+    this.#isWorking = true;
+    const working = this.#findAndWork(isDrain, signals.length > 0).finally(() => {
       removeListeners();
+      this.#isWorking = false;
       this.#run = undefined;
     });
     this.#ended = Promise.allSettled([working]).then(() => {});
     return await working;
+  }
+
+  async #findAndWork(isDrain: boolean, mayExit: boolean): Promise<number> {
+    const source = this.#source;
+    const { signal } = this.#stopped;
+    const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger: this.#options.logger, signal }));
+    if (consumer === undefined || signal.aborted) return 0;
+    this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, mayExit);
+    try {
+      return await this.#run.work(isDrain);
+    } catch (error) {
+      const isUnnamed = source.consumer === undefined;
+      throw isUnnamed && hasCode(error, "consumer_not_found") ? noConsumer(source.topic, error) : error;
+    }
   }
 }
 

@@ -1,0 +1,51 @@
+/**
+ * Finds the consumer of a worker that names none, before its first pull.
+ *
+ * The worker waits while its topic is missing. A pull would create the default consumer beside the one that comes with
+ * the topic, as that of an SQS queue or of a declaration does.
+ */
+
+import { describe, FalconQError, isTransient } from "../errors.js";
+import { DEFAULT_CONSUMER, hasCode } from "../only-consumer.js";
+import type { Logger } from "../types.js";
+import { sleep } from "../waiting.js";
+import { PAUSE_MS } from "./leases.js";
+import type { Source } from "./types.js";
+
+/** How often a worker looks for a topic that is missing. */
+const LOOK_MS = 500;
+/** The first lookup is short, so that a wrong address is logged soon. */
+const TIMEOUT_MS = { first: 2000, later: 10_000 };
+
+/** Returns nothing if the signal is aborted first, or if a drain finds no topic. */
+export async function consumerOf(
+  source: Source,
+  { isDrain, logger, signal }: { isDrain: boolean; logger: Logger; signal: AbortSignal },
+): Promise<string | undefined> {
+  const { topic } = source;
+  let hasWarned = false;
+  for (let timeoutMs = TIMEOUT_MS.first; !signal.aborted; timeoutMs = TIMEOUT_MS.later) {
+    try {
+      return (await source.findConsumer({ timeoutMs, signal })) ?? DEFAULT_CONSUMER;
+    } catch (error) {
+      if (signal.aborted) break;
+      if (hasCode(error, "topic_not_found")) {
+        if (!hasWarned) logger.warn(`The topic ${topic} does not exist. Its worker gets no job until it does.`);
+        hasWarned = true;
+        if (isDrain) break;
+        await sleep(LOOK_MS, signal);
+      } else if (isTransient(error)) {
+        logger.warn(`The consumer of ${topic} could not be looked up, and that will be retried: ${describe(error)}`);
+        await sleep(PAUSE_MS, signal);
+      } else throw error;
+    }
+  }
+  return undefined;
+}
+
+/** Returns the error of a worker that names no consumer, and whose pull may not create one. */
+export function noConsumer(topic: string, cause: FalconQError): FalconQError {
+  const text = `topic ${topic} has no consumer for this worker, and its autoCreateConsumers is false`;
+  const advice = `create one, as with \`falconq consumer set ${topic} default\``;
+  return new FalconQError(cause.code, `${text}; ${advice}`, { status: cause.status, cause });
+}

@@ -1,0 +1,63 @@
+"""Finds the consumer of a worker that names none, before its first pull.
+
+The worker waits while its topic is missing. A pull would create the default consumer beside the one that comes with
+the topic, as that of an SQS queue or of a declaration does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+
+from falconq_cluster.client.calls.only_consumer import choose, consumer_names
+from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
+from falconq_cluster.client.workers.leases import PAUSE_S, is_transient
+from falconq_cluster.client.workers.pulls import Ask
+
+log = logging.getLogger("falconq.client")
+
+LOOK_S = 0.5
+"""How often a worker looks for a topic that is missing."""
+TIMEOUT_S = 7.0
+"""The time for each lookup of a run. It bounds how long a shard that is down delays the other topics of a `Spread`."""
+
+
+async def find_consumer(
+    ask: Ask, name: str, topics: Sequence[str], *, drain_timeout_s: float | None, on_look: Callable[[bool], None]
+) -> str | None:
+    """Returns the consumer of the topics, which share one if they are a `Spread` with this `name`.
+
+    A run tries until it knows, and tells `on_look` each time whether the cluster has responded. A drain looks once, and
+    gets None if no topic exists. Raises: ProblemError.
+    """
+    is_draining, timeout_s = drain_timeout_s is not None, drain_timeout_s or TIMEOUT_S
+
+    async def look(topic: str) -> list[str] | ProblemError:
+        try:
+            return await ask(consumer_names(topic), timeout_s)
+        except ProblemError as error:
+            return error
+
+    while True:
+        results = await asyncio.gather(*map(look, topics))
+        found = [each for each in results if isinstance(each, list)]
+        errors = [each for each in results if not isinstance(each, list | TopicNotFound)]
+        for error in errors:
+            if is_draining or not is_transient(error):
+                raise error
+        on_look(not errors)
+        if any(found) or (found and not errors):
+            return choose(name, set[str]().union(*found))
+        if is_draining:
+            return None
+        if errors:
+            text = "The consumer of topic %s could not be looked up, and that will be retried: %s"
+            log.warning(text, name, errors[0])
+        await asyncio.sleep(PAUSE_S if errors else LOOK_S)
+
+
+def no_consumer(topic: str) -> ConsumerNotFound:
+    """Returns the error of a worker that names no consumer, and whose pull may not create one."""
+    text = f"topic {topic} has no consumer for this worker, and its autoCreateConsumers is false"
+    return ConsumerNotFound(f"{text}; create one, as with `falconq consumer set {topic} default`")

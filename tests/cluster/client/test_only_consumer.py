@@ -1,0 +1,118 @@
+"""Calls that name no consumer mean the topic's only one."""
+
+import asyncio
+import json
+import urllib.request
+from contextlib import closing
+
+import pytest
+
+from falconq_cluster.client import Client, Spread
+from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidden, TopicNotFound
+from tests.cluster.support.single import single_node
+
+ADMIN = "a-token-that-is-long-enough-for-the-admin"
+
+
+@pytest.fixture
+def client(falconq_client):
+    return falconq_client
+
+
+def names(client, topic):
+    return [each.consumer for each in client.consumers(topic, fresh=True)]
+
+
+def drained(client, topic):
+    seen, worker = [], client.worker(topic)
+    worker.handler(lambda job: seen.append(job.message))
+    worker.drain()
+    return sorted(seen)
+
+
+def test_calls_about_jobs_use_the_only_consumer(client):
+    client.put_consumer("t", "c")
+    first, second, _, _ = (each.id for each in client.publish_batch("t", [1, 2, 3, 4]))
+    assert [each.consumer for each in client.pull("t")] == ["c"]
+    assert [each.id for each in client.jobs("t", status="running")] == [first]
+    assert client.give_up_jobs("t", ids=[first], reason="why").count == 1
+    assert client.cancel_jobs("t", ids=[second]).count == 1
+    assert [each.message for each in client.consume("t").messages] == [3]
+    with closing(client.events("t")) as events:
+        assert next(events).message == 4
+    assert client.retry_jobs("t", ids=[first], status="dead").count == 1
+    assert (client.pause("t").paused, client.resume("t").paused) == (True, False)
+    assert (client.consumer("t").consumer, client.keys("t").keys) == ("c", [])
+    assert names(client, "t") == ["c"]
+
+
+def test_the_async_client_finds_the_consumer_too(client, falconq_async_client):
+    client.put_consumer("t", "c")
+    _, second = client.publish_batch("t", [1, 2])
+
+    async def use(other):
+        assert [each.message for each in (await other.consume("t")).messages] == [1]
+        assert [each.id async for each in other.jobs("t", status="waiting")] == [second.id]
+        assert (await other.cancel_jobs("t", ids=[second.id])).count == 1
+
+    asyncio.run(use(falconq_async_client))
+    assert names(client, "t") == ["c"]
+
+
+def test_a_job_can_be_looked_up_before_its_topic_has_a_consumer_and_only_taking_it_creates_one(client):
+    with pytest.raises(TopicNotFound):
+        client.consumer("t")
+    assert client.pull("t") == []
+    job = client.publish("t", 1, keep_outcome_ms="1h")
+    assert client.job("t", job.id).status == "waiting"
+    with pytest.raises(ConsumerNotFound, match="no consumer yet"):
+        client.cancel_jobs("t", ids=[job.id])
+    assert names(client, "t") == []
+    assert drained(client, "t") == [1]
+    assert len(client.workers("t")) == 1
+    assert (client.wait("t", job.id).status, names(client, "t")) == ("acked", ["default"])
+
+
+def test_among_several_consumers_a_call_uses_the_default_one_or_asks_for_a_name(client):
+    for name in ("mail", "audit"):
+        client.put_consumer("t", name)
+    with pytest.raises(BadRequest, match="name one of audit, mail") as raised:
+        client.pause("t")
+    assert raised.value.details["consumers"] == ["audit", "mail"]
+    client.put_consumer("t", "default")
+    assert client.pause("t").consumer == "default"
+
+
+def test_arguments_in_the_place_of_the_consumer_are_explained(client):
+    with pytest.raises(TypeError, match="ids="):
+        client.cancel_jobs("t", ["1.0"])
+    with pytest.raises(TypeError, match="status="):
+        next(client.jobs("t", "dead"))
+
+
+def test_the_topics_of_a_spread_share_the_consumer_that_one_of_them_has(client):
+    spread = Spread("s", 3)
+    client.put_consumer("s-0", "c")
+    client.publish("s-0", 0)
+    client.publish("s-1", 1)
+    assert drained(client, spread) == [0, 1]
+    assert names(client, "s-0") == names(client, "s-1") == ["c"]
+
+
+def test_a_worker_takes_the_messages_of_an_sqs_queue_from_its_receivers(client, falconq_sqs_url):
+    headers = {"X-Amz-Target": "AmazonSQS.CreateQueue", "Content-Type": "application/x-amz-json-1.0"}
+    request = urllib.request.Request(falconq_sqs_url, json.dumps({"QueueName": "inbox"}).encode(), headers)
+    urllib.request.urlopen(request, timeout=60).close()
+    client.publish("inbox", "hello")
+    assert drained(client, "inbox") == ["hello"]
+    assert (names(client, "inbox"), client.consumer("inbox").lag_count) == (["sqs"], 0)
+
+
+@pytest.mark.slow
+def test_a_token_that_cannot_list_consumers_is_told_to_name_one(tmp_path):
+    with single_node(tmp_path, token=ADMIN, admin_token=ADMIN) as node, Client(node.url, token=ADMIN) as admin:
+        admin.put_consumer("t", "c")
+        with Client(node.url, token=admin.create_token("operator", ["manage"]).token) as operator:
+            with pytest.raises(Forbidden, match="name the consumer"):
+                operator.pause("t")
+            assert operator.pause("t", "c").paused
