@@ -1,10 +1,11 @@
 """Marks the publishes that complete accepted work.
 
 A limit refuses new work. A publish that an accepted job needs in order to end may go beyond the limit, into a bounded
-reserve. The nodes recognise it by the header `FalconQ-Use-Reserve`, which earlier releases ignore.
+reserve. The nodes recognise it by the header `FalconQ-Use-Reserve`.
 
 Rules:
 - A publish has the header if its call is built inside `use_reserve`. A producer builds its calls when it sends.
+- Nodes before 0.6.0 refuse the header. The exchange then sends the publish again without it.
 - Beyond the reserve, the publish is refused like any other. Its sender keeps its lease, and tries again for as long
   as `workers.leases.is_transient` is true of the error.
 """
@@ -15,7 +16,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-USE_RESERVE: Mapping[str, str] = {"FalconQ-Use-Reserve": "true"}
+RESERVE_HEADER = "FalconQ-Use-Reserve"
+USE_RESERVE: Mapping[str, str] = {RESERVE_HEADER: "true"}
 
 reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_headers", default={})  # noqa: B039
 """The headers that publishes carry in this context. Nobody changes the default."""

@@ -80,7 +80,7 @@ const UPLOADED_CHARS_PER_MS = 125;
 const PAUSE_MS = { first: 50, most: 1000 };
 /** These errors are no reason to leave the responding node, which still serves other topics. */
 const OTHER_SHARD_CODES = ["shard_unavailable", "family_moving", "wrong_shard"];
-/** With this header, a publish may go beyond a limit, into its reserve. Nodes before 0.6.0 ignore it. */
+/** With this header, a publish may go beyond a limit, into its reserve. Nodes before 0.6.0 refuse it. */
 const USE_RESERVE = "FalconQ-Use-Reserve";
 
 export class Transport {
@@ -137,6 +137,7 @@ export class Transport {
     let failureCount = 0;
     let mayBeDone = false;
     let refusal: FalconQError | undefined;
+    let { isAcceptedWork } = call;
     while (true) {
       signal?.throwIfAborted();
       const address = this.#addresses[index] as Address;
@@ -149,13 +150,18 @@ export class Transport {
         return { body, text: received.text, headers: response.headers };
       } catch (error) {
         if (!(error instanceof FalconQError)) throw error;
+        if (headers[USE_RESERVE] && error.code === "unknown_field") {
+          delete headers[USE_RESERVE];
+          isAcceptedWork = undefined;
+          continue;
+        }
         mayBeDone ||= error instanceof UnknownOutcome && methodOf(call) !== "GET";
         if (pullId && mayBeDone) headers["Pull-Retry"] = "true";
         if (response) refusal = error;
         if (response) call.onRefusal?.(error);
         let pauseMs = 0;
         if (response && error.status === 429) {
-          if (!headers[USE_RESERVE] && call.isAcceptedWork?.()) headers[USE_RESERVE] = "true";
+          if (!headers[USE_RESERVE] && isAcceptedWork?.()) headers[USE_RESERVE] = "true";
           else pauseMs = retryAfterMs(response);
         } else if (isTransient(error)) {
           const next = (index + 1) % count;

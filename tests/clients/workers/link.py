@@ -26,6 +26,7 @@ class Link(socketserver.ThreadingTCPServer):
     """All connections share the rate of each direction."""
 
     daemon_threads = True
+    request_queue_size = 1024  # A worker opens a connection for each forward, and the default drops all but five.
 
     def __init__(self, node_port: int, bits_per_second: float | None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -12,6 +13,10 @@ from falconq_cluster.client.errors import QuotaExceeded
 from tests.clients.workers.harness import CONSUMER
 from tests.clients.workers.kinds import SUPERVISED, not_for, once_per_language
 from tests.clients.workers.link import refusal
+from tests.cluster.support.processes import Node, free_ports
+from tests.cluster.support.releases import earlier_release
+from tests.cluster.support.waiting import DEADLINE_SECONDS
+from tests.history import RELEASE_0_5_0
 
 LEASE_MS = 2_000
 BRIEF = {"timeoutMs": 1_500}
@@ -25,6 +30,15 @@ def full_topic(stage):
     stage.client.publish_batch(target, [0] * 10)
     stage.client.put_topic(target, {"retention": {"messages": 1}, "overflow": "reject"})
     return target
+
+
+def with_own_node(stage, **environment):
+    node = Node("n1", stage.scratch, *free_ports(1), 0, settings={})
+    node.start(**environment)
+    stage.stack.callback(node.kill)
+    own = replace(stage, node=node, client=stage.stack.enter_context(Client(node.url, timeout_s=DEADLINE_SECONDS)))
+    own.declare()
+    return own
 
 
 def make_room(stage, target):
@@ -78,6 +92,20 @@ def test_a_forward_waits_out_each_lack_of_room_and_an_outage_whatever_retry_afte
         link.forward_refusal = refusal(code, status)
         worker.wait_for(f"the warning of {code}", lambda code=code: worker.logged(WAIT, f"the link says {code}"))
     link.forward_refusal = None
+    stage.assert_each_ran_once(worker)
+    assert forwarded_to(stage, target) == ["m0"]
+
+
+@once_per_language
+def test_a_forward_outlasts_the_death_of_its_only_node(stage):
+    stage, target = with_own_node(stage), f"{stage.topic}-next"
+    stage.publish(["wait"], ["forward", target])
+    worker = stage.start(leaseMs=3_600_000, program=BRIEF)
+    worker.wait_for_starts(1)
+    stage.node.kill()
+    stage.open_gate()
+    worker.wait_for("the warning", lambda: worker.logged(WAIT, target))
+    stage.node.start()
     stage.assert_each_ran_once(worker)
     assert forwarded_to(stage, target) == ["m0"]
 
@@ -259,7 +287,7 @@ def test_a_worker_stops_pulling_when_the_jobs_that_wait_for_its_own_topic_fill_t
 # Pipelines at their limits.
 
 
-@once_per_language
+@not_for(*SUPERVISED, because="A supervisor has no part in a publish.")
 def test_a_handlers_own_publish_gets_into_a_full_topic(stage):
     target = f"{stage.topic}-full"
     stage.client.put_topic(target, {"retention": {"messages": 10}, "overflow": "reject"})
@@ -267,6 +295,19 @@ def test_a_handlers_own_publish_gets_into_a_full_topic(stage):
     stage.publish(["sleep", 1], ["publish", target])
     stage.assert_each_ran_once(stage.start(program=BRIEF))
     assert forwarded_to(stage, target) == ["m0"]
+
+
+@once_per_language
+def test_a_worker_without_a_name_publishes_and_waits_for_room_at_a_node_of_0_5_0(stage):
+    old = with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment)
+    target = full_topic(old)
+    old.publish(["publish", f"{old.topic}-next"], ["forward", target])
+    old.publish(["publish", target])
+    worker = old.start(program={"consumer": None})
+    worker.wait_for("the warning", lambda: worker.logged(WAIT, "topic_full"))
+    make_room(old, target)
+    old.assert_each_ran_once(worker)
+    assert sorted(forwarded_to(old, target)) == ["m0", "m1"]
 
 
 @once_per_language

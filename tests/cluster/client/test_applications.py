@@ -16,6 +16,7 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client, LeasedMessage, NewMessage, Published, RetryLater, Spread
 from falconq_cluster.client.errors import Unreachable
+from falconq_cluster.client.workers import engine
 from falconq_cluster.testing import make_job
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS
@@ -265,23 +266,20 @@ def test_a_refused_forward_fails_the_delivery(client, caplog):
     assert len(client.dead_letters("shop").dead_letters) == 1
 
 
-def test_a_job_keeps_its_lease_while_the_target_of_its_forward_is_full(client):
+def test_a_stop_without_a_limit_for_handlers_has_one_for_a_forward_that_finds_no_room(client, monkeypatch):
+    monkeypatch.setattr(engine, "STOP_S", 0)
+    client.publish_batch("invoices", [0] * 10)
     client.put_topic("invoices", {"retention": {"messages": 1}, "overflow": "reject"})
-    client.publish("invoices", 0)
     client.publish("shop", 1)
-    runs, worker = [], client.worker("shop", "billing", lease_ms=2000)
-    making_room = threading.Timer(3, client.purge_topic, ["invoices"])  # The target is full for longer than a lease.
+    worker = client.worker("shop", "billing")
 
     @worker.handler
     def forward(job):
-        runs.append(job.delivery_count)
         job.forward("invoices", [1])
-        if len(runs) == 1:
-            making_room.start()
+        worker.stop()
 
-    worker.drain()
-    making_room.join()
-    assert runs == [1]
+    assert worker.drain() == 0
+    assert [each.delivery_count for each in client.pull("shop", "billing")] == [1]
 
 
 def test_a_job_for_a_unit_test_is_like_a_real_one(client):
