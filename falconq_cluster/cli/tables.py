@@ -80,3 +80,8 @@ def fields(values: Mapping[str, object]) -> None:
     width = max(map(len, values), default=0)
     for name, value in values.items():
         echo(f"{name:<{width}}{GAP}{value if isinstance(value, str) else as_text(value)}")
+
+
+def fill_text(fill: float | None) -> str | None:
+    """Returns a topic's fill in percent. It is rounded down, so that only a full topic shows 100%."""
+    return None if fill is None else f"{int(round(fill * 100, 6))}%"

@@ -180,7 +180,7 @@ class Topic(Answer, frozen=True):
     name: str
     """The name of the topic."""
     settings: dict[str, Any]
-    """All its settings by their names in the HTTP API, such as `maxDeliveries`."""
+    """All its settings by their names in the HTTP API, such as `maxDeliveries`. Those that are off may be absent."""
     version: str
     """An opaque value that changes whenever its settings do."""
     created_at: str
@@ -197,6 +197,10 @@ class Topic(Answer, frozen=True):
     """If the topic is an SQS queue, the settings that apply to its clients, by their names in the HTTP API."""
     outcome_bytes: int = 0
     """The size of its jobs' results and histories. `stored_bytes` leaves them out."""
+    fill: float | None = None
+    """The used share of its tightest limit that refuses publishes, where 1 is full, or None if it has no such limit."""
+    lost_dead_letter_count: int = 0
+    """The number of its dead letters that retention has dropped."""
 
 
 class KeyBacklog(Answer, frozen=True):

@@ -127,12 +127,6 @@ export interface components {
              * @enum {unknown}
              */
             ordering: "key" | "none" | "partition";
-            /** @description The most messages of one ordering key that a pull takes. */
-            messagesPerKey: number;
-            /** @description Limit of all its deliveries; null without one. */
-            rate: components["schemas"]["RateBody"] | null;
-            /** @description Limit of each key's deliveries; null without one. */
-            ratePerKey: components["schemas"]["RateBody"] | null;
             /** @description Idle time after which it is deleted, in ms; 0 means never. */
             expireAfterMs: number;
             /** @description Whether deliveries are paused. */
@@ -164,6 +158,12 @@ export interface components {
             failed: number;
             /** @description The last 5 different errors that workers gave, the newest first; empty without the role `consume`. */
             lastErrors: components["schemas"]["LastErrorAnswer"][];
+            /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
+            messagesPerKey: number;
+            /** @description Limit of all its deliveries; null, the default, means none. */
+            rate: components["schemas"]["RateBody"] | null;
+            /** @description Limit of each key's deliveries; null, the default, means none. */
+            ratePerKey: components["schemas"]["RateBody"] | null;
         };
         /**
          * ConsumerBody
@@ -181,14 +181,14 @@ export interface components {
              * @enum {unknown}
              */
             ordering?: "key" | "none" | "partition";
+            /** @description Idle ms after which it is deleted; 0, the default, means never. Otherwise at least 600000. */
+            expireAfterMs?: number;
             /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
             messagesPerKey?: number;
             /** @description Limit of all its deliveries; null, the default, means none. */
             rate?: components["schemas"]["RateBody"] | null;
             /** @description Limit of each key's deliveries; null, the default, means none. */
             ratePerKey?: components["schemas"]["RateBody"] | null;
-            /** @description Idle ms after which it is deleted; 0, the default, means never. Otherwise at least 600000. */
-            expireAfterMs?: number;
         };
         /**
          * ConsumerStateAnswer
@@ -1277,6 +1277,10 @@ export interface components {
             delayed: number;
             /** @description Size of the results and histories of jobs, which `bytes` leaves out. */
             outcomeBytes: number;
+            /** @description Number of dead letters that retention has dropped from its dead-letter topic, or from itself. */
+            lostDeadLetters: number;
+            /** @description The used share of its tightest limit that refuses publishes, where 1 is full. Accepted work can take it beyond 1. It is absent if the topic has no such limit. */
+            fill?: number;
         };
         /**
          * StoredDeadLetterAnswer
@@ -1320,13 +1324,17 @@ export interface components {
             deadLetterTopic: string;
             /** @description Delay before redelivery after a failed delivery, unless the nack sets one. */
             retry: components["schemas"]["RetryAnswer"];
-            /** @description Retention limits. A missing limit means no limit. */
+            /** @description Whether it is a work queue, which removes finished jobs and drops no unfinished or dead one. `true` sets `retention.acked` and the `overflow` `reject`, and ends the age limit, unless `retention` names one or the topic has `acked` already. `false` changes no other setting. */
+            workQueue?: boolean;
+            /** @description Retention limits. A missing limit means no limit. But a work queue keeps the limits that are not named, unless the request also has `workQueue` or `acked`, or names no limit at all. */
             retention: components["schemas"]["RetentionAnswer"];
             /**
              * @description What a full topic drops: its oldest messages, the new message, or the oldest of the least urgent level, but never one more urgent than the new message.
              * @enum {string}
              */
             overflow: "drop-oldest" | "reject" | "drop-lowest";
+            /** @description How long the outcome of a job is kept if its publish names no `keepOutcomeMs`, in ms; 0 means not at all. */
+            keepOutcomeMs?: number;
             /** @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes. */
             dedupeWindowMs: number;
             /** @description Whether a pull creates a missing consumer. Otherwise the pull is refused. */

@@ -121,8 +121,10 @@ export type Rate = string | { messages: number; perMs: Duration; burst?: number 
 
 /** The settings of a topic, by their names in the HTTP API. Durations and sizes may have units, such as "10GB". */
 export interface TopicSettings {
-  /** Removes finished jobs, and drops no unfinished one. */
-  workQueue?: true;
+  /** Removes finished jobs, and drops no unfinished or dead one. Nodes before 0.6.0 take only `true`. */
+  workQueue?: boolean;
+  /** How long the outcome of a job is kept if its publish names no time. 0 means not at all. */
+  keepOutcomeMs?: Duration;
   partitions?: number;
   /** The priorities, from least to most urgent. */
   levels?: readonly string[];

@@ -25,7 +25,7 @@ from falconq_cluster.cli.output import (
     warn,
 )
 from falconq_cluster.cli.responses import with_verb
-from falconq_cluster.cli.tables import fields, table
+from falconq_cluster.cli.tables import fields, fill_text, table
 from falconq_cluster.declarations.values import settings_of_arguments
 
 if TYPE_CHECKING:
@@ -45,6 +45,8 @@ QUEUE_ATTRIBUTES = {
     "deadLetterTopic": "RedrivePolicy",
 }
 """The settings of a topic that the clients of its SQS queue ignore, each with the attribute that they follow."""
+HIDDEN_DEFAULTS = {"defaultPriority": "", "workQueue": False, "keepOutcomeMs": 0}
+"""A node leaves out these settings while they have these values."""
 
 Settings = Annotated[list[str] | None, typer.Argument(metavar="NAME=VALUE", help="A setting and its new value.")]
 
@@ -128,8 +130,9 @@ def _topics_of(client: Client, shard: str | None) -> list[TopicAnswer]:
 
 
 def _show_topics(found: list[TopicAnswer]) -> None:
-    rows = [
-        (
+    usual = ("topic", "partitions", "levels", "messages", "bytes", "outcome bytes", "dead letters")
+    rows: list[list[object]] = [
+        [
             each.name,
             each.settings["partitions"],
             " ".join(each.settings["levels"]),
@@ -137,13 +140,24 @@ def _show_topics(found: list[TopicAnswer]) -> None:
             each.stored_bytes,
             each.outcome_bytes,
             each.dead_letter_count,
-            _kind_of_queue(each.sqs_queue),
-        )
+        ]
         for each in found
     ]
-    columns = ["topic", "partitions", "levels", "messages", "bytes", "outcome bytes", "dead letters", "SQS queue"]
-    count = len(columns) - all(each.sqs_queue is None for each in found)
-    table(columns[:count], [row[:count] for row in rows], shorten=("topic", "levels"))
+    rare: dict[str, list[object]] = {
+        "lost dead letters": [each.lost_dead_letter_count or None for each in found],
+        "fill": [fill_text(each.fill) for each in found],
+        "work queue": ["yes" if each.settings.get("workQueue") else None for each in found],
+        "SQS queue": [_kind_of_queue(each.sqs_queue) for each in found],
+    }
+    shown = {name: cells for name, cells in rare.items() if any(cells)}
+    rows = [[*row, *(cells[number] for cells in shown.values())] for number, row in enumerate(rows)]
+    table([*usual, *shown], rows, shorten=("topic", "levels"))
+
+
+def _room_of(topic: TopicAnswer) -> dict[str, object]:
+    """Returns how full the topic is and what it has lost, as far as that applies."""
+    facts = {"fill": fill_text(topic.fill), "lost dead letters": topic.lost_dead_letter_count}
+    return {name: value for name, value in facts.items() if value}
 
 
 def _kind_of_queue(queue: dict[str, Any] | None) -> str | None:
@@ -155,7 +169,7 @@ def _kind_of_queue(queue: dict[str, Any] | None) -> str | None:
 @app.command("show")
 @with_connection
 def show_topic(topic: Topic, *, as_json: AsJson = False, connection: Connection) -> None:
-    """Show a topic's settings, and the attributes of its SQS queue.
+    """Show a topic's settings, how full it is, and the attributes of its SQS queue.
 
     Examples:
         falconq topic show orders
@@ -168,9 +182,8 @@ def show_topic(topic: Topic, *, as_json: AsJson = False, connection: Connection)
     if as_json:
         print_json(msgspec.structs.replace(found, sqs_queue=queue))
     elif queue is None:
-        fields(
-            found.settings | {"defaultPriority": found.settings.get("defaultPriority") or found.settings["levels"][0]}
-        )
+        priority = found.settings.get("defaultPriority") or found.settings["levels"][0]
+        fields(found.settings | {"defaultPriority": priority} | _room_of(found))
     else:
         _show_queue(found, queue)
 
@@ -183,6 +196,7 @@ def _show_queue(topic: TopicAnswer, queue: dict[str, Any]) -> None:
         "messages": counts,
         "dead-letter queue": f"{target}, after {counted(queue['maxReceiveCount'], 'receive')}" if target else "none",
         "dead letters": topic.dead_letter_count,
+        **_room_of(topic),
         "dead-letter queue of": " ".join(queue["sources"]) or None,
         **queue["attributes"],
         "tags": queue["tags"] or None,
@@ -200,12 +214,13 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
     """Create a topic, or change some of its settings.
 
     'falconq topic show' lists all settings. Durations and sizes take units, such as 30s, 7d or 10GB. Levels are listed
-    from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole.
+    from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole, but
+    a work queue keeps the limits that are not named.
 
     Examples:
         falconq topic set orders partitions=4 levels=low,normal,high defaultPriority=normal
         falconq topic set orders leaseMs=2m maxDeliveries=5 retention=7d,10GB
-        falconq topic set orders workQueue=true
+        falconq topic set orders workQueue=true keepOutcomeMs=1d
         falconq topic set orders 'retry={"minMs": "1s", "maxMs": "5m"}'
     """
     from falconq_cluster.client.calls import topics
@@ -219,7 +234,7 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
         found, verb = client.ask(with_verb(topics.put_topic(topic, given)))
     show(found, as_json=as_json, text=f"{verb} topic {found.name}")
     if before:
-        tell_changes({"defaultPriority": ""} | before, {"defaultPriority": ""} | found.settings)
+        tell_changes(HIDDEN_DEFAULTS | before, HIDDEN_DEFAULTS | found.settings)
     for name in given if found.sqs_queue is not None else ():
         if name in QUEUE_ATTRIBUTES:
             warn(f"{name} does not apply to the clients of this SQS queue; they follow its {QUEUE_ATTRIBUTES[name]}")

@@ -95,4 +95,6 @@ def _topic(shown: dict[str, Any]) -> Topic:
         delayed_count=stored.get("delayed", 0),
         sqs_queue=shown.get("sqsQueue"),
         outcome_bytes=stored.get("outcomeBytes", 0),
+        fill=stored.get("fill"),
+        lost_dead_letter_count=stored.get("lostDeadLetters", 0),
     )

@@ -453,6 +453,27 @@ def test_taking_messages_without_a_name_creates_the_default_consumer_and_keeps_t
     assert {each.consumer: each.lag_count for each in client.consumers("nameless")} == {"audit": 3, "default": 1}
 
 
+def test_a_work_queue_is_shown_with_its_fill_and_a_topic_with_the_dead_letters_that_it_has_lost(falconq, client):
+    falconq("topic set filled")
+    changes = falconq("topic set filled workQueue=true keepOutcomeMs=1h 'retention={\"messages\": 3}'").stderr
+    assert "workQueue: false -> true" in changes
+    assert "keepOutcomeMs: 0 -> 3600000" in changes
+    client.publish_batch("filled", [1, 2])
+    assert client.topic("filled").fill == pytest.approx(2 / 3, abs=0.01)
+    assert re.search(r"\nfill +66%", falconq("topic show filled").stdout)
+    assert re.search(r"\nfilled .* 66% +yes", falconq("topic list").stdout)
+    wait_for("the sample", lambda: re.search(r"\nfilled .* 66%", falconq("top --once").stdout))
+
+    client.put_topic("losing")
+    client.put_topic("losing.dead", {"retention": {"messages": 1}, "overflow": "drop-oldest"})
+    client.publish_batch("losing", [1, 2])
+    for message in client.pull("losing", count=2):
+        message.reject()
+    wait_for("the loss", lambda: client.topic("losing").lost_dead_letter_count == 1)
+    assert re.search(r"\nlost dead letters +1\n", falconq("topic show losing").stdout)
+    assert "lost dead letters" in falconq("topic list").stdout
+
+
 def test_lists_without_a_topic_cover_the_cluster_and_an_only_schedule_needs_no_name(falconq):
     for topic in ("listed-a", "listed-b"):
         falconq(f"topic set {topic}")
