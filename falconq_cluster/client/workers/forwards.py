@@ -22,7 +22,7 @@ from operator import attrgetter
 from typing import TypeGuard
 
 from falconq_cluster.client.calls.messages import forward_encoded
-from falconq_cluster.client.errors import ProblemError, UnknownOutcome
+from falconq_cluster.client.errors import LeaseLost, ProblemError, UnknownOutcome
 from falconq_cluster.client.workers.job import Job, encoded_forward
 from falconq_cluster.client.workers.leases import Leases, Source, is_transient
 from falconq_cluster.client.workers.outcomes import Released
@@ -175,6 +175,8 @@ class Forwards:
             leases.begin_forward(lease_id)
             try:
                 await self._ask(call, self._timeout_s)
+            except LeaseLost:
+                break  # The release that follows fails too, and logs one line for all such jobs.
             except ProblemError as error:
                 if not is_transient(error):
                     raise

@@ -35,7 +35,8 @@ class Link(socketserver.ThreadingTCPServer):
         self.node_port, self.bits_per_second = node_port, bits_per_second
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.pull_counts: list[int] = []
-        self.forward_count = self.extension_count = 0
+        self.forward_sizes: list[int] = []
+        self.extension_count = 0
         self.refusal: bytes | None = None
         """The response that all requests get instead of the node's."""
         self.forward_refusal: bytes | None = None
@@ -65,9 +66,8 @@ class Link(socketserver.ThreadingTCPServer):
         self.extension_count += b'"extend":[{' in part
         if b"/forward HTTP/" not in part:
             return self.refusal
-        self.forward_count += 1
-        is_large = int(re.findall(rb"(?i)content-length: (\d+)", part)[0]) > self.forward_bytes_max
-        return self.refusal or (self.forward_refusal if is_large else None)
+        self.forward_sizes.append(size := int(re.findall(rb"(?i)content-length: (\d+)", part)[0]))
+        return self.refusal or (self.forward_refusal if size > self.forward_bytes_max else None)
 
 
 class _Handler(socketserver.BaseRequestHandler):

@@ -55,6 +55,16 @@ def wait_for_extensions(worker, link, count):
     worker.wait_for(f"{count} more extensions", lambda: link.extension_count >= wanted)
 
 
+def wait_for_handlers(worker, link, count):
+    """Also lets the worker's own time pass, by the pulls of its last free handler.
+
+    A short lease would not do as the clock, since a busy machine takes longer than that to open so many connections.
+    """
+    worker.wait_for("all handlers have ended", lambda: len(worker.events("ended")) >= count)
+    wanted = len(link.pull_counts) + 20
+    worker.wait_for("further pulls", lambda: len(link.pull_counts) >= wanted)
+
+
 def assert_all_succeeded_at_once(stage, worker, names):
     stage.wait_until_settled(worker)
     assert stage.consumer().failed == 0, stage.errors()
@@ -114,10 +124,11 @@ def test_a_forward_outlasts_the_death_of_its_only_node(stage):
 def test_many_waiting_forwards_send_few_requests_and_all_follow_once_there_is_room(stage):
     target, link, count = full_topic(stage), stage.link(), 200
     stage.publish(["forward", target], count=count)
-    worker = stage.start(leaseMs=LEASE_MS, concurrency=count, program={"url": link.url})
-    worker.wait_for("each forward was sent", lambda: link.forward_count >= count)
-    wait_for_extensions(worker, link, 5)
-    assert count < link.forward_count < count * 1.5
+    worker = stage.start(concurrency=count + 1, program={"url": link.url})
+    wait_for_handlers(worker, link, count)
+    sent_count = len(link.forward_sizes)
+    worker.wait_for("further probes", lambda: len(link.forward_sizes) >= sent_count + 2)
+    assert len(link.forward_sizes) < count * 1.5
     make_room(stage, target)
     stage.assert_each_ran_once(worker)
     assert sorted(forwarded_to(stage, target)) == sorted(stage.names)
@@ -129,11 +140,9 @@ def test_a_small_forward_passes_the_large_ones_that_have_waited_longer(stage):
     link.forward_refusal = refusal("disk_low", 429)
     stage.publish(["spawn", [target, 1, 1_000]], count=count)
     worker = stage.start(concurrency=count + 1, program={"url": link.url})
-    worker.wait_for("each forward was sent", lambda: link.forward_count >= count)
+    wait_for_handlers(worker, link, count)
     [small] = stage.publish(["forward", target], is_kept=True)
-    worker.wait_for_starts(count + 1)
-    sent_count = link.forward_count
-    worker.wait_for("the small forward was refused", lambda: link.forward_count > sent_count + 1)
+    worker.wait_for("the small forward was refused", lambda: min(link.forward_sizes) < 500)
     link.forward_bytes_max = 500
     assert stage.client.wait(stage.topic, small).tries == 1
     assert forwarded_to(stage, target) == [f"m{count}"]
@@ -191,6 +200,17 @@ def test_the_loss_of_its_lease_ends_a_wait_and_frees_its_handler(stage):
     stage.client.give_up_jobs(stage.topic, CONSUMER, [job])
     worker.wait_for_starts(2)
     assert worker.logged("lost", "lease")
+
+
+@once_per_language
+def test_a_forward_that_finds_its_lease_lost_is_no_error_of_the_worker(stage):
+    [job] = stage.publish(["wait"], ["forward", f"{stage.topic}-next"])
+    worker = stage.start(leaseMs=3_600_000)
+    worker.wait_for_starts(1)
+    stage.client.give_up_jobs(stage.topic, CONSUMER, [job])
+    stage.open_gate()
+    worker.wait_for("the warning", lambda: worker.logged("lease"))
+    assert not worker.logged(levels=["error"])
 
 
 @not_for("supervised_asyncio", because="A supervisor treats both kinds of handler alike here.")

@@ -198,6 +198,8 @@ export class Forwards {
         // After a request that may have taken effect, the refusal of its retry is only the cause.
         const isWrapped = error instanceof UnknownOutcome && error.cause instanceof FalconQError;
         const refusal = isWrapped ? error.cause : error;
+        // The release that follows a loss fails too, and logs one line for all such jobs.
+        if (refusal instanceof FalconQError && refusal.code === "lease_lost") break;
         if (!isTransient(refusal)) throw error;
         if (lease.isCancelled) break;
         mayBeDone ||= error instanceof UnknownOutcome;
