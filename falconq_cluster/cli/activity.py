@@ -13,6 +13,13 @@ ROWS_MAX = 100
 """The most rows that a node returns at a time."""
 
 
+class RoomWait(Answer, frozen=True):
+    """Forwards that a limit refuses. The topic is None if the token may not see it."""
+
+    limit: str
+    topic: str | None = None
+
+
 class ConsumerActivity(Answer, frozen=True):
     """A consumer's status. Rates are messages per second, over the last 30 seconds."""
 
@@ -27,10 +34,13 @@ class ConsumerActivity(Answer, frozen=True):
     """Release 0.2.0 does not report it."""
     attention: tuple[str, ...] = ()
     """Why it needs attention. Releases before 0.4.0 do not report it."""
+    waiting_for_room: RoomWait | None = None
 
     @property
     def status_text(self) -> str:
         """The status, followed by the reasons for attention if it is not one itself."""
+        if self.status == "waiting_for_room" and (wait := self.waiting_for_room) is not None:
+            return f"waiting for room ({wait.limit}{f' at {wait.topic}' if wait.topic else ''})"
         is_told = not self.attention or "failing" in self.attention or "behind" in self.attention
         return (self.status if is_told else f"{self.status} ({', '.join(self.attention)})").replace("_", " ")
 
@@ -45,6 +55,9 @@ class TopicTotals(Answer, frozen=True):
 class TopicActivity(Answer, frozen=True):
     topic: str
     totals: TopicTotals
+    fill: float | None = None
+    attention: tuple[str, ...] = ()
+    """Why it needs attention, the worst reason first. Releases before 0.6.0 report neither this nor the fill."""
 
 
 class ConsumerPage(Answer, frozen=True):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from falconq_cluster.cli.activity import ConsumerActivity, TopicActivity, consumer_page, topic_page
 from falconq_cluster.client import AsyncClient, ProblemError
@@ -39,14 +39,12 @@ class Overview:
     cluster: Cluster
     nodes: Sequence[NodeRow]
     topics: Sequence[TopicActivity]
-    """The fastest topics come first."""
+    """Those that need attention come first, and then the fastest."""
     consumers: Sequence[ConsumerActivity]
     """Those that need attention come first, and then those with the largest backlog."""
     errors: Mapping[tuple[str, str], str]
     """The last error of consumers that fail now, by topic and consumer."""
     silent_shards: Sequence[str] = ()
-    fills: Mapping[str, float] = field(default_factory=dict)
-    """How full each of the shown topics is, if it has a limit that refuses publishes."""
 
 
 class Watch:
@@ -62,8 +60,8 @@ class Watch:
     def _client(urls: Sequence[str], credentials: Credentials, timeout_s: float) -> AsyncClient:
         return AsyncClient(urls, token=credentials.token, ca_file=credentials.ca_file, timeout_s=timeout_s)
 
-    async def look(self, row_count: int) -> Overview:
-        """Takes a sample for a frame with so many topics. Raises ProblemError if no node responds."""
+    async def look(self) -> Overview:
+        """Takes a sample. Raises ProblemError if no node responds."""
         (cluster, shards), views = await asyncio.gather(
             asyncio.gather(self._all.cluster(), self._all.shards()), asyncio.gather(*map(_view, self._each))
         )
@@ -74,7 +72,7 @@ class Watch:
         )
         topics = sorted(
             (row for page in topic_pages for row in page.topics),
-            key=lambda row: (-row.totals.publish_rate, -row.totals.stored, row.topic),
+            key=lambda row: (not row.attention, -row.totals.publish_rate, -row.totals.stored, row.topic),
         )
         consumers = sorted(
             (row for page in consumer_pages for row in page.consumers),
@@ -82,24 +80,15 @@ class Watch:
         )
         failed = [(row.topic, row.consumer) for row in consumers if row.failure_rate or row.status == "failing"]
         errors = await asyncio.gather(*(self._last_error(*name) for name in failed[:ERRORS_MAX]))
-        shown = [row.topic for row in topics[:row_count]]
-        found = zip(shown, await asyncio.gather(*map(self._fill, shown)), strict=True)
-        fills = {topic: fill for topic, fill in found if fill is not None}
         views_by_node = {view.node: view for view in views if view and view.cluster_id in (None, cluster.cluster_id)}
         best = views_by_node.get(cluster.leader or "", cluster)
         silent = [shard.name for shard in shards.shards if shard.status is None]
         nodes = node_rows(best, views_by_node)
-        return Overview(best, nodes, topics, consumers, dict(zip(failed, errors, strict=False)), silent, fills)
+        return Overview(best, nodes, topics, consumers, dict(zip(failed, errors, strict=False)), silent)
 
     async def close(self) -> None:
         for client in (self._all, *self._each):
             await client.close()
-
-    async def _fill(self, topic: str) -> float | None:
-        try:
-            return (await self._all.within(NODE_S).topic(topic, fresh=False)).fill
-        except ProblemError:
-            return None  # The topic is gone, or the token may not read it.
 
     async def _last_error(self, topic: str, consumer: str) -> str:
         try:

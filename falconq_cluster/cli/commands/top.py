@@ -43,7 +43,7 @@ def top(
 ) -> None:
     """Watch nodes, topics and consumers live.
 
-    Consumers that need attention come first. Rates are means over 30 seconds. Press q or Ctrl-C to quit.
+    Topics and consumers that need attention come first. Rates are means over 30 seconds. Press q or Ctrl-C to quit.
 
     Examples:
         falconq top
@@ -66,7 +66,7 @@ async def _top(connection: Connection, every_s: float, *, is_once: bool) -> None
     watch = Watch(target.url, Credentials(target.token, target.ca_file), timeout_s=timeout_s)
     try:
         if is_once:
-            echo(*(line for line, _ in frame(await watch.look(ONCE_ROWS), row_count=ONCE_ROWS, width=terminal_width())))
+            echo(*(line for line, _ in frame(await watch.look(), row_count=ONCE_ROWS, width=terminal_width())))
         else:
             await _show(connection, watch, every_s)
     finally:
@@ -84,7 +84,7 @@ async def _show(connection: Connection, watch: Watch, every_s: float) -> None:
     with _quit_key() as has_quit, Live(console=console, screen=True, auto_refresh=False) as live:
         while not has_quit.is_set():
             lines: list[Text] = []
-            looking = asyncio.create_task(watch.look(console.height // 2))
+            looking = asyncio.create_task(watch.look())
             quitting = asyncio.create_task(has_quit.wait())
             await asyncio.wait((looking, quitting), return_when=asyncio.FIRST_COMPLETED)
             quitting.cancel()
@@ -156,7 +156,8 @@ def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[st
             f"{row.totals.stored:,}",
             f"{row.totals.stored_bytes / (1 << 20):,.1f}",
             f"{row.totals.dead_letters:,}",
-            fill_text(seen.fills.get(row.topic)),
+            fill_text(row.fill),
+            ", ".join(row.attention).replace("_", " "),
         )
         for row in seen.topics[:row_count]
     ]
@@ -173,14 +174,14 @@ def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[st
         for row in seen.consumers[:row_count]
     ]
     consumer_columns = ("consumer", "status", "backlog", "in flight", "oldest", "failed/s", "last error")
-    are_full = [seen.fills.get(row.topic, 0) >= 1 for row in seen.topics]
+    topic_columns = ("topic", "messages/s", "messages", "MiB", "dead letters", "fill", "attention")
     leader = cluster.leader or "unknown"
     name = cluster.cluster_id or "not formed yet"
     lines = [(f"cluster {name}, leader {leader}, term {cluster.term}, index {cluster.commit_index}", "")]
     lines += [(f"{shard} does not respond, so its topics are missing", "red") for shard in seen.silent_shards]
     for columns, rows, alarms in (
         (("node", "state", "term", "lag ms", "disk free"), nodes, [row.state == "unreachable" for row in seen.nodes]),
-        (("topic", "messages/s", "messages", "MiB", "dead letters", "fill"), topics, are_full),
+        (topic_columns, topics, [bool(row.attention) for row in seen.topics]),
         (consumer_columns, consumers, [row.needs_attention for row in seen.consumers]),
     ):
         header, *body = layout(columns, rows, width=width, shorten=(columns[0], "last error"))

@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -472,6 +473,27 @@ def test_a_work_queue_is_shown_with_its_fill_and_a_topic_with_the_dead_letters_t
     wait_for("the loss", lambda: client.topic("losing").lost_dead_letter_count == 1)
     assert re.search(r"\nlost dead letters +1\n", falconq("topic show losing").stdout)
     assert "lost dead letters" in falconq("topic list").stdout
+
+
+@pytest.mark.slow
+def test_a_consumer_whose_forward_waits_for_room_is_shown_with_the_limit(falconq, client):
+    client.publish_batch("crowded", [0] * 10)
+    client.put_topic("crowded", {"retention": {"messages": 1}, "overflow": "reject"})
+    client.publish("feeding", 1)
+    worker = client.worker("feeding", stop_s=0)
+    worker.handler(lambda job: job.forward("crowded", [1]))
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(worker.run)
+        try:
+            status = "waiting for room (retention at crowded)"
+            wait_for("the status", lambda: status in falconq("consumer list feeding").stdout)
+            assert status in falconq("consumer show feeding").stdout
+            shown = falconq("top --once").stdout
+        finally:
+            worker.stop()
+        running.result()
+    assert status in shown
+    assert re.search(r"\ncrowded .* 1000% .*full", shown)
 
 
 def test_lists_without_a_topic_cover_the_cluster_and_an_only_schedule_needs_no_name(falconq):
