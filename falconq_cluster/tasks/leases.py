@@ -59,6 +59,7 @@ class LeaseKeeper:
         """Each of the keeper's threads gets a client of its own from `new_client`."""
         self.lease_ms = _valid_lease_ms(lease_ms)
         self._new_client = new_client
+        self.is_detached = False
         self._batching: set[Source] = set()
         """The ordered consumers that have delivered several messages of a key in one pull."""
         self.reset()
@@ -141,6 +142,12 @@ class LeaseKeeper:
         if (lane := self._lanes.get(source)) is not None:
             _flush_and_wait([lane], lambda: lane.leases.is_settled, None)
 
+    def detach(self) -> None:
+        """Stops the threads once everything is settled, however long that takes."""
+        self.is_detached = True
+        for lane in list(self._lanes.values()):
+            lane.idle_ends_at = 0.0
+
     def abandon(self) -> None:
         """Stops the threads once everything is settled, and at the latest after one more lease duration."""
         for lane in list(self._lanes.values()):
@@ -211,6 +218,13 @@ def _flush_and_wait(lanes: Sequence[_Lane], condition: Callable[[], bool], timeo
 
 
 _KEEPERS: weakref.WeakSet[LeaseKeeper] = weakref.WeakSet()
+
+
+def close_detached_keepers() -> None:
+    """Settles their last outcomes, which the end of the process would cut off."""
+    for keeper in list(_KEEPERS):
+        if keeper.is_detached:
+            keeper.close()
 
 
 def _reset_keepers() -> None:

@@ -23,10 +23,12 @@ log = logging.getLogger(__name__)
 
 PRIORITIES = 10
 KEY_OPTION = "partition_key"
+WORK_QUEUE = "workQueue"
 QUEUE_SETTINGS = {
     "levels": [str(priority) for priority in range(PRIORITIES)],
     "maxInFlight": 50_000,
     "retention": {"acked": True},
+    WORK_QUEUE: True,
 }
 QUEUE_MAY_BE_GONE = (UnknownPriority, TopicNotFound)
 """After these refusals of a publish, a broker makes sure of the queue again, and retries once."""
@@ -37,7 +39,10 @@ def ensure_queue(client: Client, source: Source, settings: Mapping[str, Any] = Q
     try:
         return client.topic(source.topic)
     except TopicNotFound:
-        topic = client.put_topic(source.topic, settings)
+        try:
+            topic = client.put_topic(source.topic, settings)
+        except (UnknownField, OperationUnknown):  # Nodes before 0.5.0 know no work queues.
+            topic = client.put_topic(source.topic, {name: settings[name] for name in settings if name != WORK_QUEUE})
         client.put_consumer(*source)
         return topic
 

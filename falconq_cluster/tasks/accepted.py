@@ -1,0 +1,192 @@
+"""The requests that a worker makes for a task that it has accepted.
+
+Task libraries take an error of the broker or the result backend for a failure of the task. So such a request uses the
+nodes' reserve, and is repeated for as long as the cluster has no room or is down. The task keeps its lease meanwhile,
+because other threads extend it.
+
+Rules:
+- A *step* is a function that makes requests. It is repeated as a whole, so its publishes need one idempotency key.
+- A wait does not count toward the task's time limit. Each library has a subclass of `AcceptedTask` for that.
+- Outside a task, a step runs once, with the client's own timeout and errors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import TypeVar
+
+from falconq_cluster.client import AsyncClient, Client, ProblemError
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.reserve import use_reserve
+from falconq_cluster.client.workers.leases import is_transient
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 5.0
+PAUSE_SHARE = 0.1
+"""A wait pauses for about this share of the time that it has lasted."""
+SLOW_S = 0.5
+"""A step that takes less counts toward the time limit, so that a task which loops over requests still reaches it."""
+LOG_S = 60.0
+
+current_task: ContextVar[AcceptedTask | None] = ContextVar("falconq_accepted_task", default=None)
+attempt_s: ContextVar[float | None] = ContextVar("falconq_attempt_s", default=None)
+"""The longest time for a request of the attempt in progress, which may be infinite. It is None outside an attempt."""
+_logged_at: dict[str, float] = {}
+"""When this process last logged a wait, for each error code."""
+
+
+class AcceptedTask:
+    """A task that a worker is processing, and the time that it has spent waiting for the cluster."""
+
+    gives_up_at = math.inf
+    """The monotonic time at which a wait calls `raise_if_abandoned` at the latest."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.waited_s = 0.0
+        self._waited_until = -math.inf
+        self._starts: list[float] = []
+        """When each step in progress began. A task may run several at a time."""
+        self._lock = threading.RLock()
+
+    @property
+    def waiting_since(self) -> float:
+        """When the oldest step in progress began, or infinity if there is none."""
+        return min(self._starts, default=math.inf)
+
+    def left_s(self, deadline: float) -> float:
+        """Returns the time until this monotonic deadline, which the task's waits put off."""
+        return left_s(deadline + self.waited_s, self.waiting_since)
+
+    def adjust_time_limit(self) -> None:
+        """This is called whenever a step begins or ends."""
+
+    def raise_if_abandoned(self) -> None:
+        """Raises an exception that is no failure of the task, if the worker can't wait any longer."""
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Keeps the time limit from ending the task during the block."""
+        began = time.monotonic()
+        try:
+            with self._lock:
+                self._starts.append(began)
+                self.adjust_time_limit()
+            yield
+        finally:
+            with self._lock:
+                if began in self._starts:  # A signal's exception may have come first.
+                    self._starts.remove(began)
+                if (now := time.monotonic()) - began >= SLOW_S:
+                    self.waited_s += now - max(began, self._waited_until)
+                    self._waited_until = now
+                self.adjust_time_limit()
+
+
+def left_s(deadline: float, waiting_since: float) -> float:
+    """Returns the time until the deadline, which is infinite during a step that began before it."""
+    return math.inf if waiting_since < deadline else deadline - time.monotonic()
+
+
+@contextmanager
+def processing(task: AcceptedTask) -> Iterator[None]:
+    """Makes the block's steps those of this task."""
+    token = current_task.set(task)
+    try:
+        yield
+    finally:
+        current_task.reset(token)
+
+
+def complete(task: AcceptedTask | None, step: Callable[[], T]) -> T:
+    """Returns the step's result, however long that takes. Raises its errors that are not transient."""
+    if task is None or attempt_s.get() is not None:
+        return step()
+    with _Wait(task).lasting() as wait:
+        while True:
+            with wait.attempt():
+                return step()
+            time.sleep(wait.pause_s())
+
+
+async def complete_async(task: AcceptedTask | None, step: Callable[[], Awaitable[T]]) -> T:
+    """Works like `complete`."""
+    if task is None:
+        return await step()
+    with _Wait(task).lasting() as wait:
+        while True:
+            with wait.attempt():
+                return await step()
+            await asyncio.sleep(wait.pause_s())
+
+
+class _Wait:
+    """The attempts of one step."""
+
+    def __init__(self, task: AcceptedTask) -> None:
+        self._task, self._began = task, time.monotonic()
+
+    @contextmanager
+    def lasting(self) -> Iterator[_Wait]:
+        try:
+            with self._task.waiting(), use_reserve():
+                yield self
+        except ProblemError:
+            raise
+        except BaseException:  # A worker that shuts down interrupts its tasks with all kinds of exception.
+            self._task.raise_if_abandoned()
+            raise
+
+    @contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Suppresses a transient error."""
+        token = attempt_s.set(max(self._task.gives_up_at - time.monotonic(), PAUSE_S_MIN))
+        try:
+            yield
+        except ProblemError as error:
+            if not is_transient(error):
+                raise
+            self._task.raise_if_abandoned()
+            self._log(error)
+        finally:
+            attempt_s.reset(token)
+
+    def pause_s(self) -> float:
+        now = time.monotonic()
+        share_s = min(max(PAUSE_SHARE * (now - self._began), PAUSE_S_MIN), PAUSE_S_MAX)
+        return min(share_s * random.SystemRandom().uniform(0.75, 1.25), max(self._task.gives_up_at - now, 0))
+
+    def _log(self, error: ProblemError) -> None:
+        now, code = time.monotonic(), error.code.code
+        if now - _logged_at.get(code, -math.inf) >= LOG_S:
+            _logged_at[code] = now
+            text = "Task %s waits for the cluster, so far for %.0f s, and others may too. The last error was %s: %s"
+            log.warning(text, self._task.name, now - self._began, code, error.message)
+
+
+class TaskClient(Client):
+    """A client that does not pause within an attempt. The whole step is repeated instead, with its checks."""
+
+    def ask(self, call: Call[T]) -> T:
+        if (timeout_s := attempt_s.get()) is None:
+            return super().ask(call)
+        return Client.ask(self.within(min(timeout_s, self._timeout_s)), replace(call, may_pause=False))
+
+
+class AsyncTaskClient(AsyncClient):
+    """Works like `TaskClient`."""
+
+    async def ask(self, call: Call[T]) -> T:
+        return await super().ask(call if attempt_s.get() is None else replace(call, may_pause=False))
