@@ -22,12 +22,12 @@ from kombu.transport import virtual
 from kombu.utils import json as kombu_json
 
 from falconq_cluster.celery.names import CONSUMER, name_of
-from falconq_cluster.celery.outages import Step, Unavailable, briefly
+from falconq_cluster.celery.outages import Step, Unavailable, briefly, patiently
 from falconq_cluster.celery.runs import SCHEDULE_OPTION, headers_of_run
 from falconq_cluster.celery.session import ConnectionLost, Session
 from falconq_cluster.client import Client, Message, ProblemError
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
+from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, KeyReused, TopicNotFound
 from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.outcomes import Failed, Rejected, Released
@@ -59,6 +59,13 @@ TRANSIENT = 1
 """AMQP's delivery mode for a message that may be lost."""
 FAILURE = "falconq_failure"
 """The attribute of a kombu message that tells why and where it failed."""
+KEPT = "falconq_is_kept"
+"""The attribute of a kombu message that a worker will settle even if its connection is lost."""
+
+
+def keep_through_outages(message: Any) -> None:
+    """Lets the message keep its lease after its connection is lost, so that its task does not run twice."""
+    setattr(message, KEPT, True)
 
 
 def note_failure(message: Any, error: BaseException, traceback: str | None = None) -> None:
@@ -118,6 +125,11 @@ class TopicChannel(virtual.Channel):
         """Separates the channel from a connection that was lost, without sending a request."""
         self._consumers.clear()
         self.connection = None
+
+    def release_unstarted(self) -> None:
+        """Releases the messages that a worker forgets when it has lost its connection."""
+        for message in list(self.qos._delivered.values()):  # noqa: SLF001 (a channel and its QoS belong together)
+            self._restore(message)
 
     # Queues and exchanges.
 
@@ -274,7 +286,8 @@ class TopicChannel(virtual.Channel):
         # Kombu's JSON keeps the types of dates, UUIDs, decimals and bytes, as it does with other brokers.
         encoded = message | {"headers": json.loads(kombu_json.dumps(headers))}
         if not is_dispensable(message, exchange):
-            self._publish(client, encoded, message, self._targets(exchange, routing_key, is_task="task" in headers))
+            for topic in self._targets(exchange, routing_key, is_task="task" in headers):
+                patiently(partial(self._publish, client, encoded, message, [topic], new_key()))
             return
         # The channel may be closed by the time that the message is sent, so its bindings are read now.
         durable, key = self._durable_targets(exchange, routing_key), new_key()
@@ -290,8 +303,9 @@ class TopicChannel(virtual.Channel):
         encoded: dict[str, Any],
         message: dict[str, Any],
         topics: list[str],
-        key: str | None = None,
+        key: str,
     ) -> None:
+        """A repeat with the same key publishes nothing more. Its delay is shorter, so the node may refuse the key."""
         headers, priority = message["headers"], self._get_message_priority(message)
         send: Callable[..., object]
         if (collect := message["properties"].get(SCHEDULE_OPTION)) is not None:
@@ -302,11 +316,12 @@ class TopicChannel(virtual.Channel):
             send = partial(client.publish, message=encoded, delay_ms=delay_ms_of(headers), idempotency_key=key)
         for topic in topics:
             publish = partial(send, topic, ttl_ms=ttl_ms_of(message), partition_key=key_of(headers))
-            try:
-                publish(priority=self._level(topic, priority))
-            except QUEUE_MAY_BE_GONE:
-                self._look_up_again(topic)
-                publish(priority=self._level(topic, priority))
+            with suppress(KeyReused):
+                try:
+                    publish(priority=self._level(topic, priority))
+                except QUEUE_MAY_BE_GONE:
+                    self._look_up_again(topic)
+                    publish(priority=self._level(topic, priority))
 
     def _look_up_again(self, topic: str) -> None:
         """Creates a topic again that was deleted, and learns the levels that it has now."""
@@ -403,7 +418,8 @@ class TopicChannel(virtual.Channel):
         self.qos.settle(delivery_tag, Released())
 
     def _restore(self, message: Any) -> None:
-        self.session.leases.finish(message.delivery_tag, Released())
+        if self.connection is not None or not getattr(message, KEPT, False):
+            self.session.leases.finish(message.delivery_tag, Released())
 
     def stop_consuming(self) -> None:
         """Pulls nothing more, and releases what was pulled but not delivered. A signal handler may call this."""

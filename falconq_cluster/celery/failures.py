@@ -18,10 +18,21 @@ class ReportFailures(bootsteps.Step):
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
-        for task in consumer.app.tasks.values():
-            task.Request = _reporting(symbol_by_name(task.Request))
+        mix_into_requests(consumer.app, _ReportingRequest)
         consumer.on_unknown_task = partial(_on_unknown_task, consumer.on_unknown_task)
         consumer.on_invalid_task = partial(_on_invalid_task, consumer.on_invalid_task)
+
+
+def mix_into_requests(app: Any, mixin: type) -> None:
+    """Gives each task a class of requests that has the mixin."""
+    for task in app.tasks.values():
+        task.Request = _with_mixin(symbol_by_name(task.Request), mixin)
+
+
+def error_in(exc_info: Any) -> BaseException:
+    """Returns the exception of an `ExceptionInfo`. A pool wraps it with its traceback."""
+    error: BaseException = getattr(exc_info.exception, "exc", None) or exc_info.exception
+    return error
 
 
 class _ReportingRequest:
@@ -30,9 +41,10 @@ class _ReportingRequest:
     message: Any
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
-        error = getattr(exc_info.exception, "exc", None) or exc_info.exception  # A pool wraps it with its traceback.
-        is_wrapper = isinstance(error, Reject) and isinstance(error.reason, BaseException)
-        note_failure(self.message, error.reason if is_wrapper else error, exc_info.traceback)
+        error = error_in(exc_info)
+        if isinstance(error, Reject) and isinstance(error.reason, BaseException):
+            error = error.reason
+        note_failure(self.message, error, exc_info.traceback)
         return super().on_failure(exc_info, *args, **kwargs)  # type: ignore[misc]
 
     def on_timeout(self, soft: bool, timeout: float) -> Any:  # noqa: FBT001 (Celery)
@@ -42,8 +54,8 @@ class _ReportingRequest:
 
 
 @cache
-def _reporting(request: type) -> type:
-    return request if issubclass(request, _ReportingRequest) else type("Request", (_ReportingRequest, request), {})
+def _with_mixin(request: type, mixin: type) -> type:
+    return request if issubclass(request, mixin) else type("Request", (mixin, request), {})
 
 
 def _on_unknown_task(handle: Callable[..., Any], body: Any, message: Any, error: KeyError) -> Any:

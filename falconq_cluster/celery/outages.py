@@ -7,14 +7,19 @@ replies wait in memory. A thread retries each of them.
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import TypeVar
 
 from falconq_cluster.client import ProblemError
+from falconq_cluster.tasks.accepted import AcceptedTask, complete, current_task
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +47,23 @@ def briefly(seconds: float) -> Iterator[None]:
         yield
     finally:
         patience_s.reset(token)
+
+
+def accepted_task() -> AcceptedTask | None:
+    """Returns the task for which requests wait here. There is none outside a worker, or in a block of `briefly`."""
+    if patience_s.get() is not None:
+        return None
+    if (task := current_task.get()) is not None:
+        return task
+    # With another broker and --quiet, a worker loads the result backend only when a task is already running.
+    celery = sys.modules.get("celery._state")
+    running = celery and celery.get_current_worker_task()
+    return AcceptedTask(running.request.id) if running and not running.request.is_eager else None
+
+
+def patiently(step: Callable[[], T]) -> T:
+    """Runs the step. For an accepted task, it is repeated until the cluster has done it."""
+    return complete(accepted_task(), step)
 
 
 class Postponed:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import copy
 import threading
+from collections import deque
 from dataclasses import dataclass, field
+from functools import partial
 from http import HTTPStatus
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from falconq_cluster.celery.names import TopicNames
-from falconq_cluster.celery.outages import Postponed, Unavailable, patience_s
+from falconq_cluster.celery.outages import Postponed, Unavailable, accepted_task, patience_s
 from falconq_cluster.client import Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.workers.leases import Source, is_transient
+from falconq_cluster.tasks.accepted import TaskClient, attempt_s, complete
 from falconq_cluster.tasks.leases import LeaseKeeper
 from falconq_cluster.tasks.queues import Levels
 
@@ -27,18 +31,46 @@ class ConnectionLost(ProblemError):
     kind = "unreachable"
 
 
-class KombuClient(Client):
-    """A client that raises transient errors as `ConnectionLost`, because kombu tells errors apart by their class."""
+class KombuClient(TaskClient):
+    """A client that raises transient errors as `ConnectionLost`, because kombu tells errors apart by their class.
+
+    For an accepted task, its lookups and declarations wait instead. Kombu then never fails over, so this client does.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._choices = deque([copy.copy(self)])
+        """The clients for attempts, of which the first is in use. The copy shares this client's connections."""
+
+    def fail_over_to(self, other: KombuClient) -> None:
+        """Lets the attempts of a waiting step use the other client's address after this one has failed."""
+        self._choices.append(other)
 
     def ask(self, call: Call[T]) -> T:
+        if call.method in ("GET", "PUT") and attempt_s.get() is None and (task := accepted_task()) is not None:
+            return complete(task, partial(self.ask, call))
         brief_s = patience_s.get()
         try:
-            return Client.ask(self if brief_s is None else self.within(brief_s), call)
+            if brief_s is not None:
+                return Client.ask(self.within(brief_s), call)
+            return super().ask(call) if attempt_s.get() is None else self._attempt(call)
         except ProblemError as error:
             if is_transient(error) or error.code.status == HTTPStatus.INTERNAL_SERVER_ERROR:
                 kind = ConnectionLost if brief_s is None else Unavailable
                 raise kind(error.message, code=error.code, details=error.details) from error
             raise
+
+    def _attempt(self, call: Call[T]) -> T:
+        try:
+            return TaskClient.ask(self._choices[0], call)
+        except ProblemError as error:
+            if is_transient(error) and error.code.status != HTTPStatus.TOO_MANY_REQUESTS:
+                self._choices.rotate(-1)
+            raise
+
+    def close(self) -> None:
+        for each in self._choices:
+            Client.close(each)
 
 
 @dataclass(slots=True)

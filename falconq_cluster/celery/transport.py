@@ -24,7 +24,7 @@ from falconq_cluster.celery.channel import TopicChannel, payload_of
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.celery.session import OF_WORKER, ConnectionLost, KombuClient, Session
-from falconq_cluster.client import Client, Message, ProblemError, RejectMessage
+from falconq_cluster.client import Message, ProblemError, RejectMessage
 from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
 from falconq_cluster.client.workers.leases import Source, lease_of
 from falconq_cluster.client.workers.outcomes import Released
@@ -63,7 +63,7 @@ def virtual_host_of(connection: Any) -> str:
     return (path or connection.virtual_host or "").strip("/")
 
 
-def client_of(url: str, options: Mapping[str, Any]) -> Client:
+def client_of(url: str, options: Mapping[str, Any]) -> KombuClient:
     """Returns a client for `falconq://:TOKEN@host1:port,host2:port//`. Raises `ValueError` for an invalid URL."""
     parts = urlsplit(url)
     credentials, _, hosts = parts.netloc.rpartition("@")
@@ -90,6 +90,9 @@ def session_of(connection: Any) -> Session:
     timeout_s = options.get("visibility_timeout")
     leases = LeaseKeeper(partial(client_of, url, options), LEASE_MS if timeout_s is None else float(timeout_s) * 1000)
     client = client_of(url, options)
+    for other in connection.alt:
+        if other != url and other.startswith("falconq") and urlsplit(other).path == urlsplit(url).path:
+            client.fail_over_to(client_of(other, options))
     return Session(client, leases, TopicNames(client, virtual_host_of(connection)))
 
 
@@ -157,8 +160,14 @@ class Transport(virtual.Transport):
         self.session.client.close()
 
     def _collect(self, _connection: Any) -> None:
-        """Drops the connection after a failure or a fork, without sending a request."""
-        self.session.leases.abandon()
+        """Drops the connection after a failure or a fork, without sending a request.
+
+        A worker's running tasks keep their leases until they end, and its other tasks are released.
+        """
+        if self.is_of_worker:
+            self.session.leases.detach()
+        else:
+            self.session.leases.abandon()
         self.session.left_out.close()
         self.session.unsent.close()
         if self._background is not None:
@@ -166,6 +175,8 @@ class Transport(virtual.Transport):
         self._callbacks.clear()
         for channel in self.channels:
             channel.detach()
+            if self.is_of_worker:
+                channel.release_unstarted()
         # A forked process must not take `_pulled_lock`, which a thread of its parent may have held.
         pulled, self._pulled = self._pulled, deque()
         for message, _, _ in list(pulled):

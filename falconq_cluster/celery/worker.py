@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import logging
+from collections import ChainMap
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from celery import bootsteps, signals
 from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.worker import state
+from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 
-from falconq_cluster.celery.channel import DECLARE_S
-from falconq_cluster.celery.failures import ReportFailures
+from falconq_cluster.celery.channel import DECLARE_S, EVENT_S
+from falconq_cluster.celery.failures import ReportFailures, mix_into_requests
 from falconq_cluster.celery.outages import Unavailable, briefly
+from falconq_cluster.celery.pools import adapt_pool, is_terminating
+from falconq_cluster.celery.records import RecordingRequest, recorder, uses_cluster
 from falconq_cluster.celery.results import orphans
 from falconq_cluster.celery.session import OF_WORKER
+from falconq_cluster.client.reserve import use_reserve
+from falconq_cluster.tasks.leases import close_detached_keepers
 
 log = logging.getLogger(__name__)
 
@@ -25,10 +32,60 @@ def prepare(worker: Any) -> None:
     worker.app.steps["worker"].add(ReleasePrefetched)
     worker.app.steps["consumer"].add(ReportFailures)
     worker.app.steps["consumer"].add(OutliveOutages)
+    worker.app.steps["consumer"].add(CompleteAcceptedTasks)
+    signals.worker_shutdown.connect(_settle_tasks_of_lost_connections)
     orphans.watch_tasks()  # With --quiet, the main process may load the result backend too late for that.
     if worker.app.conf.worker_enable_remote_control:
         # Mingle is how a new worker learns which tasks are revoked.
         Mingle.compatible_transports.add("falconq")
+
+
+def _settle_tasks_of_lost_connections(**_: Any) -> None:
+    close_detached_keepers()
+
+
+class CompleteAcceptedTasks(bootsteps.Step):
+    """A step of the worker's consumer, after which the requests for accepted tasks wait for the cluster."""
+
+    requires = (Control,)
+
+    def create(self, consumer: Any) -> None:
+        complete_accepted_tasks(consumer)
+
+
+def complete_accepted_tasks(consumer: Any) -> bool:
+    """Adapts the consumer, its pool and its tasks. Returns False if that has been done before."""
+    pool = consumer.pool
+    if pool is None or "apply_async" in vars(pool):
+        return False
+    adapt_pool(pool)
+    pool.on_stop = partial(_stop_after_records, pool.on_stop)
+    mix_into_requests(consumer.app, RecordingRequest)
+    consumer.on_unknown_task = partial(_on_unknown_task, consumer.app, consumer.on_unknown_task)
+    for step in consumer.steps:
+        if isinstance(step, Control):
+            node = step.box.node
+            node.handlers = ChainMap({"revoke": partial(_revoke_briefly, node.handlers)}, node.handlers)
+    return True
+
+
+def _stop_after_records(stop: Callable[[], None]) -> None:
+    stop()
+    if not is_terminating():  # A cold shutdown calls this in a signal handler, where no greenlet may wait.
+        recorder().drain(is_terminating)
+
+
+def _on_unknown_task(app: Any, handle: Callable[..., Any], body: Any, message: Any, error: KeyError) -> None:
+    if uses_cluster(app.backend):
+        recorder().run(message, partial(handle, body, message, error))
+    else:
+        handle(body, message, error)
+
+
+def _revoke_briefly(handlers: Any, *args: Any, **kwargs: Any) -> Any:
+    """The command writes states in the event loop. If that fails, each is written when its task is delivered."""
+    with briefly(EVENT_S), use_reserve():
+        return handlers["revoke"](*args, **kwargs)
 
 
 class OutliveOutages(bootsteps.Step):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import operator
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -12,13 +13,13 @@ from functools import partial
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from celery import exceptions, states
+from celery import exceptions, signals, states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from falconq_cluster.celery.names import TopicNames
-from falconq_cluster.celery.outages import Unavailable, briefly
+from falconq_cluster.celery.outages import Unavailable, accepted_task, briefly
 from falconq_cluster.celery.results import orphans
 from falconq_cluster.celery.results.chords import RENEWAL_S_MAX, Chord, Meta, Metas, members_among
 from falconq_cluster.celery.results.store import READERS, WRITE_S, Store
@@ -41,6 +42,9 @@ POLL_S_MIN, POLL_S_MAX = 2.0, 30.0
 """The timeout of a poll is the rest of its wait, within these bounds."""
 ERROR_CHARS_MAX = 200
 CHILDREN_KEPT = 10
+RANKS = dict.fromkeys(states.READY_STATES, 1) | {states.SUCCESS: 2}
+
+Check = Callable[[Any], bool]
 
 
 class ResultTooLarge(EncodeError):
@@ -69,6 +73,7 @@ class ResultBackend(KeyValueStoreBackend):
         topic = TopicNames(self.client, unquote(urlsplit(self.url).path).strip("/")).topic_of(TOPIC)
         self.store = Store(self.client, topic, _longest(self.expires, self._failure_keep_s, self.chord_keep_s))
         orphans.watch_tasks()
+        signals.worker_ready.connect(_adapt_worker)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -87,15 +92,19 @@ class ResultBackend(KeyValueStoreBackend):
         return list(map(_payload_of, self.store.get_many(keys)))
 
     def set(self, key: str, value: str | bytes) -> None:
-        self._write(key, value, self.expires)
+        self._write(key, value, self.expires, self._has_changed(key))
 
     def delete(self, key: str) -> None:
-        self.store.delete(key)
+        self.store.delete(key, unless=self._has_changed(key))
 
-    def _write(self, key: str, value: str | bytes, keep_s: float | None) -> None:
+    def _has_changed(self, key: str) -> Check | None:
+        """Returns the check that keeps a waiting write from overwriting a newer value. Only a task's writes wait."""
+        return None if accepted_task() is None else partial(operator.ne, self.store.get(key))
+
+    def _write(self, key: str, value: str | bytes, keep_s: float | None, unless: Check | None) -> None:
         payload = ensure_bytes(value)
         try:
-            self.store.set(key, message_of(payload), keep_s)
+            self.store.set(key, message_of(payload), keep_s, unless=unless)
         except BodyTooLarge as error:
             raise ResultTooLarge(
                 f"the result has {len(payload):,} bytes, which is more than the nodes accept; store it elsewhere and "
@@ -105,22 +114,34 @@ class ResultBackend(KeyValueStoreBackend):
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
-        """As in Celery's other backends, a success is final, so that a repeated task can't undo it."""
-        key = self.get_key_for_task(task_id)
-        if any(meta and meta["status"] == states.SUCCESS for meta in self.read_parts([key])):
-            return result
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
-        self._write_meta(key, meta, self._failure_keep_s if state == states.FAILURE else self.expires)
+        keep_s = self._failure_keep_s if state == states.FAILURE else self.expires
+        self._write_state(self.get_key_for_task(task_id), meta, keep_s)
         return result
 
-    def _write_meta(self, key: str, meta: Meta, keep_s: float | None) -> None:
+    def _write_state(self, key: str, meta: Meta, keep_s: float | None) -> None:
+        """As in Celery's other backends, a success is final, so that a repeated task can't undo it.
+
+        While the write waits, a retry or a redelivery of the task may store a state. That one stays, unless this one
+        says more: a success says the most, and any other end says more than a task in progress.
+        """
+
+        def rank_of(value: Any) -> int:
+            payload = _payload_of(value)
+            return 0 if payload is None else RANKS.get(self._decode_part(payload)["status"], 0)
+
+        before, rank = self.store.get(key, WRITE_S), RANKS.get(meta["status"], 0)
+        if rank_of(before) < RANKS[states.SUCCESS]:
+            self._write_meta(key, meta, keep_s, lambda stored: stored != before and rank_of(stored) >= rank)
+
+    def _write_meta(self, key: str, meta: Meta, keep_s: float | None, unless: Check) -> None:
         try:
-            self._write(key, self.encode(meta), keep_s)
+            self._write(key, self.encode(meta), keep_s, unless)
         except ResultTooLarge as error:
             if shortened := _shortened(meta):
                 text = "The state of task %s is too large, so it is stored without most of its %s."
                 log.warning(text, meta["task_id"], " and ".join(shortened))
-                self._write_meta(key, meta | shortened, keep_s)
+                self._write_meta(key, meta | shortened, keep_s, unless)
                 return
             if meta["status"] not in states.EXCEPTION_STATES:
                 raise
@@ -129,18 +150,19 @@ class ResultBackend(KeyValueStoreBackend):
             start = repr(self.exception_to_python(meta["result"]))[:ERROR_CHARS_MAX]
             failure = self.prepare_exception(ResultTooLarge(f"the task raised {start}…, and {error}"))
             brief |= {"result": failure, "traceback": None, "children": []}
-            self._write(key, self.encode(brief), keep_s)
+            self._write(key, self.encode(brief), keep_s, unless)
 
     def read_ready(
         self, task_ids: Sequence[str], timeout_s: float, ready: Collection[str] = states.READY_STATES
     ) -> Metas:
         """Returns the results of those tasks that have ended."""
-        values = self.store.get_many([self.get_key_for_task(each) for each in task_ids], timeout_s)
+        with briefly(timeout_s):  # A wait keeps its timeout inside a task too.
+            values = self.store.get_many([self.get_key_for_task(each) for each in task_ids])
         return dict(self._filter_ready(zip(task_ids, map(_payload_of, values), strict=True), ready))
 
     def write_part(self, key: str, state: str, result: Any) -> None:
-        """Stores the end of a task for its chord."""
-        self._write_meta(key, {"status": state, "result": self.encode_result(result, state)}, self.chord_keep_s)
+        """Stores the end of a task for its chord, unless a success is stored already."""
+        self._write_state(key, {"status": state, "result": self.encode_result(result, state)}, self.chord_keep_s)
 
     def read_parts(self, keys: Sequence[str]) -> list[Meta | None]:
         payloads = map(_payload_of, self.store.get_many(keys, WRITE_S))
@@ -269,6 +291,14 @@ class ResultBackend(KeyValueStoreBackend):
         """Tells chords of their tasks that will never be sent. Celery reports only some, and a repeat does no harm."""
         for options in members_among(signatures):
             Chord(self, options["group_id"]).note_end(options["task_id"], states.FAILURE, error, options["chord"])
+
+
+def _adapt_worker(sender: Any, **_: Any) -> None:
+    """With FalconQ as the broker, the worker is adapted already."""
+    from falconq_cluster.celery.worker import complete_accepted_tasks  # noqa: PLC0415 (it imports Celery's worker)
+
+    if isinstance(sender.app.backend, ResultBackend) and complete_accepted_tasks(sender):
+        sender.update_strategies()
 
 
 def _shortened(meta: Meta) -> Meta:

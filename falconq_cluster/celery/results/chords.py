@@ -8,7 +8,8 @@ a claim chooses the one that sends the body. A chord has these values in the sto
 - A part has a task's end in one run. The task's own state won't do: it may be forgotten, be from an earlier use of its
   id, or be set while the task still runs.
 - `missing` names a task that had not ended, whereas all later ones had. Most tasks need to check only that one.
-- `claim` names the task that is sending the body.
+- `sender` names the only task that may send the body. It outlasts any wait of that task for the cluster.
+- `claim` keeps two deliveries of that task from sending it together. It expires, because a delivery may die.
 - `ended` names the run whose body was sent. It is separate from `run`, which a renewal could write back.
 - `fresh` exists until the next renewal is due, and `renewer` names the task that is renewing.
 
@@ -20,9 +21,11 @@ kept for one renewal interval longer than the setting says.
 from __future__ import annotations
 
 import logging
+import operator
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 from uuid import uuid4
 
@@ -40,9 +43,11 @@ log = logging.getLogger(__name__)
 CLAIM_S = 60.0
 """The time for sending the body. If its sender dies unseen, the redelivered task takes over after this long."""
 CLAIM_POLL_S = 0.5
+SENDER_S = 86_400.0
+"""How long the sender is kept in a chord that never expires."""
 READ_COUNT_MAX = 256
 RENEWAL_S_MAX = 3600.0
-"""The renewal interval is the expiry, but at most this long, because the topic's retention must grow by as much."""
+"""The renewal interval is the expiry, but at most this long, because all parts are kept longer by as much."""
 
 Members = list["str | Members"]
 Meta = dict[str, Any]
@@ -72,6 +77,7 @@ class Chord:
             backend.get_key_for_chord(group_id, f".{name}")
             for name in ("header", "run", "missing", "claim", "ended", "fresh", "renewer")
         )
+        self._sender = backend.get_key_for_chord(group_id, ".sender")
 
     def begin(self, results: Any) -> None:
         """Stores the header, before any of its tasks is sent. A frozen chord may begin again, as another run."""
@@ -102,9 +108,8 @@ class Chord:
         return self._store.get(self._run, WRITE_S) or ""
 
     def _store_part(self, task_id: str, state: str, result: Any) -> str:
-        """Returns the run. A success is final, so that a repeated task can't undo it."""
-        run = self._current_run()
-        if run and states.SUCCESS not in (meta["status"] for meta in self._read_parts(run, [task_id]).values()):
+        """Returns the run."""
+        if run := self._current_run():
             self._backend.write_part(self._part(run, task_id), state, result)
         return run
 
@@ -155,14 +160,13 @@ class Chord:
         if self._store.get(self._run, WRITE_S) != run:
             return  # The chord has begun again meanwhile, or has expired.
         # These times count from the first part. A header that outlived a part would wait for it forever.
-        renewed = (self._header, members, keep_s), (self._run, run, keep_s), (self._fresh, "yes", renewal_s)
-        for name, value, lasts_s in renewed:
-            if (left_s := began + lasts_s - time.monotonic()) > 0:
-                self._store.set(name, value, left_s)
+        for name, value in (self._header, members), (self._run, run):
+            self._store.set(name, value, keep_s, since=began, unless=partial(operator.ne, value))
+        self._store.set(self._fresh, "yes", renewal_s, since=began)
 
     def _renew_part(self, name: str) -> None:
         if (value := self._store.get(name, WRITE_S)) is not None:
-            self._set(name, value)
+            self._store.set(name, value, self._backend.chord_keep_s, unless=partial(operator.ne, value))
 
     def _read_all(self, run: str, ids: list[str], missing: str | None) -> Metas | None:
         """Returns all parts, or else notes a task that has none. Tasks mostly end in order, so it reads backwards."""
@@ -184,6 +188,8 @@ class Chord:
         A claim with the task's own id is from an earlier delivery, which may have died. Nobody else would take over
         from that one, so the task waits until the chord or the claim has ended, unless that delivery `is_abandoned`.
         """
+        if not self._store.add(self._sender + run, task_id, self._backend.chord_keep_s or SENDER_S):
+            return False
         claim = self._claim + run
         while True:
             is_taken = self._store.claim(claim, task_id, CLAIM_S)

@@ -13,6 +13,8 @@ from typing import Any
 from celery import signals
 from celery.exceptions import WorkerLostError
 
+from falconq_cluster.celery.failures import error_in
+
 log = logging.getLogger(__name__)
 
 
@@ -25,6 +27,8 @@ def _watch(request: Any, **_: Any) -> None:
     """Makes this `celery.worker.request.Request` call the backend in both cases, before Celery acknowledges it."""
     if not (request.group and request.chord and hasattr(request.task.backend, "take_over_chord")):
         return
+    from falconq_cluster.celery.records import recorder  # noqa: PLC0415 (it imports Celery's worker)
+
     handle_failure, handle_success = request.on_failure, request.on_success
 
     def try_to_take_over() -> None:
@@ -34,15 +38,14 @@ def _watch(request: Any, **_: Any) -> None:
             log.exception("The chord %s may never end, since it was not told of task %s.", request.group, request.id)
 
     def on_failure(exc_info: Any, *args: Any, **kwargs: Any) -> Any:
-        error = getattr(exc_info.exception, "exc", None) or exc_info.exception  # A pool wraps it with its traceback.
-        if isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt):
-            try_to_take_over()
+        if isinstance(error_in(exc_info), WorkerLostError | SystemExit | KeyboardInterrupt):
+            recorder().run(request.message, try_to_take_over)
         return handle_failure(exc_info, *args, **kwargs)
 
     def on_success(outcome: Any, **kwargs: Any) -> Any:
         has_failed, *_ = outcome
         if not has_failed:
-            try_to_take_over()
+            recorder().run(request.message, try_to_take_over)
         return handle_success(outcome, **kwargs)
 
     request.on_failure = on_failure

@@ -2,6 +2,8 @@
 
 Rules:
 - A write replaces the job of its name. Its retries share one idempotency key, so none overwrites a newer value.
+  The write of an accepted task may wait for longer than a key is remembered, so its caller can make it check first.
+- Each value has its own time to live, and the topic's retention must not drop it earlier.
 - A read is linearizable, and finds only the latest job of a name. So the values stay right even if somebody adds a
   consumer, whose deliveries keep older jobs from being replaced.
 - No thread outlives a call, so a process may fork at any time between two calls.
@@ -12,13 +14,19 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
+from falconq_cluster.celery.outages import accepted_task, patiently
 from falconq_cluster.client import Client, Published
-from falconq_cluster.client.errors import Forbidden, MessageNotFound, TopicNotFound
+from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.errors import Forbidden, KeyReused, MessageNotFound, TopicNotFound
+from falconq_cluster.tasks.accepted import current_task
 from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE
 
 log = logging.getLogger(__name__)
@@ -28,9 +36,12 @@ SETTINGS = {"levels": ["result"], "autoCreateConsumers": False}
 KEY_CHARS_MAX = 256
 YEAR_MS = 365 * 86_400_000
 """The longest time to live, and the longest time for which a job can be replaced."""
+REPLACE = {"if_waiting": "replace", "replace_within_ms": YEAR_MS}
 RETENTION_MS_MIN = 3_600_000
+EXPIRY_VERSION = 12
+"""From this cluster version on, an expired message frees its room in any topic. Before, only retention does that."""
 WRITE_S = 120.0
-"""How long a write is retried. It must end within the deduplication window, which is five minutes by default."""
+"""How long a write outside a worker is retried. The deduplication window is five minutes by default."""
 READERS = 16
 """The number of lookups that are sent at a time. A node confirms them with the majority together."""
 
@@ -42,8 +53,10 @@ class Store:
         """`longest_s` is the longest time for which a value is kept, and None means forever."""
         self.topic = topic
         self._client = client
-        self._retention_ms = max(math.ceil(longest_s * 1000), RETENTION_MS_MIN) if longest_s else None
-        self._level: str | None = None
+        self._retention_ms = max(longest_s * 1000, RETENTION_MS_MIN) if longest_s else math.inf
+        self._checked_ms = 0.0
+        """The topic is known to keep messages for this long."""
+        self._level = ""
 
     def get(self, name: str, timeout_s: float | None = None) -> Any:
         """Returns the value, or None if there is none. Raises: ProblemError."""
@@ -59,64 +72,104 @@ class Store:
         """Returns the value of each name, as `get` does."""
         return map_concurrently(partial(self.get, timeout_s=timeout_s), names)
 
-    def set(self, name: str, value: object, keep_s: float | None) -> None:
-        """Stores a JSON value on the disks of a majority. Without `keep_s`, it never expires."""
-        ttl_ms = math.ceil(keep_s * 1000) if keep_s and keep_s * 1000 <= YEAR_MS else None
-        self._publish(name, value, ttl_ms=ttl_ms, if_waiting="replace", replace_within_ms=YEAR_MS)
+    def set(
+        self,
+        name: str,
+        value: object,
+        keep_s: float | None,
+        *,
+        since: float | None = None,
+        unless: Callable[[Any], bool] | None = None,
+    ) -> None:
+        """Stores a JSON value on the disks of a majority. Without `keep_s`, it never expires.
 
-    def delete(self, name: str) -> None:
+        `keep_s` counts from the monotonic time `since`, or else from the write. A write that has had to wait is
+        dropped if `unless` is true of the value that is stored by then.
+        """
+        key, is_repeat = new_key(), False
+
+        def write() -> None:
+            nonlocal is_repeat
+            if is_repeat and unless is not None and unless(self.get(name)):
+                return
+            is_repeat = True
+            left_s = (keep_s or math.inf) - (0 if since is None else time.monotonic() - since)
+            if left_s > 0:
+                with suppress(KeyReused):  # An earlier attempt, with a longer time to live, has worked.
+                    self._publish(name, value, key, ttl_ms=_ttl_ms_of(left_s), **REPLACE)
+
+        patiently(write)
+
+    def delete(self, name: str, *, unless: Callable[[Any], bool] | None = None) -> None:
         """Replaces the value by null. A cancellation could not be retried safely, and fails after a delivery."""
-        self.set(name, None, 1)
+        self.set(name, None, 1, unless=unless)
+
+    def add(self, name: str, value: str, keep_s: float) -> bool:
+        """Stores the value unless the name has one, and returns whether the name has this value now."""
+        published = patiently(partial(self._publish, name, value, new_key(), ttl_ms=_ttl_ms_of(keep_s)))
+        return published.unique == "created" or self.get(name, WRITE_S) == value
 
     def claim(self, name: str, holder: str, hold_s: float) -> bool:
         """Returns True to only one caller within `hold_s`. Meanwhile the name has that caller's `holder` as its value.
 
         The job is delayed until it expires, so that no consumer can end the claim by receiving it.
         """
-        return self._publish(name, holder, delay_ms=math.ceil(hold_s * 1000), ttl_ms=1).unique == "created"
+        publish = partial(self._publish, name, holder, new_key(), delay_ms=math.ceil(hold_s * 1000), ttl_ms=1)
+        return patiently(publish).unique == "created"
 
-    def _publish(self, name: str, value: object, **options: Any) -> Published:
+    def _publish(self, name: str, value: object, key: str, **options: Any) -> Published:
         client = self._client.within(WRITE_S)
-        publish = partial(client.publish, self.topic, value, unique_key=_key_of(name), **options)
+        # A deletion needs no retention, so a program that only forgets results never changes it.
+        retention_ms = RETENTION_MS_MIN if value is None else self._retention_ms
+        publish = partial(client.publish, self.topic, value, unique_key=_key_of(name), idempotency_key=key, **options)
+        if self._checked_ms < retention_ms:
+            self._ensure_topic(client, retention_ms)
         try:
-            return publish(priority=self._level or self._ensure_topic(client))
+            return publish(priority=self._level)
         except QUEUE_MAY_BE_GONE:
-            return publish(priority=self._ensure_topic(client))
+            self._ensure_topic(client, retention_ms)
+            return publish(priority=self._level)
 
-    def _ensure_topic(self, client: Client) -> str:
-        """Creates the topic if it is missing, and returns the level for publishes.
+    def _ensure_topic(self, client: Client, retention_ms: float) -> None:
+        """Creates the topic if it is missing, and lifts an age limit that would drop values before their expiry."""
 
-        Only retention is sure to free the room of expired messages. It is raised if it would drop values too early.
-        """
-        retention = {} if self._retention_ms is None else {"ms": self._retention_ms}
+        def age_limit() -> dict[str, int]:
+            is_needed = math.isfinite(retention_ms) and (client.cluster().cluster_version or 0) < EXPIRY_VERSION
+            return {"ms": math.ceil(retention_ms)} if is_needed else {}
+
         try:
             topic = client.topic(self.topic)
         except TopicNotFound:
             try:
-                topic = client.put_topic(self.topic, {**SETTINGS, "retention": retention})
+                topic = client.put_topic(self.topic, {**SETTINGS, "retention": age_limit()})
             except Forbidden as error:
                 text = f"the topic {self.topic} for Celery's results is missing; create it, or give the token the role"
                 raise Forbidden(f"{text} manage:{self.topic}") from error
         limits = {name: limit for name, limit in topic.settings["retention"].items() if limit}
-        if limits.pop("ms", math.inf) < (self._retention_ms or math.inf):
+        if limits.pop("ms", math.inf) < retention_ms:
             try:
-                client.put_topic(self.topic, {"retention": limits | retention})
+                client.put_topic(self.topic, {"retention": limits | age_limit()})
             except Forbidden:
                 log.warning("The topic %s drops results before result_expires. Raise its retention.ms.", self.topic)
-        self._level = level = str(topic.settings["levels"][0])
-        return level
+        self._level, self._checked_ms = str(topic.settings["levels"][0]), retention_ms
 
 
 def map_concurrently(call: Callable[[str], Any], names: Sequence[str]) -> list[Any]:
     """Returns the result of the call for each name, with `READERS` calls at a time."""
     if len(names) <= 1:
         return list(map(call, names))
+    context = copy_context()
+    context.run(current_task.set, accepted_task())  # The threads' requests wait if the caller's do.
     with ThreadPoolExecutor(READERS, "falconq-results") as threads:
         try:
-            values = threads.map(call, names)
+            values = threads.map(lambda name: context.copy().run(call, name), names)
         except RuntimeError:  # Once the main thread has ended, Python lets the other threads use no pool.
             values = map(call, names)
         return list(values)
+
+
+def _ttl_ms_of(keep_s: float) -> int | None:
+    return math.ceil(keep_s * 1000) if keep_s * 1000 <= YEAR_MS else None
 
 
 def _key_of(name: str) -> str:

@@ -5,6 +5,7 @@ Celery's own tests of states and workflows run in `make celery-suites`, and test
 
 from __future__ import annotations
 
+import contextvars
 import multiprocessing
 import pickle
 import subprocess
@@ -12,6 +13,8 @@ import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -24,13 +27,18 @@ from celery.contrib.testing.mocks import TaskMessage
 from celery.worker.request import Request
 from kombu import pools
 
+from falconq_cluster.celery.records import recorder
 from falconq_cluster.celery.results import chords
 from falconq_cluster.celery.results.backend import ResultTooLarge
 from falconq_cluster.client import Client
-from falconq_cluster.client.errors import Forbidden
+from falconq_cluster.client.connections.transport import Transport
+from falconq_cluster.client.errors import DiskLow, Forbidden, UnknownOutcome
+from falconq_cluster.tasks import accepted
 from tests.cluster.support.processes import Node, free_ports
+from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+from tests.history import RELEASE_0_4_0, RELEASE_0_5_0
 
 ADMIN = "an-admin-token-for-these-tests"
 MakeApp = Callable[..., Any]
@@ -85,19 +93,139 @@ def test_a_state_replaces_the_last_one_until_it_is_a_success(
     assert pickle.loads(pickle.dumps(app.backend)).url == app.backend.url
 
 
-async def test_results_expire_and_a_longer_expiry_raises_the_retention(make_app: MakeApp, client: Client) -> None:
+def test_each_state_has_its_own_expiry(make_app: MakeApp) -> None:
     app = make_app(result_expires=0.1, result_failure_expires=7200)
     app.backend.mark_as_failure("failed", ValueError())
     app.backend.mark_as_done("done", 1)
-
-    async def has_expired() -> bool:
-        return bool(app.AsyncResult("done").state == states.PENDING)
-
-    await until("the result has expired", has_expired)
+    wait_for("the result has expired", lambda: app.AsyncResult("done").state == states.PENDING)
     assert app.AsyncResult("failed").state == states.FAILURE
-    assert client.topic(app.backend.store.topic).settings["retention"]["ms"] == 7_200_000
-    make_app(result_expires=None).backend.mark_as_done("kept", 1)
-    assert not client.topic(app.backend.store.topic).settings["retention"].get("ms")
+
+
+def test_expired_results_claims_and_deletions_free_their_room_beside_results_that_never_expire(
+    make_app: MakeApp, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chords, "CLAIM_S", 1.0)
+    brief, lasting = make_app(result_expires=2), make_app(result_expires=None)
+    brief.backend.mark_as_done("first", 1)
+    lasting.backend.mark_as_done("kept", 1)
+    lasting.backend.mark_as_started("forgotten")
+    lasting.backend.mark_as_done("forgotten", "x" * 100_000)
+    lasting.backend.forget("forgotten")
+    for number in range(20):
+        brief.backend.mark_as_started(f"task{number}")
+        brief.backend.mark_as_done(f"task{number}", "x" * 100_000)
+    for end in begin_chord(brief, 2):
+        end()
+
+    def is_freed() -> bool:
+        topic = client.topic(brief.backend.store.topic)
+        return (topic.stored_count, topic.delayed_count) == (1, 0) and topic.stored_bytes < 1000
+
+    wait_for("only the result without an expiry is left", is_freed)
+    assert brief.AsyncResult("kept").result == 1
+
+
+def test_an_age_limit_is_removed_only_if_it_would_drop_results(make_app: MakeApp, client: Client, host: str) -> None:
+    topic, retention = f"{host}.celery.results", {"ms": 7_200_000, "bytes": 1 << 30}
+
+    def limits() -> dict[str, int]:
+        return {name: limit for name, limit in client.topic(topic).settings["retention"].items() if limit}
+
+    client.put_topic(topic, {"retention": retention})
+    make_app(result_expires=60).backend.mark_as_done("brief", 1)
+    make_app(result_expires=None).backend.forget("brief")
+    assert limits() == retention
+    make_app(result_expires=86_400).backend.mark_as_done("lasting", 1)
+    assert limits() == {"bytes": 1 << 30}
+
+
+@pytest.mark.parametrize("release", [RELEASE_0_4_0, RELEASE_0_5_0])
+def test_earlier_nodes_take_the_writes_of_a_task_and_keep_an_age_limit_for_results(
+    make_app: MakeApp, tmp_path: Path, release: str
+) -> None:
+    old = Node("old", tmp_path, free_ports(1)[0], 0)
+    old.start(**earlier_release(release, tmp_path).environment)
+    address = old.url.replace("http", "falconq")
+    try:
+        with Client(old.url, timeout_s=DEADLINE_SECONDS) as client, accepted.processing(accepted.AcceptedTask("task")):
+            client.topics(fresh=True)
+            make_app(address=address).send_task("sent", ignore_result=True)
+            topic = client.topic("celery")
+            assert (topic.stored_count, topic.settings["retention"]["acked"]) == (1, True)
+            if release == RELEASE_0_4_0:
+                return  # The result backend needs 0.5.0.
+            for expires_s, retention_ms in (60, 3_600_000), (7200, 10_800_000), (60, 10_800_000):
+                make_app(address=address, result_expires=expires_s).backend.mark_as_done(uuid4().hex, 1)
+                make_app(address=address, result_expires=None).backend.forget("another")
+                assert client.topic("celery.results").settings["retention"]["ms"] == retention_ms
+    finally:
+        old.kill()
+
+
+def interrupt_write(
+    monkeypatch: pytest.MonkeyPatch, part: bytes, meanwhile: Callable[[], object], *, is_applied: bool = False
+) -> None:
+    """Fails the next publish that contains `part`, and calls `meanwhile` as another process would.
+
+    With `is_applied`, the publish works, but its response is lost and the node forgets its idempotency key.
+    """
+    real = Transport.ask
+    monkeypatch.setattr(accepted, "PAUSE_S_MIN", 0.0)
+
+    def ask(self: Transport, call: Any, timeout_s: float) -> Any:
+        if call.method != "POST" or part not in call.body:
+            return real(self, call, timeout_s)
+        monkeypatch.setattr(Transport, "ask", real)
+        if is_applied:
+            real(self, replace(call, headers={**call.headers, "Idempotency-Key": uuid4().hex}), timeout_s)
+        contextvars.Context().run(meanwhile)
+        raise UnknownOutcome("no response") if is_applied else DiskLow("no room")
+
+    monkeypatch.setattr(Transport, "ask", ask)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize(
+    ("waiting", "meanwhile", "kept"),
+    [
+        (states.RETRY, states.SUCCESS, states.SUCCESS),
+        (states.RETRY, states.FAILURE, states.FAILURE),
+        (states.STARTED, "PROGRESS", "PROGRESS"),
+        (states.FAILURE, states.SUCCESS, states.SUCCESS),
+        (states.FAILURE, states.RETRY, states.FAILURE),
+        (states.SUCCESS, states.FAILURE, states.SUCCESS),
+    ],
+)
+def test_a_state_that_has_waited_overwrites_only_one_that_says_less(
+    make_app: MakeApp, monkeypatch: pytest.MonkeyPatch, waiting: str, meanwhile: str, kept: str, *, is_applied: bool
+) -> None:
+    backend = make_app().backend
+
+    def store(state: str) -> None:
+        backend.store_result("task", ValueError() if state in states.EXCEPTION_STATES else 1, state)
+
+    interrupt_write(monkeypatch, waiting.encode(), lambda: store(meanwhile), is_applied=is_applied)
+    with accepted.processing(accepted.AcceptedTask("task")):
+        store(waiting)
+    assert backend.get_state("task") == kept
+
+
+def test_a_deletion_that_has_waited_spares_a_newer_state(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    backend = make_app().backend
+    backend.mark_as_started("task")
+    interrupt_write(monkeypatch, b"null", lambda: backend.mark_as_done("task", 1), is_applied=True)
+    with accepted.processing(accepted.AcceptedTask("another")):
+        backend.forget("task")
+    assert backend.get_state("task") == states.SUCCESS
+
+
+def test_a_wait_for_a_result_keeps_its_timeout_inside_a_task(
+    make_app: MakeApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("falconq_cluster.celery.results.backend.POLL_S_MIN", 0.05)
+    app = make_app(address=f"falconq://127.0.0.1:{free_ports(1)[0]}")
+    with accepted.processing(accepted.AcceptedTask("task")), pytest.raises(exceptions.TimeoutError):
+        app.ResultSet([app.AsyncResult(name) for name in "ab"]).get(timeout=0.1)
 
 
 def test_a_consumer_of_the_topic_changes_no_state_and_ends_no_claim(make_app: MakeApp, client: Client) -> None:
@@ -182,6 +310,25 @@ def test_tasks_that_end_together_and_repeatedly_send_one_body(make_app: MakeApp,
     assert body.message["headers"]["argsrepr"] == "([0, 1, 2, 3, 4, 5, 6, 7],)"
 
 
+def test_no_other_task_sends_the_body_while_its_sender_waits_beyond_the_claim(
+    make_app: MakeApp, client: Client, host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chords, "CLAIM_S", 0.1)
+    app = make_app()
+    first, last = begin_chord(app, 2)
+    first()
+
+    def end_again_after_the_claim() -> None:
+        assert app.backend.store.claim("as long as the claim", "here", chords.CLAIM_S)
+        wait_for("the claim has expired", lambda: app.backend.store.claim("as long as the claim", "here", 1))
+        first()
+
+    interrupt_write(monkeypatch, b"argsrepr", end_again_after_the_claim)
+    with accepted.processing(accepted.AcceptedTask("1")):
+        last()
+    assert client.topic(f"{host}.celery").stored_count == 1
+
+
 def test_a_redelivered_task_sends_the_body_if_it_died_with_the_claim(
     make_app: MakeApp, client: Client, host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,6 +388,7 @@ def test_the_main_process_sends_the_body_at_once_if_the_last_task_has_died_after
             raise exceptions.WorkerLostError
         except exceptions.WorkerLostError:
             request.on_failure(ExceptionInfo())
+    recorder().drain()
     if "earlier" in how or "decoded" in how:
         with pytest.raises(exceptions.ChordError, match="earlier use of its id" if "earlier" in how else "DecodeError"):
             app.AsyncResult("body").get(timeout=0)

@@ -1,0 +1,363 @@
+"""Real Celery workers finish the tasks that they have accepted, whatever is full and whether or not the node is up."""
+
+from __future__ import annotations
+
+import json
+import signal
+from uuid import uuid4
+
+import pytest
+from celery import Celery, chain, chord, states
+from kombu import pools
+from kombu.exceptions import OperationalError
+
+from falconq_cluster.client import ProblemError
+from falconq_cluster.client.connections.transport import Transport
+from falconq_cluster.client.errors import DiskLow, QuotaExceeded, TopicFull
+from tests.cluster.support.processes import free_ports
+from tests.cluster.support.small_disk import FULL, LOW, small_disk_node
+from tests.cluster.support.task_apps.work import recorded, worker
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+
+ADMIN = "an-admin-token-for-these-tests"
+FAULT_S = 4
+"""This outlasts the workers' timeouts, leases and claims, which room_app.py scales down, and the tasks' time limits."""
+LIMITS = {"soft_time_limit": 2, "time_limit": 3}
+FILLER = "x" * 100_000
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    with small_disk_node(tmp_path_factory.mktemp("node"), ADMIN) as node:
+        yield node
+
+
+@pytest.fixture
+def node(shared_node):
+    shared_node.restore()
+    return shared_node
+
+
+class Application:
+    """An application in a virtual host of its own. Its tasks are named by their ids."""
+
+    def __init__(self, node, folder):
+        self.node, self.client, self.folder, self.host = node, node.client, folder, uuid4().hex
+        self.queue, self.results = f"{self.host}.celery", f"{self.host}.celery.results"
+        self.app = Celery(broker=self.address(), backend=self.address(), set_as_current=False)
+        self.app.backend.mark_as_done("creates the topic", None)
+
+    def address(self, token=ADMIN):
+        return self.node.url.replace("http://", f"falconq://:{token}@") + f"/{self.host}"
+
+    def task(self, name, task_id=None, **options):
+        return self.app.signature(name, task_id=task_id or name, **options)
+
+    def worker(self, options, address=None, **environment):
+        command = f"celery -A tests.cluster.support.task_apps.room_app worker --without-mingle {options}"
+        return worker(command, address or self.address(), self.folder, TMPDIR=str(self.folder), **environment)
+
+    def noted(self, kind):
+        return sorted(line.split()[1] for line in recorded(self.folder) if line.startswith(kind))
+
+    def until(self, what, condition):
+        wait_for(f"{what}; see {self.folder}", condition)
+
+    def go(self):
+        (self.folder / "go").touch()
+
+    def outlast(self, *task_ids, seconds=FAULT_S):
+        """Waits until the requests of each task have failed for that long, or it has given up."""
+
+        def is_over(task_id):
+            lines = recorded(self.folder)
+            times = [float(each.split()[2]) for each in lines if each.startswith(f"refused {task_id} ")]
+            return f"ended {task_id}" in lines or (times and times[-1] - times[0] >= seconds)
+
+        self.until("the tasks have met the fault", lambda: all(map(is_over, task_ids)))
+
+    def settle(self):
+        self.until("the queue is empty", self.is_empty)
+
+    def is_empty(self):
+        topic = self.client.topic(self.queue)
+        return not topic.stored_count + topic.delayed_count
+
+    def states(self, *task_ids):
+        return {self.app.AsyncResult(each).state for each in task_ids}
+
+    def log(self):
+        return (self.folder / "celery.out").read_text()
+
+
+@pytest.fixture
+def application(node, tmp_path):
+    application = Application(node, tmp_path)
+    with application.app:
+        yield application
+        pools.reset()
+        application.app.backend.client.close()
+
+
+def send_three_cases(application):
+    """Sends a task with an errback, one that reports its start, and a chord. Returns the ids of the four tasks."""
+    task = application.task
+    task("plain", "linked", link_error=task("errback")).delay()
+    task("tracked").delay()
+    chord([task("plain", "first"), task("plain", "second")], task("total")).delay()
+    return "first", "linked", "second", "tracked"
+
+
+def assert_three_cases_succeeded(application, task_ids):
+    application.settle()
+    assert application.states(*task_ids, "total") == {states.SUCCESS}
+    assert application.app.AsyncResult("total").result == 2
+    assert application.noted("ran") == sorted([*task_ids, "total"])
+    assert application.noted("errback") == []
+
+
+def test_tasks_succeed_while_the_disks_are_low(application):
+    task_ids = send_three_cases(application)
+    application.node.set_free(LOW)
+    application.go()
+    with application.worker("-c 2", TIMEOUT_S="30"):
+        assert_three_cases_succeeded(application, task_ids)
+    with pytest.raises(DiskLow):
+        application.client.within(4).publish(application.queue, "new work")
+
+
+@pytest.mark.parametrize("limit", ["messages", "storedBytes"])
+def test_a_full_queue_drains_although_its_tasks_retry_and_chain_into_it(application, limit):
+    task, task_ids = application.task, []
+    for number in range(10):
+        task_ids += [f"first{number}", f"second{number}", f"retries{number}"]
+        chain(task("plain", f"first{number}"), task("plain", f"second{number}")).delay()
+        task("retries", f"retries{number}").delay()
+    size = application.client.topic(application.queue).stored_bytes
+    full = {"retention": {"acked": True, "messages": 20}} if limit == "messages" else {"quotas": {limit: size}}
+    application.client.put_topic(application.queue, full)
+    with pytest.raises((TopicFull, QuotaExceeded)):
+        application.client.within(0.9).publish(application.queue, "new work")
+    application.go()
+    with application.worker("-P threads -c 8", TIMEOUT_S="30"):
+        application.until("all tasks have ended", lambda: set(application.noted("ran")) == set(task_ids))
+        application.settle()
+    assert (application.noted("ran"), application.states(*task_ids)) == (sorted(task_ids), {states.SUCCESS})
+
+
+def fault(application, kind):
+    """Returns the token for the worker, and the functions that begin and end a fault which no reserve can help."""
+    node, client, token = application.node, application.client, ADMIN
+
+    def fill_results():
+        for number in range(22):
+            application.app.backend.mark_as_done(f"filler{number}", FILLER)
+        client.put_topic(application.results, {"retention": {"bytes": 1 << 20}, "overflow": "reject"})
+
+    def limit_queue(stored_bytes):
+        client.put_topic(application.queue, {"quotas": {"storedBytes": stored_bytes}})
+
+    def use_up_quota():
+        client.publish_batch(f"{application.host}.other", [FILLER] * 5)
+        with Celery(backend=application.address(token), set_as_current=False) as app, app.backend.client as limited:
+            application.until("the quota is used up", lambda: is_refused(limited, f"{application.host}.other"))
+
+    if kind == "quota":
+        roles = [f"{role}:{application.host}.*" for role in ("publish", "consume", "manage")]
+        token = client.create_token(application.host, roles, quotas={"storedBytes": 200_000}).token
+    begin, end = {
+        "disk": (lambda: node.set_free(FULL), node.restore),
+        "outage": (node.node.kill, node.restore),
+        "results": (fill_results, lambda: client.put_topic(application.results, {"retention": "10MB"})),
+        "queue": (lambda: limit_queue(1), lambda: limit_queue(1 << 30)),
+        "quota": (use_up_quota, lambda: client.delete_topic(f"{application.host}.other")),
+    }[kind]
+    return token, begin, end
+
+
+def is_refused(client, topic):
+    try:
+        client.within(0.5).publish(topic, "probe")
+    except ProblemError as error:
+        return error.code.code == "quota_exceeded"
+    return False
+
+
+@pytest.mark.parametrize(
+    ("kind", "pool", "acks"),
+    [
+        ("disk", "prefork", "late"),
+        ("disk", "eventlet", "early"),
+        ("outage", "prefork", "late"),
+        ("outage", "threads", "early"),
+        ("outage", "gevent", "late"),
+        ("results", "threads", "late"),
+        ("quota", "gevent", "late"),
+    ],
+)
+def test_tasks_succeed_once_although_their_states_have_to_wait(application, kind, pool, acks):
+    task_ids = send_three_cases(application)
+    token, begin, end = fault(application, kind)
+    with application.worker(f"-P {pool} -c 4", application.address(token), ACKS=acks):
+        application.until("the tasks are accepted", lambda: len(application.noted("received")) == 4)
+        begin()
+        application.go()
+        application.outlast(*task_ids)
+        end()
+        application.until("the chord has ended", lambda: application.states("total") <= states.READY_STATES)
+        assert_three_cases_succeeded(application, task_ids)
+    assert 1 <= application.log().count("waits for the cluster") <= (8 if pool == "prefork" else 2)
+
+
+@pytest.mark.parametrize("kind", ["queue", "outage"])
+def test_what_a_task_sends_waits_until_the_queue_takes_it(application, kind):
+    task = application.task
+    chain(task("plain", "first"), task("plain", "second")).delay()
+    task("plain", "linked", link=task("plain", "link")).delay()
+    task("fails", link_error=task("errback")).delay()
+    chord([task("plain", "member")], task("total")).delay()
+    for name in "retries", "replaces", "sends":
+        task(name).delay()
+    task_ids = "first", "linked", "fails", "member", "retries", "replaces", "sends"
+    _, begin, end = fault(application, kind)
+    with application.worker("-P threads -c 7"):
+        application.until("the tasks are accepted", lambda: len(application.noted("received")) == 7)
+        begin()
+        application.go()
+        application.outlast(*task_ids)
+        end()
+        application.settle()
+    ran = ["first", "link", "linked", "member", "replaces", "retries", "second", "sends-sent", "total"]
+    assert application.noted("ran") == ran
+    assert application.states(*ran, "sends") == {states.SUCCESS}
+    assert application.noted("errback") == ["fails"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_time_limit_leaves_out_the_wait_and_still_ends_a_task_that_hangs(application, pool):
+    task_ids = "plain", "tracked", "reports"
+    for name in *task_ids, "hangs":
+        application.task(name, link_error=application.task("errback", f"errback-{name}"), **LIMITS).delay()
+    application.node.set_free(FULL)
+    application.go()
+    with application.worker(f"-P {pool} -c 4"):
+        application.outlast(*task_ids)
+        application.node.restore()
+        application.settle()
+    assert application.states(*task_ids) == {states.SUCCESS}
+    assert application.noted("ran") == sorted(task_ids)
+    assert "TimeLimitExceeded" in repr(application.app.AsyncResult("hangs").result)
+    assert set(application.noted("errback")) == {"hangs"}
+
+
+def test_the_main_process_responds_and_keeps_the_leases_while_its_own_writes_wait(application):
+    task = application.task
+    task("dies", link_error=task("errback")).delay()
+    task("sleeps", time_limit=0.5).delay()
+    task("rejects").delay()
+    task("plain", "expired", expires=0.001).delay()
+    task("unknown").delay()
+    application.node.set_free(FULL)
+    application.go()
+    with application.worker("-c 4 -E"):
+        application.outlast("main")
+        application.until("the worker has replaced its processes", lambda: application.log().count("exited with") == 2)
+        assert application.client.consumer(application.queue, "celery").in_flight >= 4
+        application.node.restore()
+        application.settle()
+        application.until("all are recorded", lambda: application.states("unknown") == {states.FAILURE})
+    assert application.states("dies", "sleeps", "rejects") == {states.FAILURE}
+    assert application.states("expired") == {states.REVOKED}
+    assert application.noted("errback") == ["dies"]
+    assert application.noted("received") == ["dies", "errback", "rejects", "sleeps"]
+
+
+def test_a_worker_answers_commands_while_the_state_of_a_revoked_task_waits(application):
+    application.task("plain", "expired", expires=0.001).delay()
+    _, begin, end = fault(application, "results")
+    begin()
+    with application.worker("-P solo -n busy@test", TIMEOUT_S="600"):
+        application.until("the worker has tried the write", lambda: application.noted("refused"))
+        application.app.control.revoke("another")
+        application.until("the worker responds", lambda: application.app.control.ping(["busy@test"]))
+        assert application.client.consumer(application.queue, "celery").in_flight == 1
+        end()
+        application.settle()
+    assert application.states("expired") == {states.REVOKED}
+
+
+@pytest.mark.parametrize("kind", ["disk", "outage"])
+def test_a_warm_shutdown_waits_for_the_states(application, kind):
+    application.task("plain").delay()
+    application.task("rejects").delay()
+    _, begin, end = fault(application, kind)
+    with application.worker("-c 2") as process:
+        application.until("the tasks are accepted", lambda: len(application.noted("received")) == 2)
+        begin()
+        application.go()
+        application.outlast("plain", seconds=0)
+        process.terminate()
+        application.outlast("plain", seconds=2 * FAULT_S if kind == "outage" else FAULT_S)
+        end()
+        assert process.wait(DEADLINE_SECONDS) == 0
+    assert (application.states("plain"), application.states("rejects")) == ({states.SUCCESS}, {states.FAILURE})
+    application.settle()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
+def test_a_cold_shutdown_leaves_a_waiting_task_to_the_next_worker(application, pool):
+    application.task("plain", link_error=application.task("errback")).delay()
+    _, begin, end = fault(application, "results")
+    begin()
+    application.go()
+    with application.worker(f"-P {pool} -c 1") as process:
+        application.outlast("plain", seconds=0)
+        process.send_signal(signal.SIGQUIT)
+        process.wait(DEADLINE_SECONDS)
+    end()
+    assert application.states("plain") == {states.PENDING}
+    [left] = application.client.pull(application.queue, "celery", count=9, wait_ms=20_000)
+    assert left.message["headers"]["id"] == "plain"
+
+
+@pytest.mark.parametrize("option", ["", "--quiet"])
+def test_states_wait_with_another_broker_too(application, option):
+    options = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(application.folder / "files"))
+    (application.folder / "files").mkdir()
+    with Celery(broker="filesystem://", broker_transport_options=options, set_as_current=False) as app:
+        app.send_task("tracked", task_id="tracked")
+    application.node.set_free(FULL)
+    application.go()
+    command = f"celery {option} -A tests.cluster.support.task_apps.room_app worker -P solo"
+    with worker(
+        command, "filesystem://", application.folder, BACKEND=application.address(), OPTIONS=json.dumps(options)
+    ):
+        application.outlast("tracked", seconds=2)
+        application.node.restore()
+        application.until("the task has ended", lambda: application.noted("ended"))
+    assert (application.states("tracked"), application.noted("ran")) == ({states.SUCCESS}, ["tracked"])
+
+
+def test_a_waiting_send_fails_over_to_the_next_address(application):
+    application.task("sends").delay()
+    application.go()
+    dead = f"falconq://127.0.0.1:{free_ports(1)[0]}/{application.host}"
+    with application.worker("-P solo", f"{dead};{application.address()}", BACKEND=application.address()):
+        application.until("the sent task has run", lambda: application.noted("ran") == ["sends-sent"])
+
+
+def test_a_caller_outside_a_worker_is_refused(application, monkeypatch):
+    real = Transport.ask
+    monkeypatch.setattr(Transport, "ask", lambda self, call, timeout_s: real(self, call, min(timeout_s, 2)))
+
+    @application.app.task(shared=False)
+    def sends():
+        application.app.send_task("plain", retry=False)
+
+    sends()
+    application.node.set_free(FULL)
+    for call in sends, lambda: sends.apply(throw=True):
+        with pytest.raises(OperationalError, match="disk"):
+            call()
+    with pytest.raises(ProblemError, match="disk"):
+        application.app.backend.mark_as_done("task", 1)
