@@ -6,6 +6,7 @@ delayed messages, so there are no delay queues.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,13 +20,16 @@ from typing import Any
 import dramatiq
 from dramatiq.common import join_all
 from dramatiq.errors import BrokerConnectionError, DecodeError, QueueJoinTimeout
+from dramatiq.middleware import Interrupt, TimeLimit
 
 from falconq_cluster.client import Client, Message, Postpone, ProblemError, RejectMessage
+from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.errors import Forbidden, TopicNotFound
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Failed, Rejected, Released
+from falconq_cluster.tasks.accepted import AcceptedTask, TaskClient, complete, current_task
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
@@ -37,8 +41,8 @@ from falconq_cluster.tasks.queues import (
     key_of,
     message_of,
     purge_queue,
-    task_of,
 )
+from falconq_cluster.tasks.retries import PostponedRetries, lacks_space
 
 CONSUMER = "dramatiq"
 JOIN_POLL_S = 0.1
@@ -60,7 +64,8 @@ class DramatiqBroker(dramatiq.Broker):
         middleware: list[dramatiq.Middleware] | None = None,
     ) -> None:
         super().__init__(middleware)
-        self._client = Client(urls, token=token, ca_file=ca_file)
+        self._client = TaskClient(urls, token=token, ca_file=ca_file)
+        self._retries = PostponedRetries()
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
         self._levels: dict[str, Levels] = {}
         """The levels of each queue's topic, as of the last time that it was looked up."""
@@ -75,27 +80,29 @@ class DramatiqBroker(dramatiq.Broker):
         """Returns once a majority of nodes has the message on disk.
 
         Raises `BrokerConnectionError` for a transient error, and `ProblemError` for a refusal. A callback or
-        pipeline step that names no key gets that of the message that it follows.
+        pipeline step that names no key gets that of the message that it follows. While a worker processes a message,
+        this waits for as long as the cluster is full or down.
         """
         finishing = _finishing.get()
         if finishing is not None and KEY_OPTION in finishing.options and KEY_OPTION not in message.options:
             message = message.copy(options={KEY_OPTION: finishing.options[KEY_OPTION]})
         try:
             self.emit_before("enqueue", message, delay)
-            queue = message.queue_name
             with _as_connection_errors():
-                try:
-                    self._publish(message, delay, self._levels.get(queue) or self._ensure(queue))
-                except QUEUE_MAY_BE_GONE:
-                    self._publish(message, delay, self._ensure(queue))
+                complete(current_task.get(), partial(self._send, message, delay, new_key(), finishing))
         except BaseException as error:
-            if finishing is not None:
-                finishing.enqueue_failed(message, delay, error)
+            if finishing is None:
+                raise
+            finishing.enqueue_failed(message, delay, error)
+            if isinstance(error, Interrupt):  # Dramatiq would take it for a failure of the actor, which has ended.
+                raise BrokerConnectionError("the worker is shutting down") from error  # type: ignore[no-untyped-call]
             raise
         self.emit_after("enqueue", message, delay)
         return message
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        if signal == "process_message" and isinstance(args[0], _LeasedMessage):
+            current_task.set(_RunningActor(self, args[0]))
         super().emit_before(signal, *args, **kwargs)
         if signal == "worker_shutdown":
             _release_prefetched(args[0])
@@ -104,7 +111,11 @@ class DramatiqBroker(dramatiq.Broker):
         """Dramatiq logs an error of these hooks and acknowledges the message, so `enqueue` has to report it."""
         if signal not in ("process_message", "skip_message") or not isinstance(args[0], _LeasedMessage):
             super().emit_after(signal, *args, **kwargs)
+            if signal in ("ack", "nack") and isinstance(current_task.get(), _RunningActor):
+                current_task.set(None)
             return
+        if isinstance(running := current_task.get(), _RunningActor):
+            running.end()
         token = _finishing.set(args[0])
         try:
             super().emit_after(signal, *args, **kwargs)
@@ -117,7 +128,7 @@ class DramatiqBroker(dramatiq.Broker):
             self._ensure(queue_name)
             keep_consumer(self._client, source)
         wait_s = min(timeout, WAIT_MS) / 1000
-        return _QueueConsumer(self._client, self._leases, source, prefetch=prefetch, wait_s=wait_s)
+        return _QueueConsumer(self._client, self._leases, self._retries, source, prefetch=prefetch, wait_s=wait_s)
 
     def flush(self, queue_name: str) -> None:
         """Removes the queue's waiting and delayed messages and its dead letters, as Dramatiq's own brokers do."""
@@ -152,23 +163,70 @@ class DramatiqBroker(dramatiq.Broker):
         self._levels[queue_name] = Levels.of(ensure_queue(self._client, Source(queue_name, CONSUMER)))
         return self._levels[queue_name]
 
-    def _publish(self, message: dramatiq.Message[Any], delay: int | None, levels: Levels) -> None:
+    def _send(
+        self, message: dramatiq.Message[Any], delay: int | None, key: str, finishing: _LeasedMessage | None
+    ) -> None:
+        queue = message.queue_name
+        if finishing is not None and isinstance(finishing.instead_of_ack, Released):
+            raise BrokerConnectionError("the worker is shutting down")  # type: ignore[no-untyped-call]
+        try:
+            try:
+                self._publish(message, delay, key, self._levels.get(queue) or self._ensure(queue))
+            except QUEUE_MAY_BE_GONE:
+                self._publish(message, delay, key, self._ensure(queue))
+        except ProblemError as error:
+            if finishing is None or not (lacks_space(error) and finishing.is_retried_by(message)):
+                raise
+            outcome = self._retries.postpone(queue, finishing.job_id, message.encode(), (delay or 0) / 1000)
+            finishing.instead_of_ack = outcome
+
+    def _publish(self, message: dramatiq.Message[Any], delay: int | None, key: str, levels: Levels) -> None:
         self._client.publish(
             message.queue_name,
             message_of(message.encode()),
             priority=levels.name(message.options.get("broker_priority")),
             partition_key=key_of(message.options),
             delay_ms=max(int(delay or 0), 0) or None,
+            idempotency_key=key,
         )
 
 
+class _RunningActor(AcceptedTask):
+    """The message that a worker's thread is processing. It moves the deadline of the middleware `TimeLimit`."""
+
+    def __init__(self, broker: dramatiq.Broker, message: dramatiq.MessageProxy) -> None:
+        super().__init__(message.message_id)
+        self._thread_id, self._is_suspended = threading.get_ident(), False
+        self._limiter: Any = next((each for each in broker.middleware if isinstance(each, TimeLimit)), None)
+        self._deadline = math.inf
+        if self._limiter is not None and (actor := broker.actors.get(message.actor_name)) is not None:
+            limit_ms = message.options.get("time_limit") or actor.options.get("time_limit", self._limiter.time_limit)
+            self._deadline = time.monotonic() + (math.inf if limit_ms is None else limit_ms) / 1000
+
+    def end(self) -> None:
+        """The middleware is the last to see that the actor has ended, after the others have sent its follow-ups."""
+        if self._limiter is not None:
+            self._limiter.manager.remove_timeout(self._thread_id)
+            self._limiter = None
+
+    def adjust_time_limit(self) -> None:
+        left_s = self.left_s(self._deadline)
+        if self._limiter is None or math.isinf(left_s) == self._is_suspended:
+            return
+        self._is_suspended = math.isinf(left_s)
+        if self._is_suspended:
+            self._limiter.manager.remove_timeout(self._thread_id)
+        else:
+            self._limiter.manager.add_timeout(self._thread_id, max(left_s, 0) * 1000)
+
+
 class _LeasedMessage(dramatiq.MessageProxy):
-    def __init__(self, message: dramatiq.Message[Any], lease_id: str, room: threading.Semaphore) -> None:
+    def __init__(self, message: dramatiq.Message[Any], pulled: Message, room: threading.Semaphore) -> None:
         super().__init__(message)
-        self.lease_id = lease_id
+        self.job_id, self.lease_id = pulled.id, lease_of(pulled)
         self.room = room
         """The semaphore of the consumer that pulled it. After an error, Dramatiq settles it through a new consumer."""
-        self.instead_of_ack: Exception | None = None
+        self.instead_of_ack: BaseException | None = None
         self.failure = ""
         """The actor's exception, as the end of a sentence."""
         self.traceback: str | None = None
@@ -177,9 +235,16 @@ class _LeasedMessage(dramatiq.MessageProxy):
         super().stuff_exception(exception)
         self.failure, self.traceback = f": {describe(exception)}", traceback_of(exception)
 
+    def is_retried_by(self, other: dramatiq.Message[Any]) -> bool:
+        """Returns whether the other message differs from this one only in its options, and replaces its ack."""
+        names = "message_id", "queue_name", "actor_name", "args", "kwargs"
+        return not self.failed and all(getattr(self, name) == getattr(other, name) for name in names)
+
     def enqueue_failed(self, unsent: dramatiq.Message[Any], delay: int | None, error: BaseException) -> None:
         """Replaces the ack, which would lose the retry or follow-up that could not be sent."""
-        if unsent.message_id == self.message_id:
+        if isinstance(error, Interrupt) or isinstance(self.instead_of_ack, Released):
+            self.instead_of_ack = Released()
+        elif unsent.message_id == self.message_id:
             self.instead_of_ack = Failed(
                 f"the actor {self.actor_name} failed{self.failure}", delay_s=(delay or 0) / 1000
             )
@@ -191,8 +256,17 @@ class _LeasedMessage(dramatiq.MessageProxy):
 
 
 class _QueueConsumer(dramatiq.Consumer):
-    def __init__(self, client: Client, leases: LeaseKeeper, source: Source, *, prefetch: int, wait_s: float) -> None:
-        self._client, self._leases, self._source = client, leases, source
+    def __init__(
+        self,
+        client: Client,
+        leases: LeaseKeeper,
+        retries: PostponedRetries,
+        source: Source,
+        *,
+        prefetch: int,
+        wait_s: float,
+    ) -> None:
+        self._client, self._leases, self._retries, self._source = client, leases, retries, source
         self._room = threading.Semaphore(prefetch)
         self._wait_s = wait_s
 
@@ -203,7 +277,7 @@ class _QueueConsumer(dramatiq.Consumer):
             pulled = self._leases.pull(self._client, [self._source], wait_s=self._wait_s)
         for _, each in pulled:
             try:
-                return _LeasedMessage(self._decode(each), lease_of(each), self._room)
+                return _LeasedMessage(self._decode(each), each, self._room)
             except (RejectMessage, Postpone) as outcome:
                 self._leases.finish(lease_of(each), outcome)
         self._room.release()
@@ -213,7 +287,8 @@ class _QueueConsumer(dramatiq.Consumer):
         self._settle(message, message.instead_of_ack)
 
     def nack(self, message: dramatiq.MessageProxy) -> None:
-        self._settle(message, Rejected(f"the actor {message.actor_name} failed{message.failure}", message.traceback))
+        rejected = Rejected(f"the actor {message.actor_name} failed{message.failure}", message.traceback)
+        self._settle(message, message.instead_of_ack if isinstance(message.instead_of_ack, Released) else rejected)
 
     def requeue(self, messages: Iterable[dramatiq.MessageProxy]) -> None:
         for message in messages:
@@ -225,7 +300,7 @@ class _QueueConsumer(dramatiq.Consumer):
     def _decode(self, pulled: Message) -> dramatiq.Message[Any]:
         """Returns a message that the worker will settle, or raises the outcome of one that it must not get."""
         try:
-            message: dramatiq.Message[Any] = dramatiq.Message.decode(task_of(pulled.message))
+            message: dramatiq.Message[Any] = dramatiq.Message.decode(self._retries.task_in(self._source.topic, pulled))
             # The worker would move a message with an `eta` to a queue in memory, and drop it there after an error.
             early_s = float(message.options.pop("eta", None) or 0) / 1000 - time.time()
         except (ValueError, TypeError, AttributeError, DecodeError) as error:

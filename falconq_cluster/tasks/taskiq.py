@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
+import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -17,11 +19,13 @@ from typing import Any
 
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage, TaskiqMessage, TaskiqMiddleware
 
-from falconq_cluster.client import AsyncClient, Client, Message, ProblemError, RejectMessage
+from falconq_cluster.client import Client, Message, ProblemError, RejectMessage
+from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.errors import TopicNotFound
 from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import PAUSE_S, Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.tasks.accepted import AcceptedTask, AsyncTaskClient, complete_async
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
@@ -31,8 +35,8 @@ from falconq_cluster.tasks.queues import (
     keep_consumer,
     key_of,
     message_of,
-    task_of,
 )
+from falconq_cluster.tasks.retries import PostponedRetries, lacks_space
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +64,8 @@ class TaskiqBroker(AsyncBroker):
     ) -> None:
         super().__init__()
         self._source = Source(topic, CONSUMER)
-        self._client = AsyncClient(urls, token=token, ca_file=ca_file)
+        self._client = AsyncTaskClient(urls, token=token, ca_file=ca_file)
+        self._retries = PostponedRetries()
         # Threads pull tasks and extend their leases, so a task that blocks the event loop loses no lease.
         self._blocking_client = Client(urls, token=token, ca_file=ca_file)
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
@@ -80,26 +85,24 @@ class TaskiqBroker(AsyncBroker):
             await self._client.close()
 
     async def kick(self, message: BrokerMessage) -> None:
-        """Returns once a majority of nodes has the task on disk. Raises `ProblemError` otherwise."""
+        """Returns once a majority of nodes has the task on disk. Raises `ProblemError` otherwise.
+
+        While a worker processes a task, this waits for as long as the cluster is full or down.
+        """
+        delivery = _processing.get()
+        accepted = delivery if delivery is not None and delivery.is_running else None
         try:
-            if not self._levels.names:
-                await asyncio.to_thread(self._ensure_topic)
-            try:
-                await self._publish(message)
-            except QUEUE_MAY_BE_GONE:
-                await asyncio.to_thread(self._ensure_topic)
-                await self._publish(message)
+            await complete_async(accepted, partial(self._send, message, new_key(), accepted))
         except Exception as error:
             # After a failed `Context.requeue`, Taskiq acknowledges the task that it could not send again.
-            delivery = _processing.get()
             if delivery is not None and delivery.task_id == message.task_id:
                 delivery.finish(error)
             raise
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
-        if not any(isinstance(each, _KeyInheritance) for each in self.middlewares):
+        if not any(isinstance(each, _TaskHooks) for each in self.middlewares):
             # The hooks that follow a task run in reverse order, so the last middleware sees it end first.
-            self.add_middlewares(_KeyInheritance())
+            self.add_middlewares(_TaskHooks())
         is_prepared = False
         while True:
             try:
@@ -123,13 +126,36 @@ class TaskiqBroker(AsyncBroker):
     def _ensure_topic(self) -> None:
         self._levels = Levels.of(ensure_queue(self._blocking_client, self._source))
 
-    async def _publish(self, message: BrokerMessage) -> None:
+    async def _send(self, message: BrokerMessage, key: str, delivery: _Delivery | None) -> None:
+        if not self._levels.names:
+            await asyncio.to_thread(self._ensure_topic)
+        try:
+            try:
+                await self._publish(message, key)
+            except QUEUE_MAY_BE_GONE:
+                await asyncio.to_thread(self._ensure_topic)
+                await self._publish(message, key)
+        except ProblemError as error:
+            if delivery is None or not (lacks_space(error) and self._is_retry(message, delivery)):
+                raise
+            topic = self._source.topic
+            delivery.finish(self._retries.postpone(topic, delivery.job_id, message.message, _delay_s_of(message)))
+
+    def _is_retry(self, message: BrokerMessage, delivery: _Delivery) -> bool:
+        """Returns whether the message differs from the delivery only in its labels, and can take over its lease."""
+        if delivery.is_settled or delivery.leases is not self._leases or delivery.task_id != message.task_id:
+            return False
+        old, new = map(self.formatter.loads, (delivery.data, message.message))
+        return (old.task_name, old.args, old.kwargs) == (new.task_name, new.args, new.kwargs)
+
+    async def _publish(self, message: BrokerMessage, key: str) -> None:
         await self._client.publish(
             self._source.topic,
             message_of(message.message),
             priority=self._levels.name(int(message.labels["priority"]) if "priority" in message.labels else None),
             partition_key=key_of(message.labels),
-            delay_ms=max(int(float(message.labels.get("delay", 0)) * 1000), 0) or None,
+            delay_ms=int(_delay_s_of(message) * 1000) or None,
+            idempotency_key=key,
         )
 
     async def _pull(self) -> list[tuple[Source, Message]]:
@@ -148,14 +174,14 @@ class TaskiqBroker(AsyncBroker):
     def _deliverable(self, message: Message) -> AckableMessage | None:
         """Returns the task, or moves it to the dead letters if Taskiq would acknowledge it without running it."""
         try:
-            data = task_of(message.message)
+            data = self._retries.task_in(self._source.topic, message)
             # A program that registers no tasks reads the messages itself.
             task_id = self._check(data) if self.get_all_tasks() else None
         except Exception as error:  # noqa: BLE001 (a formatter may raise anything)
             log.warning("Message %s of topic %s moves to the dead letters: %s", message.id, self._source.topic, error)
             self._leases.finish(lease_of(message), RejectMessage(str(error)))
             return None
-        return _WatchedMessage(data=data, ack=_Delivery(self._leases, lease_of(message), task_id))
+        return _WatchedMessage(data=data, ack=_Delivery(self._leases, message, data, task_id))
 
     def _check(self, data: bytes) -> str:
         """Returns the task's id. Raises if the worker can't parse or run the task."""
@@ -170,14 +196,28 @@ class TaskiqBroker(AsyncBroker):
         return task.task_id
 
 
-class _KeyInheritance(TaskiqMiddleware):
-    """Gives a task's key to the tasks that other middleware sends after it, such as the next step of a pipeline."""
+def _delay_s_of(message: BrokerMessage) -> float:
+    return max(float(message.labels.get("delay", 0)), 0)
+
+
+class _TaskHooks(TaskiqMiddleware):
+    """Notes when a task's function begins and ends.
+
+    The tasks that other middleware sends after it, such as the next step of a pipeline, get the task's key.
+    """
+
+    def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
+        if (delivery := _processing.get()) is not None:
+            delivery.has_timeout = message.labels.get("timeout") is not None
+        return message
 
     def post_execute(self, message: TaskiqMessage, *_: Any) -> None:
         _finished_key.set(key_of(message.labels))
+        if (delivery := _processing.get()) is not None:
+            delivery.has_timeout = False
 
     def on_error(self, message: TaskiqMessage, *_: Any) -> None:
-        _finished_key.set(key_of(message.labels))
+        self.post_execute(message)
 
     def pre_send(self, message: TaskiqMessage) -> TaskiqMessage:
         if (key := _finished_key.get()) is not None:
@@ -185,20 +225,42 @@ class _KeyInheritance(TaskiqMiddleware):
         return message
 
 
-class _Delivery:
+class _Delivery(AcceptedTask):
     """A leased task. Calling it acknowledges the task."""
 
-    def __init__(self, leases: LeaseKeeper, lease_id: str, task_id: str | None) -> None:
-        self._leases, self._lease_id = leases, lease_id
-        self.task_id = task_id
+    def __init__(self, leases: LeaseKeeper, message: Message, data: bytes, task_id: str | None) -> None:
+        super().__init__(task_id or message.id)
+        self.leases, self._lease_id = leases, lease_of(message)
+        self.job_id, self.data, self.task_id = message.id, data, task_id
+        self.is_settled = False
+        self.has_timeout = False
+        """Whether the task's function is running under the label `timeout`."""
         self._processor: asyncio.Task[Any] | None = None
+        self._deadline: float | None = None
+        """When the label `timeout` would end the task if it had never waited."""
+
+    @property
+    def is_running(self) -> bool:
+        """What the task has left running in the background may outlive it, and a cancelled task must end soon."""
+        return self._processor is not None and not self._processor.done() and not self._processor.cancelling()
+
+    def adjust_time_limit(self) -> None:
+        """Moves the deadline of the outermost cancel scope, which Taskiq opens for the label `timeout`."""
+        if self._processor is None or self._processor.get_loop() is not asyncio.get_running_loop():
+            return
+        if self.has_timeout and (scope := _outermost_scope(self._processor)) is not None and not scope.cancel_called:
+            now = self._processor.get_loop().time()
+            if self._deadline is None:
+                self._deadline = time.monotonic() + scope.deadline - now - self.waited_s
+            scope.deadline = now + self.left_s(self._deadline)
 
     def __call__(self) -> None:
         # Taskiq treats a cancelled task as one that ran and failed.
         self.finish(Released() if self._processor is not None and self._processor.cancelling() else None)
 
     def finish(self, error: BaseException | None) -> None:
-        self._leases.finish(self._lease_id, error)
+        self.is_settled = True
+        self.leases.finish(self._lease_id, error)
         if self._processor is not None:
             self._processor.remove_done_callback(self._processor_ended)
 
@@ -219,7 +281,16 @@ class _Delivery:
         else:
             # With manual acks, another asyncio task may still acknowledge it.
             unacknowledged = TimeoutError("the task was not acknowledged")
-            task.get_loop().call_later(self._leases.lease_ms / 1000, self.finish, unacknowledged)
+            task.get_loop().call_later(self.leases.lease_ms / 1000, self.finish, unacknowledged)
+
+
+def _outermost_scope(task: asyncio.Task[Any]) -> Any:
+    """AnyIO has no public way to find a task's scopes. If these names change, waits count toward the timeout."""
+    states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", {})
+    scope = getattr(states.get(task), "cancel_scope", None)
+    while (parent := getattr(scope, "_parent_scope", None)) is not None:
+        scope = parent
+    return scope
 
 
 class _WatchedMessage(AckableMessage):

@@ -52,7 +52,12 @@ def url():
     ("version", "packages", "module", "scenarios"),
     [
         ("3.12", ["django>=6"], "django.tasks", "comparison results_and_bad_input priorities_and_retries"),
-        (None, ["django==5.2.*", "django-tasks"], "django_tasks", "comparison results_and_bad_input other_starts"),
+        (
+            None,
+            ["django==5.2.*", "django-tasks"],
+            "django_tasks",
+            "comparison results_and_bad_input other_starts full_queue",
+        ),
     ],
     ids=("django", "backport"),
 )

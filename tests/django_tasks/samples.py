@@ -135,3 +135,8 @@ def misbehave_once(context, how):
 @task
 def hang():
     time.sleep(600)
+
+
+@task
+def send(queue_name):
+    nothing.using(backend="retrying", queue_name=queue_name).enqueue()

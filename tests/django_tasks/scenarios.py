@@ -236,5 +236,23 @@ def priorities_and_retries():
         assert (error.exception_class, "time limit of 5 s" in error.traceback) == (JobFailed, True), error
 
 
+def full_queue():
+    client, topic = task_backends["retrying"].client, "django.retrying.full"
+    samples.nothing.using(backend="retrying", queue_name="full").enqueue()
+    client.put_topic(topic, {"quotas": {"storedBytes": 1}})
+    with worker("--backend retrying sending --time-limit-s 3"):
+        sender = samples.send.using(backend="retrying", queue_name="sending").enqueue("full")
+        deadline = time.monotonic() + 120
+        while [each["signal"] for each in signals_of(sender)].count("task_started") < 3:
+            sender.refresh()
+            assert not sender.is_finished, sender
+            assert time.monotonic() < deadline, sender
+            time.sleep(0.05)
+        client.put_topic(topic, {"quotas": {"storedBytes": 1 << 30}})
+        assert (finished(sender).status, sender.attempts, sender.errors) == ("SUCCESSFUL", 1, []), sender
+    assert client.topic(topic).stored_count == 2
+    assert not client.topic(topic).settings["retention"].get("acked")
+
+
 for scenario in sys.argv[1:]:
     globals()[scenario]()

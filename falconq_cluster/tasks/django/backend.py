@@ -15,12 +15,14 @@ from django.utils import timezone
 from django.utils.crypto import get_random_string
 
 from falconq_cluster import environment
-from falconq_cluster.client import Client, JobInfo, Topic
+from falconq_cluster.client import Client, JobInfo, Published, Topic
 from falconq_cluster.client.async_client import TIMEOUT_S
+from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.errors import ConsumerNotFound, MessageNotFound, TopicNotFound
 from falconq_cluster.client.values import Duration
 from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.tasks.accepted import TaskClient, complete, current_task
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import BaseTaskBackend, InvalidTask, exceptions, signals
 from falconq_cluster.tasks.django.results import Call, Result
@@ -33,7 +35,7 @@ RETENTION = timedelta(days=14)
 DELIVERIES_MAX = 5
 """A task that kills its worker or passes its time limit is run this often."""
 
-_shared_client = cache(Client)
+_shared_client = cache(TaskClient)
 """Django makes a backend for each thread or request, and these share their connections."""
 
 
@@ -88,7 +90,7 @@ class Backend(BaseTaskBackend):
     def ensure(self, queue_name: str) -> Topic:
         """Returns the queue's topic, which is created if it is missing."""
         settings = {
-            **QUEUE_SETTINGS,
+            "maxInFlight": QUEUE_SETTINGS["maxInFlight"],
             "levels": [_level(each) for each in sorted({*BANDS, *(-band for band in BANDS)})],
             "retention": {"ms": RETENTION},
             "maxDeliveries": max(DELIVERIES_MAX, self.config.max_attempts),
@@ -102,7 +104,10 @@ class Backend(BaseTaskBackend):
             raise InvalidTask(f"The name of queue {task.queue_name!r} must have {rule}.")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
-        """Returns once a majority of nodes has the task on disk, even inside a transaction. Raises: ProblemError."""
+        """Returns once a majority of nodes has the task on disk, even inside a transaction. Raises: ProblemError.
+
+        Inside a task, it waits for as long as the cluster is full or down.
+        """
         self.validate_task(task)
         arguments, secret = results.as_json([args, kwargs]), get_random_string(results.SECRET_CHARS)
         call = Call(
@@ -118,13 +123,17 @@ class Backend(BaseTaskBackend):
             priority=_level(call.priority),
             due_at=due_at,
             keep_outcome_ms=self.config.keep_outcome_ms,
+            idempotency_key=new_key(),
         )
-        try:
-            published = publish()
-        except QUEUE_MAY_BE_GONE:
-            self.ensure(task.queue_name)
-            published = publish()
-        result = results.new_result(task, call, published.id)
+
+        def send() -> Published:
+            try:
+                return publish()
+            except QUEUE_MAY_BE_GONE:
+                self.ensure(task.queue_name)
+                return publish()
+
+        result = results.new_result(task, call, complete(current_task.get(), send).id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -136,7 +145,8 @@ class Backend(BaseTaskBackend):
             raise missing
         queue_name, index, number, secret = found.groups()
         try:
-            job = self._job(self.source(queue_name).topic, f"{int(index)}.{int(number)}")
+            look_up = partial(self._job, self.source(queue_name).topic, f"{int(index)}.{int(number)}")
+            job = complete(current_task.get(), look_up)
             is_forgotten = job.status == "unknown" or (job.ended and not job.keep_outcome_ms)
             if not job.has_message:
                 if job.ended and job.status != "acked" and not is_forgotten:

@@ -19,6 +19,7 @@ from django.utils import timezone
 from falconq_cluster.client import Job, Postpone, RejectMessage, RetryLater, Worker
 from falconq_cluster.client.tracebacks import traceback_of
 from falconq_cluster.client.workers.outcomes import Failed, Rejected
+from falconq_cluster.tasks.accepted import AcceptedTask, processing
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import base, signals, task_backends
 from falconq_cluster.tasks.django.backend import Backend
@@ -28,6 +29,25 @@ log = logging.getLogger("falconq.client")
 
 VARIABLE = "DJANGO_FALCONQ_WORKER"
 """The command passes the backend's alias, the queues, the workers' options and `--app-dir` in this, as JSON."""
+WAIT_SHARE = 0.8
+"""A task waits for the cluster only within this share of its time limit."""
+POSTPONE_S = 1.0
+
+
+class _OutOfTime(BaseException):
+    """Ends a task that can't wait for the cluster any longer. It passes the task's own `except Exception`."""
+
+
+class _RunningTask(AcceptedTask):
+    """The supervisor's time limit can't be put off, and would count a failure. So the task is postponed before it."""
+
+    def __init__(self, name: str, time_limit_s: float) -> None:
+        super().__init__(name)
+        self.gives_up_at = time.monotonic() + WAIT_SHARE * time_limit_s
+
+    def raise_if_abandoned(self) -> None:
+        if time.monotonic() >= self.gives_up_at:
+            raise _OutOfTime
 
 
 def make_workers() -> list[Worker[Call]]:
@@ -43,6 +63,11 @@ def make_workers() -> list[Worker[Call]]:
 
 
 def _handle(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call]) -> Any:
+    with processing(_RunningTask(job.job_id, time_limit_s)):
+        return _run(backend, queue_name, time_limit_s, job)
+
+
+def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call]) -> Any:
     deadline, result = time.monotonic() + time_limit_s, None
 
     def finish(result: Result, **fields: Any) -> None:
@@ -59,6 +84,9 @@ def _handle(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Cal
         value = results.as_json(result.task.call(*context, *result.args, **result.kwargs))
     except (Postpone, RetryLater):
         raise
+    except _OutOfTime:
+        log.warning("Job %s will run again, because it has waited for the cluster until its time limit.", job.id)
+        raise Postpone(POSTPONE_S) from None
     except BaseException as error:
         text, frames = results.error_text(error), traceback_of(error)
         is_final = job.delivery_count >= backend.config.max_attempts or isinstance(error, RejectMessage)

@@ -21,8 +21,8 @@ async def becomes(what, condition):
 
 
 @contextmanager
-def dramatiq_worker(broker):
-    worker = dramatiq.Worker(broker, worker_threads=1, worker_timeout=50)
+def dramatiq_worker(broker, threads=1):
+    worker = dramatiq.Worker(broker, worker_threads=threads, worker_timeout=50)
     worker.start()
     try:
         yield worker
@@ -31,9 +31,9 @@ def dramatiq_worker(broker):
 
 
 @asynccontextmanager
-async def taskiq_worker(broker):
+async def taskiq_worker(broker, tasks=2):
     finish = asyncio.Event()
-    listening = asyncio.create_task(Receiver(broker, max_async_tasks=2).listen(finish))
+    listening = asyncio.create_task(Receiver(broker, max_async_tasks=tasks).listen(finish))
     try:
         yield
     finally:
