@@ -19,6 +19,7 @@ from chaos.judge.coverage import Requirements
 from chaos.judge.history import read_history
 from chaos.judge.judge import judge as judge_events
 from chaos.labeller import label_forever
+from chaos.pipeline.cases import CASES
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
 console = Console(markup=False, highlight=False, soft_wrap=True)
@@ -32,26 +33,57 @@ CredentialsOption = Annotated[
         "With ca.crt, an address without a scheme uses https.",
     ),
 ]
+ALL = "all"
 FAULTS_MIN_HELP = "The verdict is void with fewer faults."
-PatienceOption = Annotated[float, typer.Option(help="Seconds that the cluster has to recover after the faults.")]
+PatienceOption = Annotated[
+    float, typer.Option(help="Seconds that the cluster has to recover, and a pipeline to make progress.")
+]
 SeedOption = Annotated[int | None, typer.Option(help="Seed of all random choices. By default it is random.")]
 
 
 @app.command()
 def run(
-    files: Annotated[list[Path], typer.Argument(help="Experiments, which run in turn on one cluster.")],
+    files: Annotated[list[Path] | None, typer.Argument(help="Experiments, which run in turn on one cluster.")] = None,
     seconds: Annotated[float, typer.Option(help="Duration of each experiment.")] = 30.0,
     times: Annotated[int | None, typer.Option(help="Repeat each experiment this often, ignoring --seconds.")] = None,
     *,
     members: Annotated[int, typer.Option(min=3, max=7, help="Size of the cluster.")] = 3,
     clients: Annotated[bool, typer.Option(help="Also measure the Python and the TypeScript client.")] = False,
+    pipeline: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="CASE",
+            help="Make the load a pipeline of workers that is filled up to a limit, and judge whether its jobs get "
+            f"done. Repeat the option for several cases: {', '.join(CASES)}, or {ALL}.",
+        ),
+    ] = None,
+    scale: Annotated[int, typer.Option(min=1, help="Multiply the pipeline's limits, and so its jobs.")] = 1,
+    stall: Annotated[
+        float, typer.Option(min=1, help="Seconds for which a stage of the pipeline, or its full disks, stand still.")
+    ] = 4.0,
     patience: PatienceOption = 120.0,
     seed: SeedOption = None,
     target: Annotated[Path, typer.Option(help="Directory for the history and the report.")] = Path("build/chaos/last"),
 ) -> None:
     """Run experiments on a local cluster, and judge what its clients saw."""
-    from chaos.run import run as run_files  # noqa: PLC0415 (The judge's image lacks its dependencies.)
+    from chaos.pipeline import run as pipelines  # noqa: PLC0415 (The judge's image lacks its dependencies.)
+    from chaos.run import run as run_files  # noqa: PLC0415
 
+    if pipeline:
+        names = list(CASES) if ALL in pipeline else list(dict.fromkeys(pipeline))
+        if unknown := [name for name in names if name not in CASES]:
+            raise typer.BadParameter(f"{unknown[0]!r} is not a case of --pipeline; choose from {', '.join(CASES)}")
+        if clients:
+            raise typer.BadParameter("--clients measures the ordinary load, so it can't be combined with --pipeline")
+        options = pipelines.Options(seconds, times, members, scale, stall, patience, _seed(seed), target)
+        try:
+            verdicts = pipelines.run(names, files or [], options, console)
+        except pipelines.NoTypeScriptError as error:
+            console.print(f"void: {error}")
+            raise typer.Exit(1) from error
+        raise typer.Exit(0 if all(verdict.kind == "valid" for verdict in verdicts) else 1)
+    if not files:
+        raise typer.BadParameter("name an experiment's file, or a case with --pipeline")
     verdict = run_files(
         files,
         seconds=seconds,

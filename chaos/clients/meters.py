@@ -31,14 +31,24 @@ NO_TYPESCRIPT = "The TypeScript client is left out. It needs Node.js, and 'npm i
 def library_commands(directory: Path) -> dict[str, list[str]]:
     """Returns the command of each client library that can run here. TypeScript is compiled into the directory."""
     commands = {PYTHON: [sys.executable, "-m", "chaos.clients.python_client"]}
+    if typescript := typescript_command(directory, HERE / "typescript_client.mjs"):
+        commands[TYPESCRIPT] = typescript
+    return commands
+
+
+def typescript_command(directory: Path, program: Path) -> list[str] | None:
+    """Compiles the TypeScript client into the directory, and returns the command of a program that uses it.
+
+    It returns None if Node.js or the compiler is missing.
+    """
     source, compiled = ROOT / "clients/typescript", directory / "typescript"
     compilers = (shutil.which(folder / "node_modules/.bin/tsc") for folder in (source, ROOT / ".venv-tools"))
     compiler, node = next(filter(None, compilers), None), shutil.which("node")
-    if compiler and node:
-        subprocess.run([compiler, "--project", source, "--outDir", compiled, "--noCheck"], check=True)
-        shutil.copy(source / "package.json", compiled)
-        commands[TYPESCRIPT] = [node, str(HERE / "typescript_client.mjs"), str(compiled / "index.js")]
-    return commands
+    if not compiler or not node:
+        return None
+    subprocess.run([compiler, "--project", source, "--outDir", compiled, "--noCheck"], check=True)
+    shutil.copy(source / "package.json", compiled)
+    return [node, str(program), str(compiled / "index.js")]
 
 
 class Meters:

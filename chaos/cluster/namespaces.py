@@ -59,11 +59,11 @@ class Sandbox:
         """Runs a command in a node's namespace."""
         return command("ip", "netns", "exec", self.namespace(name), *words)
 
-    def mount_small_disk(self, directory: Path) -> None:
+    def mount_small_disk(self, directory: Path, size_bytes: int) -> None:
         """Mounts a file system that is small enough to be filled."""
         image = directory.with_suffix(".img")
         with image.open("wb") as file:
-            file.truncate(SMALL_DISK_BYTES)
+            file.truncate(size_bytes)
         command("mkfs.ext4", "-q", "-m", "0", str(image))
         command("mount", "-o", "loop", str(image), str(directory))
 

@@ -2,7 +2,8 @@
 
 Times are nanoseconds of one monotonic clock. A client has one operation in progress at a time. The operation begins
 with an `invoke` event, and ends with that client's next `ok`, `fail` (it definitely had no effect) or `unknown`. One
-that never ends has an unknown outcome. `info` events record faults, leaders, waits and stored messages.
+that never ends has an unknown outcome. `info` events record faults, leaders, waits and stored messages, and the
+jobs of a pipeline with their runs and outcomes.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ class Event(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     minimum: int = -1
     """A read's `FalconQ-Min-Index`."""
     mode: str = ""
-    """A read's consistency (`linearizable`, `session` or `local`), a fault's class, or a topic's priority policy."""
+    """A read's consistency (`linearizable`, `session` or `local`), a fault's class, a topic's priority policy, or a
+    job's planned or actual status."""
     attempt: int = -1
     lease_ms: int = -1
     rows: list[list[int]] | None = None
@@ -53,6 +55,12 @@ class Event(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     waited: int = 0
     """The nanoseconds for which a meter has waited until `t`."""
     detail: str = ""
+    job: str = ""
+    """The name of a pipeline's job, which is unique in the run."""
+    parents: list[str] | None = None
+    """The jobs that send this one."""
+    result: str | None = None
+    """A job's planned or actual result."""
 
 
 class HistoryWriter:

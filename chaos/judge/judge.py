@@ -1,7 +1,7 @@
 """Judges a history. The same events always give the same verdict.
 
-`stored.py`, `delivered.py` and `reading.py` look for anomalies, and any anomaly makes the run invalid. A run without
-one is valid if it had enough load and faults (`coverage.py`), and void otherwise.
+`stored.py`, `delivered.py`, `reading.py` and `jobs.py` look for anomalies, and any anomaly makes the run invalid. A run
+without one is valid if it had enough load and faults (`coverage.py`), and void otherwise.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Literal
 from chaos.judge.coverage import Requirements, leader_changes, reasons_for_void
 from chaos.judge.delivered import judge_delivered
 from chaos.judge.history import Event
+from chaos.judge.jobs import judge_jobs
 from chaos.judge.operations import Anomaly, History, fold
 from chaos.judge.reading import judge_read
 from chaos.judge.stored import judge_stored
@@ -42,6 +43,8 @@ class Verdict:
     leader_changes: int
     faults: int
     dropped_bytes: int
+    pipeline: str
+    """The counts of a pipeline's jobs as a sentence, which is empty if the run had no pipeline."""
 
     def describe(self) -> Iterator[str]:
         """Yields the verdict as lines of text."""
@@ -50,6 +53,8 @@ class Verdict:
             f"refused, {self.unknown} of unknown outcome, {self.delivered} deliveries, {self.leader_changes} changes "
             f"of leader, {self.faults} faults"
         )
+        if self.pipeline:
+            yield f"  {self.pipeline}"
         if self.dropped_bytes:
             yield f"  the power losses found {self.dropped_bytes} unsynced bytes"
         yield from (f"  void because {reason}" for reason in self.reasons)
@@ -74,7 +79,7 @@ def judge_history(history: History, required: Requirements) -> Verdict:
     """Returns the verdict on a history that `fold` has built."""
     counts: Counter[str] = Counter()
     kept: list[Anomaly] = []
-    for anomaly in chain(judge_stored(history), judge_delivered(history), judge_read(history)):
+    for anomaly in chain(judge_stored(history), judge_delivered(history), judge_read(history), judge_jobs(history)):
         counts[anomaly.code] += 1
         if counts[anomaly.code] <= SHOWN_PER_CODE:
             kept.append(anomaly)
@@ -90,8 +95,9 @@ def judge_history(history: History, required: Requirements) -> Verdict:
         acknowledged=acknowledged,
         refused=refused,
         unknown=len(history.publishes) - acknowledged - refused,
-        delivered=sum(len(fetch.rows or ()) for fetch in history.fetches),
+        delivered=sum(len(fetch.rows or ()) for fetch in history.fetches) + history.pipeline.run_count,
         leader_changes=leader_changes(history),
         faults=len(history.faults),
         dropped_bytes=history.dropped_bytes,
+        pipeline=history.pipeline.describe(),
     )

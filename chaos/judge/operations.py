@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from chaos.judge.history import Event
+from chaos.judge.pipeline import Pipeline
 
 NANOSECONDS = 1_000_000_000
 NEVER = 1 << 62
@@ -36,6 +37,8 @@ class Publish(msgspec.Struct, gc=False):
     tries: int = 1
     other_offset: int = -1
     """The offset in a retry's response if that differed from the first, and otherwise -1."""
+    error: str = ""
+    """Why the first try did not succeed."""
 
 
 class Fetch(msgspec.Struct):
@@ -151,6 +154,7 @@ class History:
     """The time at which each leader was first seen, and its name."""
     dropped_bytes: int = 0
     """The total of unsynced bytes at the power losses."""
+    pipeline: Pipeline = field(default_factory=Pipeline)
     operation_count: int = 0
     start: int = 0
     end: int = 0
@@ -234,7 +238,7 @@ class _Folding:
         has_failed = end is not None and end.e == "fail"
         if known is None:
             publish = Publish(invoke.v, invoke.p, invoke.t, None, invoke.topic, invoke.node, invoke.keyed, invoke.level)
-            publish.failed = has_failed
+            publish.failed, publish.error = has_failed, "" if end is None else end.detail
             self.history.publishes[invoke.v] = publish
         else:
             publish = known
@@ -300,6 +304,8 @@ class _Folding:
             history.policies[event.topic] = event.mode
             if event.detail:
                 history.dead_letters[event.topic] = event.detail
+        else:
+            history.pipeline.add(event)
 
 
 def fold(events: Iterable[Event]) -> History:

@@ -169,7 +169,7 @@ def _acknowledged(
         if where not in longest:
             if not longest:
                 offsets = answered.setdefault(where, set())
-                if publish.offset in offsets:
+                if publish.offset >= 0 and publish.offset in offsets:  # A delayed message has no offset yet.
                     yield _two_values(history, publish, None)
                 offsets.add(publish.offset)
                 continue

@@ -61,6 +61,24 @@ def test_both_client_libraries_are_measured_and_judged_with_five_members(tmp_pat
     assert re.search(r"longest pause in partition-leader: Python client .* TypeScript client .* n5 ", shown), shown
 
 
+@pytest.mark.parametrize(
+    "cases",
+    [
+        ("messages", "bytes", "topic-bytes", "token-bytes", "token-keys", "token-in-flight", "kills"),
+        ("delayed-max",),
+        ("disk-full",),
+    ],
+    ids=["topics-and-tokens", "capacity", "disks"],
+)
+def test_a_pipeline_that_was_filled_to_its_limit_gets_all_its_jobs_done(cases: tuple[str, ...], tmp_path: Path) -> None:
+    # The cases of one run share a cluster. `make pipeline` has the other cases, and adds faults.
+    tool("tsc")
+    shown, code = perform(*(f"--pipeline={case}" for case in cases), "--target", tmp_path)
+    print(shown)
+    assert {case: (tmp_path / case / "verdict").read_text() for case in cases} == dict.fromkeys(cases, "valid"), shown
+    assert code == 0, shown
+
+
 def test_losing_the_power_of_all_nodes_with_what_was_not_synced_loses_nothing_acknowledged(tmp_path: Path) -> None:
     shown, code = perform(DISK / "power-loss.yaml", "--times", 3, "--target", tmp_path)
     assert code == 0, shown

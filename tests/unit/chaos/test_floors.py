@@ -13,8 +13,12 @@ KUBECTL = "k8s.deploy.kubectl"
 """The runs on Kubernetes share this module with `make deploy`, so it must keep the same rule."""
 SOURCES = [*sorted((ROOT / "chaos").rglob("*.py")), ROOT / "k8s/deploy/kubectl.py"]
 LIBRARIES = {"aiohttp", "msgspec", "plyvel", "plyvel_next", "rich", "typer", "yaml"}
-MEASURED_CLIENT = "chaos.clients.python_client"
-"""This program runs in a process of its own, and the pauses of the product's client are what it measures."""
+PROGRAMS = {
+    "chaos.clients.python_client": {"falconq_cluster.client"},
+    "chaos.pipeline.python_worker": {"falconq_cluster.client"},
+    "chaos.pipeline.celery_worker": {"celery", "celery.exceptions", "celery.signals"},
+}
+"""These run in processes of their own, and the libraries that they import are what is measured or judged."""
 PURE = {"chaos.judge"}
 PURE_MAY_IMPORT = {
     "__future__", "array", "bisect", "collections", "dataclasses", "gc", "itertools", "msgspec", "pathlib", "typing",
@@ -34,7 +38,7 @@ def imports_of(path: Path) -> set[str]:
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.relative_to(ROOT).as_posix())
 def test_a_module_imports_nothing_of_the_product(path: Path) -> None:
     name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-    imported = imports_of(path) - ({"falconq_cluster.client"} if name == MEASURED_CLIENT else set())
+    imported = imports_of(path) - PROGRAMS.get(name, set())
     tops = {module.split(".")[0] for module in imported - {KUBECTL}} - {"chaos"}
     assert tops <= LIBRARIES | sys.stdlib_module_names
     if any(name == part or name.startswith(f"{part}.") for part in PURE):
