@@ -59,19 +59,21 @@ SOUND = {
         _forward(PYTHON, _TYPESCRIPT),
         _forward(PYTHON, _forward(PYTHON, _PYTHON)),
         _forward(PYTHON, _TYPESCRIPT, _TYPESCRIPT, _TYPESCRIPT),
-        _PYTHON,
         _forward(PYTHON, _forward(TYPESCRIPT, _TASK)),
+        _PYTHON,
     ),
     TYPESCRIPT: (
         _forward(TYPESCRIPT, _TASK),
         _forward(TYPESCRIPT, _TYPESCRIPT),
-        _TYPESCRIPT,
         _forward(TYPESCRIPT, _TASK, _TASK),
+        _forward(TYPESCRIPT, _TYPESCRIPT),
+        _TYPESCRIPT,
         _TYPESCRIPT,
     ),
     CELERY: (_TASK, _CHAIN, _TASK, _CHORD, _TASK, _TASK, _CHAIN, _TASK, _TASK, _TASK),
 }
-"""The publishes to each stage take these in turn."""
+"""The publishes to each stage take these in turn. The first ones fill a worker and all need room, so no job that merely
+ends can make room for the others."""
 FAILING = {
     PYTHON: (Plan(PYTHON, RAISE), _forward(PYTHON, Plan(TYPESCRIPT, REJECT))),
     TYPESCRIPT: (Plan(TYPESCRIPT, RAISE),),
