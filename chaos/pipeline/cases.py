@@ -11,9 +11,7 @@ TOPIC_FULL, STORED_BYTES, IN_FLIGHT = "topic_full", "storedBytes", "inFlight"
 QUEUE_MESSAGES = 40
 CONCURRENCY = 4
 """The number of jobs that a worker runs at a time."""
-DISK_BYTES = 256 * MIB
-"""The nodes' disks are low at a quarter of this. A store may be 100 MiB larger than its topics, which must fit too."""
-SMALL_JOURNAL = {"journal_segment_bytes": 4 * MIB, "journal_bytes_max": 16 * MIB}
+SMALL_JOURNAL = {"journal_segment_bytes": MIB, "journal_bytes_max": 4 * MIB}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +26,8 @@ class Case:
     """The quotas of the token that the publishers and the workers share."""
     nodes: Mapping[str, int] = field(default_factory=dict)
     """The nodes' settings."""
-    disk_bytes: int = 0
-    """The size of each node's own file system, or 0 for none."""
+    disk_room_bytes: int = 0
+    """If this is set, each node has a small file system, on which the jobs may take this much before it is low."""
     job_bytes: int = 0
     """The padding of each job, which its steps inherit."""
     in_flight_max: int = 0
@@ -46,8 +44,8 @@ class Case:
 
     @property
     def may_omit_results(self) -> bool:
-        """At a topic's or a token's limit in bytes, a job succeeds without its result."""
-        return self.refusal == STORED_BYTES or "bytes" in self.topic.get("retention", {})
+        """At a topic's or a token's limit in bytes, or beyond the disks' reserve, a job succeeds without its result."""
+        return self.has_ballast or self.refusal == STORED_BYTES or "bytes" in self.topic.get("retention", {})
 
 
 def _full_queues(scale: int, **others: Any) -> Case:
@@ -55,7 +53,7 @@ def _full_queues(scale: int, **others: Any) -> Case:
 
 
 def _low_disks(scale: int, **others: Any) -> Case:
-    return Case("disk_low", nodes=SMALL_JOURNAL, disk_bytes=DISK_BYTES * scale, job_bytes=512 * KIB, **others)
+    return Case("disk_low", nodes=SMALL_JOURNAL, disk_room_bytes=45 * MIB * scale, job_bytes=320 * KIB, **others)
 
 
 CASES: dict[str, Callable[[int], Case]] = {

@@ -70,7 +70,7 @@ SOUND = {
         _TYPESCRIPT,
         _TYPESCRIPT,
     ),
-    CELERY: (_TASK, _CHAIN, _TASK, _CHORD, _TASK, _TASK, _CHAIN, _TASK, _TASK, _TASK),
+    CELERY: (_CHAIN, _CHAIN, _CHAIN, _CHORD, *(_TASK,) * 6),
 }
 """The publishes to each stage take these in turn. The first ones fill a worker and all need room, so no job that merely
 ends can make room for the others."""

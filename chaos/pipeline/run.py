@@ -12,6 +12,8 @@ Each case runs once for each experiment, with topics, a token, workers and a his
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,7 +27,7 @@ from rich.console import Console
 
 from chaos.clients.meters import typescript_command
 from chaos.clients.workloads import Clients
-from chaos.cluster.namespaces import Sandbox
+from chaos.cluster.namespaces import SMALL_DISK_BYTES, Sandbox
 from chaos.cluster.pods import ROOT
 from chaos.cluster.resources import Sample, pictures, write_samples
 from chaos.discovery import Credentials
@@ -116,6 +118,7 @@ class PipelineRun:
             clients.note("info", "limit", detail=IN_FLIGHT)
         if case.may_omit_results:
             clients.note("info", "results may be omitted")
+        exit_count = self._exit_count()
         secret = await queues.declare(case, self._window_ms())
         publishers = Publishers(clients, queues.prefix, secret, case, self._options.scale, self._work_ms())
         async with in_background(*(workers.supervise(stage, self._settings(stage, secret)) for stage in STAGES)):
@@ -132,9 +135,14 @@ class PipelineRun:
                         await self._cluster.until("there is room", partial(publishers.has_room, stage))
                 await self._drain()
             await queues.audit(publishers.kept, workers.ids)
-        if not case.disk_bytes:  # The copies of the stores would need room.
+        if not (self._trial.has_faults or case.has_ballast) and self._exit_count() > exit_count:
+            clients.note("info", "not whole", detail="a node has exited, although the run had no fault")
+        if not case.disk_room_bytes:  # The copies of the stores would need room.
             await self._cluster.compare_stores(self._trial.name, clients)
         await queues.delete()
+
+    def _exit_count(self) -> int:
+        return sum(pod.ended_count for pod in self._cluster.injector.pods)
 
     def _window_ms(self) -> int:
         if not self._case.has_short_window:
@@ -257,14 +265,29 @@ def _command(trial: Trial, options: Options) -> str:
     return f"python -m chaos run {words} --members {options.members} --seed {options.seed}"
 
 
+def _leave_room(disk: Path, room_bytes: int) -> None:
+    """Has a file take all but this much of the space above the node's mark, which is a quarter of a small disk.
+
+    A smaller disk would not do, because the store's compactions must fit into the space below the mark.
+    """
+    usage = shutil.disk_usage(disk)
+    if (taken_bytes := usage.free - usage.total // 4 - room_bytes) > 0:
+        with (disk / "taken").open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, taken_bytes)
+
+
 async def _run_on_one_cluster(
     sandbox: Sandbox, trials: Sequence[Trial], options: Options, typescript: list[str], console: Console
 ) -> list[Verdict]:
     case, experiments = trials[0].case, [trial.experiment for trial in trials if trial.experiment]
     settings = {"admin_token": ADMIN_TOKEN, **case.nodes}
+    disk_bytes = SMALL_DISK_BYTES if case.disk_room_bytes else 0
     cluster = LocalCluster(
-        sandbox, experiments, options.seed, console, options.patience, settings=settings, disk_bytes=case.disk_bytes
+        sandbox, experiments, options.seed, console, options.patience, settings=settings, disk_bytes=disk_bytes
     )
+    if case.disk_room_bytes:
+        for pod in cluster.injector.pods:
+            _leave_room(pod.disk, case.disk_room_bytes)
     async with cluster.running(options.target / trials[0].name):
         return [await _run_trial(cluster, trial, options, typescript) for trial in trials]
 
@@ -280,7 +303,7 @@ def run(names: Sequence[str], files: Sequence[Path], options: Options, console: 
     with TemporaryDirectory() as directory:
         if (typescript := typescript_command(Path(directory), TYPESCRIPT_PROGRAM)) is None:
             raise NoTypeScriptError("the TypeScript worker needs Node.js, and 'npm install' in clients/typescript")
-        for _, group in groupby(trials, key=lambda trial: (trial.case.nodes, trial.case.disk_bytes)):
+        for _, group in groupby(trials, key=lambda trial: (trial.case.nodes, trial.case.disk_room_bytes)):
             sandbox = Sandbox([f"n{number + 1}" for number in range(options.members)])
             try:
                 sandbox.enter()

@@ -39,10 +39,14 @@ class Workers:
             CELERY: [sys.executable, "-m", "chaos.pipeline.celery_worker"],
         }
         self._ready: set[str] = set()
+        self._ended: set[str] = set()
         self.ids: dict[str, str] = {}
         """Maps the name of each job that has run to its id in the cluster, which is empty for a Celery task."""
 
     async def are_ready(self) -> bool:
+        """Raises: RuntimeError if a worker has ended before it was ever ready."""
+        for stage in self._ended - self._ready:
+            raise RuntimeError(f"the {stage} worker can't start; its log is in {self._logs}")
         return self._ready == self._commands.keys()
 
     async def supervise(self, stage: str, settings: Mapping[str, Any]) -> None:
@@ -59,6 +63,7 @@ class Workers:
                     else:
                         self._record(stage, name, report)
             note("info", death, node=name, topic=topic)
+            self._ended.add(stage)
             await asyncio.sleep(RESTART_SECONDS)
 
     def _record(self, stage: str, name: str, report: Mapping[str, Any]) -> None:
