@@ -8,7 +8,6 @@ from typing import Any
 
 KIB, MIB = 1 << 10, 1 << 20
 TOPIC_FULL, STORED_BYTES, IN_FLIGHT = "topic_full", "storedBytes", "inFlight"
-QUEUE_MESSAGES = 40
 CONCURRENCY = 4
 """The number of jobs that a worker runs at a time."""
 SMALL_JOURNAL = {"journal_segment_bytes": MIB, "journal_bytes_max": 4 * MIB}
@@ -48,8 +47,13 @@ class Case:
         return self.has_ballast or self.refusal == STORED_BYTES or "bytes" in self.topic.get("retention", {})
 
 
-def _full_queues(scale: int, **others: Any) -> Case:
-    return Case(TOPIC_FULL, topic={"retention": {"messages": QUEUE_MESSAGES * scale}}, **{"is_staged": True} | others)
+def _full_queues(count: int, **others: Any) -> Case:
+    return Case(TOPIC_FULL, topic={"retention": {"messages": count}}, **others)
+
+
+def _few_leases(scale: int, **limit: Any) -> Case:
+    """One worker can hold all leases. The others then run one job at a time, so the queues are shorter."""
+    return _full_queues(20 * scale, in_flight_max=CONCURRENCY, is_staged=True, **limit)
 
 
 def _low_disks(scale: int, **others: Any) -> Case:
@@ -57,7 +61,7 @@ def _low_disks(scale: int, **others: Any) -> Case:
 
 
 CASES: dict[str, Callable[[int], Case]] = {
-    "messages": _full_queues,
+    "messages": lambda scale: _full_queues(40 * scale, is_staged=True),
     "bytes": lambda scale: Case(
         TOPIC_FULL, topic={"retention": {"bytes": MIB * scale}}, job_bytes=32 * KIB, is_staged=True
     ),
@@ -66,11 +70,11 @@ CASES: dict[str, Callable[[int], Case]] = {
     ),
     "token-bytes": lambda scale: Case(STORED_BYTES, token={STORED_BYTES: 3 * MIB * scale}, job_bytes=32 * KIB),
     "token-keys": lambda scale: Case("rememberedKeys", token={"rememberedKeys": 60 * scale}, has_short_window=True),
-    "token-in-flight": lambda scale: _full_queues(scale, token={IN_FLIGHT: CONCURRENCY}, in_flight_max=CONCURRENCY),
-    "kills": lambda scale: _full_queues(scale, is_staged=False, has_kills=True),
+    "token-in-flight": lambda scale: _few_leases(scale, token={IN_FLIGHT: CONCURRENCY}),
+    "kills": lambda scale: _full_queues(40 * scale, has_kills=True),
     "delayed-max": lambda scale: Case("delayed_full", nodes={"delayed_per_topic_max": 15 * scale}, has_delays=True),
     "dedupe-max": lambda scale: Case("dedupe_full", nodes={"dedupe_max": 60 * scale}, has_short_window=True),
-    "held-max": lambda scale: _full_queues(scale, nodes={"held_max": CONCURRENCY}, in_flight_max=CONCURRENCY),
+    "held-max": lambda scale: _few_leases(scale, nodes={"held_max": CONCURRENCY}),
     "disk-low": _low_disks,
     "disk-full": lambda scale: _low_disks(scale, has_ballast=True),
 }

@@ -61,17 +61,9 @@ def test_both_client_libraries_are_measured_and_judged_with_five_members(tmp_pat
     assert re.search(r"longest pause in partition-leader: Python client .* TypeScript client .* n5 ", shown), shown
 
 
-@pytest.mark.parametrize(
-    "cases",
-    [
-        ("messages", "bytes", "topic-bytes", "token-bytes", "token-keys", "token-in-flight", "kills"),
-        ("delayed-max",),
-        ("disk-full",),
-    ],
-    ids=["topics-and-tokens", "capacity", "disks"],
-)
-def test_a_pipeline_that_was_filled_to_its_limit_gets_all_its_jobs_done(cases: tuple[str, ...], tmp_path: Path) -> None:
-    # The cases of one run share a cluster. `make pipeline` has the other cases, and adds faults.
+def test_a_pipeline_that_was_filled_to_its_limit_gets_all_its_jobs_done(tmp_path: Path) -> None:
+    # One run shares its clusters among the cases. `make pipeline` has the other cases, and adds faults.
+    cases = ("bytes", "token-bytes", "token-in-flight", "kills", "dedupe-max", "disk-full")
     tool("tsc")
     shown, code = perform(*(f"--pipeline={case}" for case in cases), "--target", tmp_path)
     print(shown)
