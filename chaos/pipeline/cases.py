@@ -10,6 +10,8 @@ KIB, MIB = 1 << 10, 1 << 20
 TOPIC_FULL, STORED_BYTES, IN_FLIGHT = "topic_full", "storedBytes", "inFlight"
 CONCURRENCY = 4
 """The number of jobs that a worker runs at a time."""
+DEFAULT_LEASE_MS = 30_000
+"""Leases run out during an outage that one node survives. This one outlasts a restart of the others."""
 SMALL_JOURNAL = {"journal_segment_bytes": MIB, "journal_bytes_max": 4 * MIB}
 
 
@@ -31,6 +33,8 @@ class Case:
     """The padding of each job, which its steps inherit."""
     in_flight_max: int = 0
     """The limit on leases that the workers must reach too, or 0 for none."""
+    lease_ms: int = 5000
+    """This is short, so that a job which waits for room must have its lease extended."""
     is_staged: bool = False
     """Whether the stages start one after the other, so that each has to wait for room in the next."""
     has_delays: bool = False
@@ -76,6 +80,6 @@ CASES: dict[str, Callable[[int], Case]] = {
     "dedupe-max": lambda scale: Case("dedupe_full", nodes={"dedupe_max": 60 * scale}, has_short_window=True),
     "held-max": lambda scale: _few_leases(scale, nodes={"held_max": CONCURRENCY}),
     "disk-low": _low_disks,
-    "disk-full": lambda scale: _low_disks(scale, has_ballast=True),
+    "disk-full": lambda scale: _low_disks(scale, has_ballast=True, lease_ms=DEFAULT_LEASE_MS),
 }
 """Maps each case's name to a function of the scale. Successive cases with the same nodes and disks share a cluster."""

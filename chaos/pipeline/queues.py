@@ -14,8 +14,7 @@ from chaos.judge.pipeline import DEAD, FAILED, SUCCEEDED, UNFINISHED
 from chaos.pipeline.cases import Case
 from chaos.pipeline.plans import CELERY, MAX_DELIVERIES, STAGES, Planned, name_in
 
-LEASE_MS = 5000
-QUEUE = {"workQueue": True, "leaseMs": LEASE_MS, "maxDeliveries": MAX_DELIVERIES, "retry": {"minMs": 100, "maxMs": 200}}
+QUEUE = {"workQueue": True, "maxDeliveries": MAX_DELIVERIES, "retry": {"minMs": 100, "maxMs": 200}}
 RESULTS = f"{CELERY}.results"
 RESULTS_SETTINGS = {"levels": ["result"], "autoCreateConsumers": False}
 """Celery's backend would create its topic with these settings."""
@@ -38,7 +37,7 @@ class Queues:
         window = {"dedupeWindowMs": window_ms}
         await self._call("PUT", self._path(RESULTS), json=RESULTS_SETTINGS | window)
         for stage in STAGES:
-            await self._call("PUT", self._path(stage), json={**QUEUE, **window, **case.topic})
+            await self._call("PUT", self._path(stage), json={**QUEUE, "leaseMs": case.lease_ms, **window, **case.topic})
             await self._call("PUT", self._consumer(stage), json={})
             await self._call("POST", f"{self._consumer(stage)}/pause")
         roles = [f"{role}:{self.prefix}*" for role in ("publish", "consume", "manage")]

@@ -39,7 +39,7 @@ from chaos.local import START_SECONDS, LocalCluster, faults_required, in_backgro
 from chaos.pipeline.cases import CASES, CONCURRENCY, IN_FLIGHT, Case
 from chaos.pipeline.plans import STAGES
 from chaos.pipeline.publishers import Publishers
-from chaos.pipeline.queues import LEASE_MS, Queues
+from chaos.pipeline.queues import Queues
 from chaos.pipeline.workers import TYPESCRIPT_PROGRAM, Workers
 from chaos.report import write_report
 from chaos.shutdown import WATCH_SECONDS
@@ -164,7 +164,7 @@ class PipelineRun:
             "consumer": stage,
             "concurrency": CONCURRENCY,
             "timeoutMs": int(timeout * 1000),
-            "leaseMs": LEASE_MS,
+            "leaseMs": self._case.lease_ms,
         }
 
     async def _resume(self) -> None:
