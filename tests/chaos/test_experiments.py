@@ -63,7 +63,7 @@ def test_both_client_libraries_are_measured_and_judged_with_five_members(tmp_pat
 
 def test_a_pipeline_that_was_filled_to_its_limit_gets_all_its_jobs_done(tmp_path: Path) -> None:
     # One run shares its clusters among the cases. `make pipeline` has the other cases, and adds faults.
-    cases = ("bytes", "token-bytes", "token-in-flight", "kills", "dedupe-max", "disk-full")
+    cases = ("token-bytes", "token-in-flight", "kills", "dedupe-max", "disk-full")
     tool("tsc")
     shown, code = perform(*(f"--pipeline={case}" for case in cases), "--target", tmp_path)
     print(shown)
