@@ -22,7 +22,7 @@ $(TESTED)/bin/python -m pytest --suite $(SUITE) -n $(JOBS) --maxprocesses 8 $(AR
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-all quick prove prove-fixed fuzz chaos partitions power-loss soak stress bench bench-compare lint format site audit clean
+.PHONY: help run test test-all quick prove prove-fixed fuzz chaos pipeline partitions power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: tutorial manual-programs first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
 .PHONY: reference typescript-types django-tasks
@@ -158,6 +158,13 @@ chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a loc
 	  $(BIN)/python -m chaos run chaos/$$group*.yaml --seconds $(or $(SECONDS),120) --clients \
 	    --target "build/chaos/$$(echo $$group | tr -d /)" $(ARGS) || exit 1; done
 	$(MAKE) partitions MEMBERS=5
+
+pipeline: $(VENV)/.installed ## A pipeline of real workers must drain at every limit, also under faults; needs root
+	$(BIN)/python -m chaos run --pipeline all --target build/chaos/pipeline $(ARGS)
+	$(BIN)/python -m chaos run chaos/mesh/container-kill-leader.yaml chaos/mesh/partition-leader.yaml chaos/disk/power-loss.yaml \
+	  --seconds 15 --pipeline token-bytes --target build/chaos/pipeline-faults $(ARGS)
+	$(BIN)/python -m chaos run --pipeline disk-low --scale 8 --target build/chaos/pipeline-disks $(ARGS)
+	$(BIN)/python -m chaos run --pipeline disk-full --stall 135 --target build/chaos/pipeline-outage $(ARGS)
 
 partitions: $(VENV)/.installed ## What each partition costs the Python and the TypeScript client, with MEMBERS (default "3 5"); needs root
 	for members in $(or $(MEMBERS),3 5); do \

@@ -26,7 +26,9 @@ from celery.worker import state
 from kombu.asynchronous import get_event_loop
 
 from falconq_cluster.celery.channel import keep_through_outages
+from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.tasks.accepted import AcceptedTask, current_task, left_s, processing
+from falconq_cluster.tasks.leases import source_of_lease
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +47,8 @@ def is_terminating() -> bool:
 class PoolTask(AcceptedTask):
     """A task in a pool. `clock_path` is the file of the prefork pool's clocks."""
 
-    def __init__(self, name: str, clock_path: str | None = None) -> None:
-        super().__init__(name)
+    def __init__(self, name: str, source: Source | None, clock_path: str | None) -> None:
+        super().__init__(name, source)
         self.started_at, self._clock_path = time.monotonic(), clock_path
 
     def adjust_time_limit(self) -> None:
@@ -65,10 +67,16 @@ class PoolTask(AcceptedTask):
 
 
 def run_task(
-    name: str, clock_path: str | None, green_limit_s: float | None, target: Callable[..., Any], /, *args: Any
+    name: str,
+    source: Source | None,
+    clock_path: str | None,
+    green_limit_s: float | None,
+    target: Callable[..., Any],
+    /,
+    *args: Any,
 ) -> Any:
     """The function that the pool runs, in any of its processes, threads or greenlets."""
-    task = PoolTask(name, clock_path)
+    task = PoolTask(name, source, clock_path)
     task.write_clock(math.inf)
     with processing(task), _green_time_limit(task, green_limit_s) if green_limit_s else nullcontext():
         result = target(*args)
@@ -92,7 +100,8 @@ def adapt_pool(pool: Any) -> None:
             on_timeout = options["timeout_callback"]
             options |= {"timeout": NEVER_S, "timeout_callback": lambda soft, _: on_timeout(soft, limit_s)}
             _leave_out_waits_for_producers(request.app.producer_pool)
-        run = partial(run_task, request.id, clocks.path_for(options), limit_s, target)
+        source = source_of_lease(request.message.delivery_tag)
+        run = partial(run_task, request.id, source, clocks.path_for(options), limit_s, target)
         return apply_async(run, args, kwargs, **options)
 
     pool.apply_async = apply

@@ -26,6 +26,7 @@ from celery.worker import state
 from falconq_cluster.celery.channel import TopicChannel, keep_through_outages
 from falconq_cluster.celery.failures import error_in
 from falconq_cluster.tasks.accepted import AcceptedTask, processing
+from falconq_cluster.tasks.leases import source_of_lease
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ class Recorder:
         with suppress(KeyError, TypeError):
             name = record.message.headers["id"]
         try:
-            with processing(AcceptedTask(name)):
+            with processing(AcceptedTask(name, source_of_lease(record.message.delivery_tag))):
                 record.handle()
         except BaseException as raised:  # noqa: BLE001 (it is raised in the loop, or logged)
             error = raised

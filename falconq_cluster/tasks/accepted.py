@@ -53,8 +53,9 @@ class AcceptedTask:
     gives_up_at = math.inf
     """The monotonic time at which a wait calls `raise_if_abandoned` at the latest."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, source: tuple[str, str] | None = None) -> None:
+        """`source` is the topic and the consumer that it came from, if those are known."""
+        self.name, self.source = name, source
         self.waited_s = 0.0
         self._waited_until = -math.inf
         self._starts: list[float] = []
@@ -141,7 +142,7 @@ class _Wait:
     @contextmanager
     def lasting(self) -> Iterator[_Wait]:
         try:
-            with self._task.waiting(), use_reserve():
+            with self._task.waiting(), use_reserve(self._task.source):
                 yield self
         except ProblemError:
             raise

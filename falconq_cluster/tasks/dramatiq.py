@@ -30,7 +30,7 @@ from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Failed, Rejected, Released
 from falconq_cluster.tasks.accepted import AcceptedTask, TaskClient, complete, current_task
-from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
+from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, source_of_lease
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
     QUEUE_MAY_BE_GONE,
@@ -194,8 +194,8 @@ class DramatiqBroker(dramatiq.Broker):
 class _RunningActor(AcceptedTask):
     """The message that a worker's thread is processing. It moves the deadline of the middleware `TimeLimit`."""
 
-    def __init__(self, broker: dramatiq.Broker, message: dramatiq.MessageProxy) -> None:
-        super().__init__(message.message_id)
+    def __init__(self, broker: dramatiq.Broker, message: _LeasedMessage) -> None:
+        super().__init__(message.message_id, source_of_lease(message.lease_id))
         self._thread_id, self._is_suspended = threading.get_ident(), False
         self._limiter: Any = next((each for each in broker.middleware if isinstance(each, TimeLimit)), None)
         self._deadline = math.inf

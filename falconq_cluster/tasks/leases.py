@@ -22,6 +22,7 @@ from functools import cache, partial
 
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
+from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import next_batch, pull_topics
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
@@ -71,6 +72,8 @@ class LeaseKeeper:
         self._header = worker_header()
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
+        self._unanswered: dict[Source, str] = {}
+        """The id of a pull that may have leased messages, although no response has arrived. The next one repeats it."""
 
     def pull(
         self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True
@@ -164,13 +167,25 @@ class LeaseKeeper:
 
     def _ack_and_pull(self, client: Client, source: Source, count: int, wait_s: float) -> list[Message]:
         """A pull that carries acks does not wait, because only its response tells whether they worked."""
-        lane = self._lanes.get(source)
-        failed = acks = [] if lane is None else lane.leases.take_acks(source)
+        lane, earlier_id = self._lanes.get(source), self._unanswered.pop(source, None)
+        pull_id, is_retry = earlier_id or new_key(), earlier_id is not None
+        failed = acks = [] if lane is None or is_retry else lane.leases.take_acks(source)
         wait_ms = 0 if acks else int(wait_s * 1000)
         try:
-            call = next_batch(*source, ack=acks, count=count, wait_ms=wait_ms, lease_ms=self.lease_ms)
+            call = next_batch(
+                *source,
+                ack=acks,
+                count=count,
+                wait_ms=wait_ms,
+                lease_ms=self.lease_ms,
+                pull_id=pull_id,
+                is_retry=is_retry,
+            )
             batch = client.ask(with_header(call, self._header))
             failed = [each.id for each in batch.failed]
+        except Exception:  # Each library has errors of its own, which don't tell whether the request was sent.
+            self._unanswered[source] = pull_id
+            raise
         finally:
             if lane is not None:
                 lane.leases.acks_sent(source, acks, failed=failed)
@@ -203,6 +218,12 @@ class LeaseKeeper:
                 lane.is_idle = False
             with suppress(Empty):
                 lane.wakeups.get(timeout=leases.idle_s())
+
+
+def source_of_lease(lease_id: object) -> Source | None:
+    """Returns the topic and consumer of a lease that this process keeps."""
+    lanes = (each for keeper in list(_KEEPERS) for each in list(keeper._lanes.items()))  # noqa: SLF001
+    return next((source for source, lane in lanes if isinstance(lease_id, str) and lease_id in lane.leases), None)
 
 
 def _flush_and_wait(lanes: Sequence[_Lane], condition: Callable[[], bool], timeout_s: float | None) -> None:

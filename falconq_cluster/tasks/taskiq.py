@@ -26,7 +26,7 @@ from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import PAUSE_S, Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.tasks.accepted import AcceptedTask, AsyncTaskClient, complete_async
-from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
+from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, source_of_lease
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
     QUEUE_MAY_BE_GONE,
@@ -229,7 +229,7 @@ class _Delivery(AcceptedTask):
     """A leased task. Calling it acknowledges the task."""
 
     def __init__(self, leases: LeaseKeeper, message: Message, data: bytes, task_id: str | None) -> None:
-        super().__init__(task_id or message.id)
+        super().__init__(task_id or message.id, source_of_lease(lease_of(message)))
         self.leases, self._lease_id = leases, lease_of(message)
         self.job_id, self.data, self.task_id = message.id, data, task_id
         self.is_settled = False

@@ -9,7 +9,7 @@ import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json
 import { findConsumer } from "./only-consumer.js";
 import { isProblem } from "./responses.js";
 import { settleInParts } from "./settling.js";
-import { type Call, type ClientOptions, type Reply, Transport } from "./transport.js";
+import { type Call, type ClientOptions, newPullId, type Reply, Transport } from "./transport.js";
 import type {
   BatchOptions,
   CallOptions,
@@ -42,7 +42,7 @@ import type {
 } from "./types.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
-import { isInHandler } from "./worker/stacks.js";
+import { queueOfHandler } from "./worker/stacks.js";
 import type { Handler, PullExtras, Pulled, Queue, Settings, Source, WorkerOptions } from "./worker/types.js";
 import { Worker } from "./worker/worker.js";
 
@@ -91,7 +91,7 @@ export class Client {
     } = messageFields(options) as PublishOptions;
     const path = `${topicPath(topic)}/messages`;
     const json = toJson({ ...fields, message });
-    const call = { path, json, idempotencyKey, timeoutMs, signal, isAcceptedWork: isInHandler };
+    const call = { path, json, idempotencyKey, timeoutMs, signal, queueOfJob: queueOfHandler };
     return (await this.#transport.ask(call)).body as Published;
   }
 
@@ -127,7 +127,7 @@ export class Client {
       if (reason) throw reason;
     };
     try {
-      await this.#transport.ask({ path, json, idempotencyKey, timeoutMs, signal, check, isAcceptedWork: isInHandler });
+      await this.#transport.ask({ path, json, idempotencyKey, timeoutMs, signal, check, queueOfJob: queueOfHandler });
     } catch (error) {
       if (!(error instanceof FalconQError) || results.length === 0) throw error;
       if (error instanceof UnknownOutcome) results = results.map((result) => (isTransient(result) ? error : result));
@@ -566,8 +566,15 @@ export class Client {
   async #pull<T>(topic: string, consumer: string, options: PullOptions, extras?: PullExtras): Promise<Pulled<T>> {
     const { timeoutMs, signal, ...fields } = options;
     const path = `${consumerPath(topic, consumer)}/pull`;
-    const pullId = crypto.randomUUID().replaceAll("-", "");
-    const call = { path, json: toJson(fields), pullId, waitMs: fields.waitMs, timeoutMs, signal, ...extras };
+    const call = {
+      path,
+      json: toJson(fields),
+      pullId: newPullId(),
+      waitMs: fields.waitMs,
+      timeoutMs,
+      signal,
+      ...extras,
+    };
     const reply = await this.#transport.ask(call);
     const { body, text, headers } = reply;
     const deliveries = deliveriesOf<T>(this.#bodyOf(topic, reply), text);

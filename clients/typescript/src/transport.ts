@@ -38,10 +38,12 @@ export interface Call extends WithUnits<CallOptions> {
   isRepeatable?: boolean;
   /** If this is false, a 429 or a failure of every node ends the call, and its caller decides when to try again. */
   mayPause?: boolean;
-  /** Says whether a publish may use the reserve. It is asked only after a 429, because finding that out is costly. */
-  isAcceptedWork?: () => boolean;
+  /** Returns the queue of the job for which a publish may use the reserve. That is costly, so it waits for a 429. */
+  queueOfJob?: () => string | undefined;
   /** With this id, a retry gets the leases of a pull whose response was lost. */
   pullId?: string;
+  /** Whether an earlier call with that id has given up. */
+  isPullRetry?: boolean;
   idempotencyKey?: string;
   /** How long the node may wait before it responds. This time is added to the deadline. */
   waitMs?: number;
@@ -80,8 +82,12 @@ const UPLOADED_CHARS_PER_MS = 125;
 const PAUSE_MS = { first: 50, most: 1000 };
 /** These errors are no reason to leave the responding node, which still serves other topics. */
 const OTHER_SHARD_CODES = ["shard_unavailable", "family_moving", "wrong_shard"];
-/** With this header, a publish may go beyond a limit, into its reserve. Nodes before 0.6.0 refuse it. */
-const USE_RESERVE = "FalconQ-Use-Reserve";
+/** With this header, a publish may go beyond a limit, into its reserve. Nodes before 0.6.0 ignore it. */
+const USE_RESERVE = "Use-Reserve";
+
+export function newPullId(): string {
+  return crypto.randomUUID().replaceAll("-", "");
+}
 
 export class Transport {
   readonly timeoutMs: number;
@@ -128,6 +134,7 @@ export class Transport {
     const lastStart = deadline - Math.min(timeoutMs / 4, PAUSE_MS.most);
     const headers: Record<string, string> = { ...call.headers };
     if (pullId) headers["Pull-Id"] = pullId;
+    if (call.isPullRetry) headers["Pull-Retry"] = "true";
     if (call.isUncompressed) headers["Accept-Encoding"] = "identity";
     if (idempotencyKey !== undefined) headers["Idempotency-Key"] = headerValue("idempotencyKey", idempotencyKey);
     this.#credentials = await this.#authorize(deadline, lastStart, signal);
@@ -137,7 +144,6 @@ export class Transport {
     let failureCount = 0;
     let mayBeDone = false;
     let refusal: FalconQError | undefined;
-    let { isAcceptedWork } = call;
     while (true) {
       signal?.throwIfAborted();
       const address = this.#addresses[index] as Address;
@@ -150,18 +156,14 @@ export class Transport {
         return { body, text: received.text, headers: response.headers };
       } catch (error) {
         if (!(error instanceof FalconQError)) throw error;
-        if (headers[USE_RESERVE] && error.code === "unknown_field") {
-          delete headers[USE_RESERVE];
-          isAcceptedWork = undefined;
-          continue;
-        }
         mayBeDone ||= error instanceof UnknownOutcome && methodOf(call) !== "GET";
         if (pullId && mayBeDone) headers["Pull-Retry"] = "true";
         if (response) refusal = error;
         if (response) call.onRefusal?.(error);
         let pauseMs = 0;
         if (response && error.status === 429) {
-          if (!headers[USE_RESERVE] && isAcceptedWork?.()) headers[USE_RESERVE] = "true";
+          const queue = headers[USE_RESERVE] ? undefined : call.queueOfJob?.();
+          if (queue) headers[USE_RESERVE] = queue;
           else pauseMs = retryAfterMs(response);
         } else if (isTransient(error)) {
           const next = (index + 1) % count;

@@ -200,14 +200,19 @@ def next_batch(
     wait_ms: int,
     lease_ms: int,
     bytes_max: int | None = None,
+    pull_id: str | None = None,
+    is_retry: bool = False,
 ) -> Call[Batch]:
-    """Acknowledges these leases and pulls more messages, with one request and one log entry."""
+    """Acknowledges these leases and pulls more messages, with one request and one log entry.
+
+    A retry gets the leases of an earlier call with its `pull_id`, which has given up without a response.
+    """
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "pull"),
         lambda reply: _read_batch(reply) if reply.body else Batch(),
         body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, maxBytes=bytes_max),
-        {**JSON, "Pull-Id": new_key()},
+        {**JSON, "Pull-Id": pull_id or new_key(), **(_PULL_RETRY if is_retry else {})},
         retry_headers=_PULL_RETRY,
         wait_s=wait_ms / 1000,
     )

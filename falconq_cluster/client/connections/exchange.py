@@ -36,7 +36,6 @@ from falconq_cluster.client.errors import (
     Unreachable,
     problem_of,
 )
-from falconq_cluster.client.reserve import RESERVE_HEADER
 from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.errors import ERROR_CODES, quoted
 
@@ -48,7 +47,7 @@ PROBE_S = 0.5
 PAUSE_S = 0.05
 PAUSE_S_MAX = 1.0
 BRIEF_S = 60.0
-"""A node that has refused details or the reserve's header gets none for this long. It may be upgraded by then."""
+"""A node that has refused details gets none for this long. It may have been upgraded by then."""
 NODE, LEADER, SHARD = "falconq-node", "falconq-leader", "falconq-shard"
 OTHER_SHARD_CODES = frozenset({"shard_unavailable", "family_moving", "wrong_shard"})
 """These errors are no reason to avoid the responding node, which still serves other topics."""
@@ -206,15 +205,9 @@ def _retried(
         node = nodes.choose(tried)
         if call.brief_body is not None and nodes.now() < node.brief_until:
             call = replace(call, body=call.brief_body, brief_body=None)
-        sent = call
-        if RESERVE_HEADER in call.headers and nodes.now() < node.no_reserve_until:
-            sent = replace(call, headers={name: each for name, each in call.headers.items() if name != RESERVE_HEADER})
-        reply = yield Send(node, sent, min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s, left_s)
+        reply = yield Send(node, call, min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s, left_s)
         assert reply is not None
         error = error_of(reply, call, node)
-        if isinstance(error, UnknownField) and RESERVE_HEADER in sent.headers and RESERVE_HEADER in error.message:
-            node.no_reserve_until = nodes.now() + BRIEF_S
-            continue
         if call.brief_body is not None and isinstance(error, UnknownField):
             node.brief_until = nodes.now() + BRIEF_S
             call = replace(call, body=call.brief_body, brief_body=None)

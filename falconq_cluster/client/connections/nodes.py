@@ -56,8 +56,6 @@ class Node:
         self.probed_at = -math.inf
         self.brief_until = -math.inf
         """Until this time, the node gets the `brief_body` of calls."""
-        self.no_reserve_until = -math.inf
-        """Until this time, the node gets publishes without the header that asks for the reserve."""
 
 
 class Nodes:

@@ -31,8 +31,9 @@ from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
+from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound, UnknownOutcome
 from falconq_cluster.client.identity import with_header, worker_header
+from falconq_cluster.client.reserve import headers_for
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.ahead import (
@@ -117,6 +118,9 @@ class Engine:
         if not self._takes_batches:
             handle = in_trace_of_message(handle, lambda: self._source, is_async=is_async)
         self._suspects = Suspects(self._ask, host, self._source_of)
+        self._reserve_headers = headers_for(None if self._is_spread else self._source)
+        self._unanswered: list[str] = []
+        """The ids of pulls that may have leased jobs, although no response has arrived. The next ones repeat them."""
         duty = Duty(
             handle=handle,
             conclude=partial(conclude, self._source.topic, self._suspects),
@@ -124,6 +128,7 @@ class Engine:
             host=host,
             count=options.concurrency,
             has_time_limit=options.time_limit_s is not None,
+            reserve_headers=self._reserve_headers,
         )
         self.runner: Runner = Tasks(duty) if is_async else Threads(duty)
         # A thread can't be cancelled, so giving up on it cuts its job off at any point, without cleaning up.
@@ -278,6 +283,7 @@ class Engine:
         self._source = self._source._replace(consumer=consumer)
         self._leases = {each._replace(consumer=consumer): leases for each, leases in self._leases.items()}
         self.sources[:] = self._leases
+        self._reserve_headers |= headers_for(None if self._is_spread else self._source)
         self._host.consumer_found()
         return True
 
@@ -397,7 +403,7 @@ class Engine:
         source, done = self.sources[0], list[str]()
         leases = self._leases[source]
         ack: Sequence[str] = ()
-        if self._is_spread:
+        if self._is_spread or self._unanswered:
             pass
         elif last.leases and (done := leases.take_acks(source, last.lease_ids)):
             ack = last.leases
@@ -423,13 +429,15 @@ class Engine:
 
     async def _lease(self, count: int, *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
         """Sends one pull, and holds its leases. The host knows of them at any moment, at first by the pull's id."""
-        host, pull_id, sent_at, lease_ms = self._host, new_key(), time.monotonic(), self.lease_time.ms
+        host, sent_at, lease_ms, is_retry = self._host, time.monotonic(), self.lease_time.ms, bool(self._unanswered)
+        pull_id = self._unanswered.pop() if is_retry else new_key()
         if not self._is_spread:
             host.pull_sent(self, self._source, pull_id, count)
         try:
-            pulled = await self._pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id)
-        except ProblemError:
-            host.pull_ended(pull_id)
+            pulled = await self._pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id, is_retry=is_retry)
+        except ProblemError as error:
+            if host.pull_ended(pull_id) and not self._is_spread and (is_retry or isinstance(error, UnknownOutcome)):
+                self._unanswered.append(pull_id)
             raise
         if lease_ms < self.lease_time.ms:  # These leases are shorter than the next, so they are extended at once.
             sent_at = -math.inf

@@ -15,7 +15,6 @@ from typing import NamedTuple, Protocol, TypeVar, cast
 import msgspec
 
 from falconq_cluster.client.answers import Batch
-from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import COMPACT
 from falconq_cluster.client.calls.queues import next_batch, next_of_topics
 from falconq_cluster.client.connections.exchange import Call, Reply
@@ -82,7 +81,9 @@ class Pulls:
         self._transfer_s = min(lease_ms / 1000 / EXTENSIONS_PER_LEASE, self._timeout_s / 2)
         self._bytes_max = max(int(SLOW_LINK_BYTES_PER_S * self._transfer_s / self._parallel_count), 1)
 
-    async def pull(self, count: int, *, wait_ms: int, ack: Sequence[str] = (), pull_id: str | None = None) -> Pulled:
+    async def pull(
+        self, count: int, *, wait_ms: int, ack: Sequence[str] = (), pull_id: str | None = None, is_retry: bool = False
+    ) -> Pulled:
         """Acknowledges these leases, and leases up to `count` jobs. A spread takes neither `ack` nor `pull_id`.
 
         Raises: ProblemError.
@@ -94,8 +95,17 @@ class Pulls:
                 topics, first.consumer, count=count, wait_ms=wait_ms, lease_ms=lease_ms, bytes_max=bytes_max
             )
         else:
-            call = next_batch(*first, ack=ack, count=count, wait_ms=wait_ms, lease_ms=lease_ms, bytes_max=bytes_max)
-            call = replace(call, headers={**call.headers, "Prefer": "compact", "Pull-Id": pull_id or new_key()})
+            call = next_batch(
+                *first,
+                ack=ack,
+                count=count,
+                wait_ms=wait_ms,
+                lease_ms=lease_ms,
+                bytes_max=bytes_max,
+                pull_id=pull_id,
+                is_retry=is_retry,
+            )
+            call = replace(call, headers={**call.headers, "Prefer": "compact"})
         sent_at = time.monotonic()
         pulled = await self._ask(self._reading(call), self._timeout_s)
         took_s = time.monotonic() - sent_at

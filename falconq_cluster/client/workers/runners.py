@@ -25,14 +25,14 @@ import time
 import traceback
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any, NoReturn
 
-from falconq_cluster.client.reserve import USE_RESERVE, reserve_headers
+from falconq_cluster.client.reserve import reserve_headers
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
 from falconq_cluster.client.workers.host import Host
@@ -63,6 +63,8 @@ class Duty:
     host: Host[Any]
     count: int
     has_time_limit: bool
+    reserve_headers: Mapping[str, str]
+    """The headers of the handlers' publishes. The engine changes them when it has found its consumer."""
 
 
 class Runner(ABC):
@@ -85,7 +87,7 @@ class Runner(ABC):
         """The outcomes of the calls that count as running only because of their offloads, by the same ids."""
         self.leftovers: dict[int, Offloads] = {}
         """The offloads of calls that have their outcome, by their own `id`. Whoever reads it removes the ended ones."""
-        self._has_time_limit = duty.has_time_limit
+        self._has_time_limit, self._reserve_headers = duty.has_time_limit, duty.reserve_headers
         self.is_stopped = False
         """Whether waiting work must not start any more."""
         self._ended: deque[Ended] = deque()
@@ -262,7 +264,7 @@ class Threads(Runner):
 
     def _serve(self) -> None:
         thread_id = threading.get_ident()
-        reserve_headers.set(USE_RESERVE)
+        reserve_headers.set(self._reserve_headers)
         own_variable_count = 1 + self._has_time_limit
         context: contextvars.Context | None
         while self._calls.get():
@@ -317,7 +319,7 @@ class Tasks(Runner):
         """Without a time limit, only a stop gives calls up, and all at once. So they share their offloads."""
         self._context = contextvars.copy_context()
         self._context.run(offloads.current.set, self._common)
-        self._context.run(reserve_headers.set, USE_RESERVE)
+        self._context.run(reserve_headers.set, self._reserve_headers)
         self._thread_id = threading.get_ident()
         self._tasks: set[asyncio.Task[None]] = set()
         """The tasks that occupy one of the `count` places. Only the handler's loop uses this."""

@@ -81,7 +81,7 @@ RAW_HEADERS = (PRIORITY, KEY, DELAY.name, TTL.name, DUE.name, EXPIRES.name, KEEP
 """A JSON body has fields in place of these headers."""
 CONTENT_TYPE_CHARS_MAX = 256
 USE_RESERVE = Parameter(
-    name="FalconQ-Use-Reserve",
+    name="Use-Reserve",
     text="Says that a running job needs this publish in order to end, so that it may use the reserve of a limit, like "
     "a forward. Its value is that job's topic and consumer, such as `orders/billing`, or `true` if they are unknown.",
 )

@@ -43,6 +43,8 @@ class Link(socketserver.ThreadingTCPServer):
         """The response that forwards get instead of the node's."""
         self.forward_bytes_max = 0
         """A forward whose body is smaller passes all the same."""
+        self.loses_delivery = False
+        """If this is set, the next response with a job is lost, and an outage begins."""
         self.up, self.down = threading.Lock(), threading.Lock()
 
     def carry(self, source: socket.socket, target: socket.socket, direction: threading.Lock) -> None:
@@ -52,6 +54,9 @@ class Link(socketserver.ThreadingTCPServer):
                     source.sendall(response)
                     while source.recv(PART_BYTES):
                         pass
+                    break
+                if direction is self.down and self.loses_delivery and b'"m0"' in part:
+                    self.loses_delivery, self.refusal = False, refusal("no_leader", 503)
                     break
                 if self.bits_per_second:
                     with direction:

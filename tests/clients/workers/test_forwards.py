@@ -318,6 +318,29 @@ def test_a_handlers_own_publish_gets_into_a_full_topic(stage):
 
 
 @once_per_language
+def test_a_handler_publishes_to_its_own_topic_although_earlier_stages_have_used_their_part_of_the_reserve(stage):
+    stage.publish(["publish", stage.topic], ["wait"])
+    stage.publish(["wait"], count=9)
+    stage.client.put_topic(stage.topic, {"retention": {"messages": 8}, "overflow": "reject"})
+    worker = stage.start(concurrency=1, program=BRIEF)
+    worker.wait_for("the publish has passed", lambda: stage.client.topic(stage.topic).stored_count == 11)
+    assert stage.consumer().failed == 0
+
+
+@once_per_language
+def test_the_jobs_of_a_pull_whose_response_an_outage_has_lost_count_no_failure(stage):
+    link = stage.link()
+    link.loses_delivery = True
+    stage.publish()
+    worker = stage.start(leaseMs=3_600_000, program={"url": link.url, **BRIEF})
+    worker.wait_for(
+        "the pull has given up", lambda: link.refusal and worker.logged("no_leader") + worker.logged("gave up")
+    )
+    link.refusal = None
+    stage.assert_each_ran_once(worker)
+
+
+@once_per_language
 def test_a_worker_without_a_name_publishes_and_waits_for_room_at_a_node_of_0_5_0(stage):
     old = with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment)
     target = full_topic(old)

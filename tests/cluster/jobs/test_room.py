@@ -94,7 +94,7 @@ async def test_a_job_publishes_its_next_step_to_its_own_topic_although_earlier_s
     chain = queue("chain")
     await fill_from_outside(chain)
     await chain.pull()
-    assert await chain.fill("next", headers={"FalconQ-Use-Reserve": "chain/c"}) == (10, "topic_full")
+    assert await chain.fill("next", headers={"Use-Reserve": "chain/c"}) == (10, "topic_full")
 
 
 async def test_jobs_go_round_two_topics_that_earlier_stages_have_filled(queue):
@@ -113,14 +113,14 @@ async def test_jobs_go_round_two_topics_that_earlier_stages_have_filled(queue):
 
 @pytest.mark.parametrize("value", ["yes", "a/", "a/b/c", "/b"])
 async def test_a_claim_to_the_reserve_that_names_no_job_is_refused(queue, value):
-    answer = await queue("claims").send("POST", "/messages", {"message": 1}, {"FalconQ-Use-Reserve": value})
+    answer = await queue("claims").send("POST", "/messages", {"message": 1}, {"Use-Reserve": value})
     assert (answer.status, answer.body["code"]) == (400, "bad_request")
 
 
 async def test_a_client_that_claims_the_reserve_for_everything_gets_no_more_than_the_reserve(queue):
     greedy = queue("greedy")
     await greedy.put(workQueue=True, retention={"messages": 40})
-    assert await greedy.fill(1, headers={"FalconQ-Use-Reserve": "greedy/c"}) == (60, "topic_full")
+    assert await greedy.fill(1, headers={"Use-Reserve": "greedy/c"}) == (60, "topic_full")
 
 
 @pytest.mark.parametrize("limit", ["retention", "quota", "token"])

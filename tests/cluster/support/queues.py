@@ -8,7 +8,7 @@ from typing import Any
 from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.waiting import until
 
-USE_RESERVE = {"FalconQ-Use-Reserve": "true"}
+USE_RESERVE = {"Use-Reserve": "true"}
 PUBLISHES_MAX = 2000
 """No test needs this many requests to fill a topic."""
 

@@ -28,8 +28,10 @@ FINAL = ["lease_lost", "forbidden", "topic_not_found", "body_too_large", "bad_re
 @pytest.mark.parametrize("build", PUBLISHES.values(), ids=PUBLISHES)
 def test_only_a_publish_for_accepted_work_asks_for_the_reserve(build: Callable[[], Call[Any]]) -> None:
     with use_reserve():
-        assert build().headers["FalconQ-Use-Reserve"] == "true"
-    assert "FalconQ-Use-Reserve" not in build().headers
+        assert build().headers["Use-Reserve"] == "true"
+    with use_reserve(("orders", "billing")), use_reserve():
+        assert build().headers["Use-Reserve"] == "orders/billing"
+    assert "Use-Reserve" not in build().headers
 
 
 @pytest.mark.parametrize("code", NO_ROOM + OUTAGES + FINAL)

@@ -18,7 +18,7 @@ import { isAbort, isDeliberate, isRetry, outcomeOfError, outcomeOfResult } from 
 import { Pacer } from "./pacing.js";
 import type { LeaseAhead } from "./pull-size.js";
 import { inCopiesOfContext } from "./runtime.js";
-import { Awaits, callHandler } from "./stacks.js";
+import { Awaits, namedCaller } from "./stacks.js";
 import type { Suspects } from "./suspects.js";
 import type { Handler, Options } from "./types.js";
 
@@ -65,7 +65,7 @@ export class Handlers<T> {
   succeededCount = 0;
   /** The handlers that are beyond their time limit and have not ended. */
   lostCount = 0;
-  readonly #handler: Handler<T>;
+  readonly #handler: (job: Parameters<Handler<T>>[0]) => Promise<unknown>;
   readonly #around: Surroundings;
   readonly #pacer: Pacer;
   readonly #inOwnContext = inCopiesOfContext();
@@ -78,7 +78,7 @@ export class Handlers<T> {
   #isStopped = false;
 
   constructor(handler: Handler<T>, around: Surroundings) {
-    this.#handler = handler;
+    this.#handler = namedCaller(around.name, handler);
     this.#around = around;
     this.#pacer = new Pacer(around.options, () => around.leases.flush());
   }
@@ -220,7 +220,7 @@ export class Handlers<T> {
     const { keepsOutcome } = delivery;
     const awaits = Number.isFinite(options.timeLimitMs) ? Awaits.ifAffordable() : undefined;
     const running = { delivery, lease, sequence, awaits, startedAt: performance.now(), warnAtMs: options.warnAfterMs };
-    const call = () => callHandler(this.#handler, jobOf(delivery, lease, leases));
+    const call = () => this.#handler(jobOf(delivery, lease, leases));
     this.#running.add(running);
     this.#checkLater(running);
     try {

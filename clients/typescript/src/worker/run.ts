@@ -8,6 +8,7 @@
  */
 
 import { describe, FalconQError, isTransient } from "../errors.js";
+import { newPullId } from "../transport.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
 import { Forwards } from "./forwards.js";
 import { Guard } from "./guard.js";
@@ -54,6 +55,8 @@ export class Run<T> {
   /** The functions that wake whoever waits for a handler to end. */
   #sleepers: (() => void)[] = [];
   #hasPulled = false;
+  /** The id of a pull that may have leased jobs, although no response has arrived. The next one repeats it. */
+  #unansweredId: string | undefined;
   /** An ordered key's acks go in one line of requests, so that a crash can't lose one and keep the next. */
   #isOrdered = false;
   #failure: { error: unknown } | undefined;
@@ -221,7 +224,9 @@ export class Run<T> {
 
   /** Sends one pull with the waiting acks, and gives its jobs to the handlers. */
   async #pull(max: number, longPollMs: number): Promise<Pulled<T>> {
-    const acks = this.#leases.takeAcks(this.#isOrdered ? 0 : LEASES_MAX);
+    const isPullRetry = this.#unansweredId !== undefined;
+    const pullId = this.#unansweredId ?? newPullId();
+    const acks = this.#leases.takeAcks(this.#isOrdered || isPullRetry ? 0 : LEASES_MAX);
     const hasAcks = acks.ids.length > 0;
     // Only the response tells whether the acks have counted, so such a pull must not wait for messages.
     const waitMs = hasAcks ? 0 : longPollMs;
@@ -236,7 +241,10 @@ export class Run<T> {
     const sentAt = performance.now();
     try {
       const { signal } = this.#abandoned;
-      const pulled = await this.#queue.pull({ ...fields, signal }, { onRefusal, isUncompressed: isQuick });
+      const extras = { onRefusal, isUncompressed: isQuick, pullId, isPullRetry };
+      this.#unansweredId = pullId;
+      const pulled = await this.#queue.pull({ ...fields, signal }, extras);
+      this.#unansweredId = undefined;
       acks.end(pulled.failed);
       this.#hasPulled = true;
       this.#isOrdered ||= pulled.deliveries.some(({ ordering }) => ordering);

@@ -10,20 +10,22 @@ const TRACEBACK_BYTES_MAX = 1000;
 const FRAME_CHARS_MAX = 300;
 /** A minifier keeps this name, because it is data. */
 const CALLER = "falconq-cluster handler";
+const QUEUE_OF_CALLER = new RegExp(`${CALLER} ([\\w.-]+/[\\w.-]+)`);
 
-const callers = { [CALLER]: async <Job>(handler: (job: Job) => unknown, job: Job) => await handler(job) };
+/** Returns a function that calls the handler so that `queueOfHandler` can tell. `queue` is its topic and consumer. */
+export function namedCaller<Job>(queue: string, handler: (job: Job) => unknown): (job: Job) => Promise<unknown> {
+  const name = `${CALLER} ${queue}`;
+  return { [name]: async (job: Job) => await handler(job) }[name] as (job: Job) => Promise<unknown>;
+}
 
-/** Calls a handler so that `isInHandler` can tell. */
-export const callHandler = callers[CALLER];
-
-/** Whether a handler has called the current function, directly or through functions that it awaits. */
-export function isInHandler(): boolean {
+/** Returns the queue of the handler that has called the current function, directly or through functions that it awaits. */
+export function queueOfHandler(): string | undefined {
   const errors = Error as { stackTraceLimit?: number };
   const limit = errors.stackTraceLimit;
   Reflect.set(errors, "stackTraceLimit", 100);
   const { stack } = new Error();
   Reflect.set(errors, "stackTraceLimit", limit);
-  return String(stack).includes(CALLER);
+  return QUEUE_OF_CALLER.exec(String(stack))?.[1];
 }
 
 /** Returns the innermost frames of an error's stack, or of its cause's, without those of the worker and of Node.js. */

@@ -90,7 +90,7 @@ export interface Pulled<T> {
   isRateLimited: boolean;
 }
 
-export type PullExtras = Pick<Call, "onRefusal" | "isUncompressed" | "headers">;
+export type PullExtras = Pick<Call, "onRefusal" | "isUncompressed" | "headers" | "pullId" | "isPullRetry">;
 
 /** What a worker works on. */
 export interface Source<T = unknown> {

@@ -6,7 +6,7 @@ import { inRange } from "../waiting.js";
 import { consumerOf, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
-import { isInHandler } from "./stacks.js";
+import { queueOfHandler } from "./stacks.js";
 import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
 
 const LEASE_MS_MAX = 43_200_000;
@@ -77,7 +77,7 @@ export class Worker<T = unknown> {
   stop(): Promise<void> {
     this.#stopped.abort();
     this.#run?.stop();
-    return isInHandler() ? Promise.resolve() : this.#ended;
+    return queueOfHandler() ? Promise.resolve() : this.#ended;
   }
 
   async #work(isDrain: boolean, { signals = [] }: RunOptions): Promise<number> {

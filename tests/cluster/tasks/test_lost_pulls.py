@@ -1,0 +1,27 @@
+"""The brokers of task libraries get the tasks of a pull whose response an outage has lost."""
+
+from functools import partial
+
+import pytest
+
+from falconq_cluster.client import Client, ProblemError
+from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.tasks.leases import LeaseKeeper
+from tests.clients.workers.link import link
+from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import DEADLINE_SECONDS
+
+
+def test_the_next_pull_gets_them_on_their_first_try(tmp_path):
+    sources = [Source("tasks", "celery")]
+    with single_node(tmp_path) as node, link(node.http_port) as lossy, Client(lossy.url) as client:
+        client.publish("tasks", "m0")
+        keeper = LeaseKeeper(partial(Client, node.url), 3_600_000)
+        lossy.loses_delivery = True
+        while lossy.refusal is None:
+            with pytest.raises(ProblemError):
+                keeper.pull(client.within(1), sources)
+        lossy.refusal = None
+        pulled = keeper.pull(client.within(DEADLINE_SECONDS), sources)
+        keeper.close()
+    assert [(each.message, each.delivery_count) for _, each in pulled] == [("m0", 1)]
