@@ -334,7 +334,7 @@ class Node:
         """The greeting that this member sends on a new connection."""
         core = self.driver.core
         time = core.log_time
-        return core.membership.hello(core.clock.wall_ms(), time.now_ms(), time.elapsed_ms(), time.term)
+        return core.membership.hello(core.clock.wall_ms(), time.now_ms(), time.counted_ms(), time.term)
 
     def start(self) -> None:
         """Joins the cluster and accepts operations."""

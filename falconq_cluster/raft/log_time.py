@@ -35,7 +35,7 @@ class LogTime:
         self._term = 0
         """Term of the leader that made `_elapsed_ms`."""
         self.led_ms = 0
-        """The elapsed time in the last keepalive that this node has sent or received."""
+        """The elapsed time of the last keepalive, as far as this node knows."""
         self._read_ms = clock.monotonic_ms()
         self._is_known = False
         self._aim: tuple[int, int] | None = None
@@ -60,7 +60,7 @@ class LogTime:
         self._is_known = True
 
     def learned(self, log_time_ms: int, elapsed_ms: int, term: int) -> None:
-        """Merge the readings of any member (0 for none); later ones that this node knows win.
+        """Merge the log time and the `counted_ms` of any member (0 for none); later ones that this node knows win.
 
         Not to be called on a leader: its own readings hold as long as it leads.
         """
@@ -68,9 +68,9 @@ class LogTime:
             return
         known_ms = self.elapsed_ms()
         if term > self._term:
-            known_ms = elapsed_ms
+            known_ms, self.led_ms = elapsed_ms, elapsed_ms - LEADERLESS_MS_MAX
         elif term == self._term:
-            known_ms = max(elapsed_ms, known_ms)
+            known_ms, self.led_ms = max(elapsed_ms, known_ms), max(elapsed_ms - LEADERLESS_MS_MAX, self.led_ms)
         self.heard(max(log_time_ms, self.now_ms()), known_ms, max(term, self._term))
 
     def not_before(self, stamp_ms: int, elapsed_ms: int) -> None:
@@ -90,6 +90,10 @@ class LogTime:
         """The leader's elapsed time, extrapolated; 0 when unknown."""
         return self._elapsed_ms + self._passed_ms() if self._is_known else 0
 
+    def counted_ms(self) -> int:
+        """The elapsed time from which a new leader may continue. It leaves out an outage."""
+        return min(self.elapsed_ms(), self.led_ms + LEADERLESS_MS_MAX)
+
     def begin_leading(
         self, *, term: int, last_term: int, last_stamp_ms: int, last_elapsed_ms: int, walls_ms: Sequence[int]
     ) -> None:
@@ -105,9 +109,9 @@ class LogTime:
             ordered = sorted(walls_ms)
             start_ms = ordered[(len(ordered) - 1) // 2] if ordered else 0
         self._aim = None
-        counted_ms = self.elapsed_ms() if self._term == last_term else 0
-        counted_ms = min(counted_ms, max(self.led_ms, last_elapsed_ms) + LEADERLESS_MS_MAX)
-        self.heard(max(last_stamp_ms, start_ms), max(last_elapsed_ms, counted_ms), term)
+        counted_ms = self.counted_ms() if self._term == last_term else 0
+        self.led_ms = max(last_elapsed_ms, counted_ms)
+        self.heard(max(last_stamp_ms, start_ms), self.led_ms, term)
 
     def begin_counting(self) -> None:
         """Start elapsed time at the current log time, in a cluster that has not stamped an entry yet."""

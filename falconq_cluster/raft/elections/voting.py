@@ -120,7 +120,7 @@ class Voting:
             core.election.give_way()
         term = frame.term if granted else core.library.term
         log_time = core.log_time
-        readings = log_time.now_ms(), log_time.elapsed_ms(), log_time.term
+        readings = log_time.now_ms(), log_time.counted_ms(), log_time.term
         core.network.send(peer, PreVoteReply(term, frame.round, granted, *readings))
 
     def request_received(self, peer: str, frame: RequestVote) -> None:
@@ -147,7 +147,7 @@ class Voting:
         core = self._core
         core.election.postpone()
         log_time = core.log_time
-        core.promise(peer, Vote(message["term"], log_time.now_ms(), log_time.elapsed_ms(), log_time.term))
+        core.promise(peer, Vote(message["term"], log_time.now_ms(), log_time.counted_ms(), log_time.term))
 
     def _hears_leader(self) -> bool:
         return self._core.library.leads or self._core.election.hears_live_leader()

@@ -46,6 +46,7 @@ def test_a_new_leader_starts_at_the_last_stamp_or_the_extrapolation_whichever_is
     for stamp, expected in ((70_100, 70_250), (70_900, 70_900)):
         log_time = LogTime(clocks)
         log_time.heard(70_000, 60_000, 1)
+        log_time.led_ms = 60_000
         clocks.now_ms += 250
         log_time.begin_leading(
             term=2, last_term=1, last_stamp_ms=stamp, last_elapsed_ms=stamp - 10_000, walls_ms=[START_MS]
@@ -58,7 +59,11 @@ def test_of_an_outage_that_this_node_has_survived_only_a_second_counts_as_elapse
     log_time = LogTime(clocks)
     log_time.heard(70_000, 60_000, 1)
     log_time.led_ms = 60_000
-    clocks.now_ms += 300_000
+    other = LogTime(clocks)
+    for _ in range(300):  # Two survivors tell each other their readings.
+        clocks.now_ms += 1000
+        other.learned(log_time.now_ms(), log_time.counted_ms(), 1)
+        log_time.learned(other.now_ms(), other.counted_ms(), 1)
     log_time.begin_leading(term=2, last_term=1, last_stamp_ms=20_000, last_elapsed_ms=10_000, walls_ms=[START_MS])
     assert (log_time.now_ms(), log_time.elapsed_ms()) == (370_000, 61_000)
 
@@ -87,7 +92,7 @@ def test_a_node_that_has_just_started_takes_the_reading_of_a_member_that_has_one
     clocks.now_ms += 100
     assert (log_time.now_ms(), log_time.elapsed_ms()) == (70_100, 60_100)
     log_time.begin_leading(term=2, last_term=1, last_stamp_ms=500, last_elapsed_ms=400, walls_ms=[START_MS])
-    assert (log_time.now_ms(), log_time.elapsed_ms()) == (70_100, 1400), "that member may have counted an outage"
+    assert (log_time.now_ms(), log_time.elapsed_ms()) == (70_100, 60_000), "the outage may have begun long ago"
 
 
 def test_of_what_members_told_the_highest_of_each_reading_counts(clocks: TwoClocks):
