@@ -195,7 +195,7 @@ groups:
         annotations:
           summary: "{{ $labels.topic }} drops its oldest dead letter in {{ $value | humanizeDuration }}."
           description: A dead letter that nobody has handled reaches the age limit in less than three days, which leaves time for a weekend. It may be the only copy of a failed job.
-          runbook: Read the letters with falconq dlq list, and retry or delete them. To keep them for longer, raise the retention of the topic that the alert names, or the MessageRetentionPeriod of an SQS queue.
+          runbook: Read the letters with falconq dlq list, and retry or delete them. To keep them for longer, give the topic that the alert names a longer retention, and repeat its size limit if it has one. Or raise the MessageRetentionPeriod of an SQS queue.
       - alert: FalconQDeadLettersNearlyFull
         expr: max by (namespace, job, topic) (max_over_time(falconq_topic_dead_letter_fill_ratio[1m])) >= 0.5
         labels:
@@ -203,7 +203,7 @@ groups:
         annotations:
           summary: Dead letters take {{ $value | humanizePercentage }} of the size at which {{ $labels.topic }} drops them.
           description: That is at least half, and an outage can use up the rest within minutes. At the limit, each new dead letter pushes out the oldest one.
-          runbook: Pause the failing consumer, and retry or delete the letters. To keep all of them, set overflow=reject on the topic that the alert names. The letters of a work queue then count toward the queue's own limit.
+          runbook: Pause the failing consumer, and retry or delete the letters. To keep all of them, make the topic that they come from a work queue with a size limit, and then set retention=forever on the topic that the alert names. They then count toward the queue's limit.
       - alert: FalconQMessagesLost
         expr: max by (namespace, job, topic) (falconq_topic_recently_lost_messages) > 0
         labels:
@@ -211,7 +211,7 @@ groups:
         annotations:
           summary: The retention of {{ $labels.topic }} has dropped {{ $value }} messages that somebody still needed.
           description: In the last 15 minutes, a limit of age or size has removed messages that a consumer had not settled, jobs of a work queue, or dead letters. They can't be brought back, and more may follow. A purge does not count.
-          runbook: Raise the topic's retention at once, or make it a work queue, which refuses new messages instead. Each consumer's field lost says whose messages they were; start its workers, or delete it if nobody uses it. If the topic is meant to drop what slow consumers miss, silence this alert for it.
+          runbook: Raise the topic's retention at once, or make it a work queue, which refuses new messages instead. For dead letters, see FalconQDeadLettersNearlyFull. Each consumer's field lost says whose messages they were; start its workers, or delete it if nobody uses it. If the topic is meant to drop what slow consumers miss, silence this alert for it.
       - alert: FalconQTopicNearlyFull
         expr: max by (namespace, job, topic) (max_over_time(falconq_topic_fill_ratio[1m])) >= 0.8
         for: 2m
@@ -229,7 +229,7 @@ groups:
         annotations:
           summary: Accepted work waits for room in {{ $labels.topic }}, at the limit {{ $labels.limit }}.
           description: For five minutes, forwards, results or runs of schedules have been refused although they may use the limit's reserve. Their jobs keep their leases and don't fail, but more workers would not help.
-          runbook: If the topic's own workers have stopped, start them. Otherwise raise the limit, which is the topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
+          runbook: If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and if a consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
       - alert: FalconQLagNotShown
         expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
         for: 5m

@@ -399,7 +399,7 @@ tests:
             exp_annotations:
               summary: Accepted work waits for room in t, at the limit quotas.storedBytes.
               description: For five minutes, forwards, results or runs of schedules have been refused although they may use the limit's reserve. Their jobs keep their leases and don't fail, but more workers would not help.
-              runbook: If the topic's own workers have stopped, start them. Otherwise raise the limit, which is the topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
+              runbook: If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and if a consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
 
   - name: A burst fills one topic briefly, and another stays nearly full through a change of leader
     interval: 15s

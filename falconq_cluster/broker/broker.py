@@ -386,7 +386,7 @@ class Broker:
             info,
             outcome_bytes=topic.outcomes.size_bytes,
             lost_dead_letter_count=lost_dead_letter_count(state, topic),
-            may_drop_dead_letters=letters is not None and drops_for_size(letters),
+            may_drop_dead_letters=letters is not None and (drops_for_size(letters) or letters.config.retention.ms > 0),
             fill=fill_of(state, topic),
         )
         return with_queue(state, info)

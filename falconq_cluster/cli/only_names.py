@@ -36,8 +36,18 @@ def require_name(typed: str | None, placeholder: str, *, yes: bool) -> None:
         raise stop(f"with --yes, name the {placeholder}", EXIT_USAGE)
 
 
-def consumer_of(client: Client, topic: str, typed: str | None, *, may_create: bool = False) -> str:
-    """Chooses as a worker does. With `may_create`, the topic and its consumer need not exist yet."""
+def consumer_of(client: Client, topic: str, typed: str | None, *, prefers_default: bool = False) -> str:
+    """Returns the topic's only consumer. With `prefers_default`, it is `default` among several."""
+    from falconq_cluster.client.calls.only_consumer import DEFAULT, consumer_names
+
+    if typed is not None:
+        return typed
+    names = client.ask(consumer_names(topic))
+    return DEFAULT if prefers_default and DEFAULT in names else only(names, "consumer", f"topic {topic}")
+
+
+def consumer_to_take_from(client: Client, topic: str, typed: str | None) -> str:
+    """Without a name it is `default`, so that a look at a topic takes no job from an application that has one."""
     from falconq_cluster.client.calls.only_consumer import DEFAULT, consumer_names
     from falconq_cluster.client.errors import TopicNotFound
 
@@ -46,13 +56,12 @@ def consumer_of(client: Client, topic: str, typed: str | None, *, may_create: bo
     try:
         names = client.ask(consumer_names(topic))
     except TopicNotFound:
-        if not may_create:
-            raise
         names = []
-    if (may_create and not names) or (len(names) > 1 and DEFAULT in names):
-        echo(f"using consumer {DEFAULT}, since the command names none", err=True)
-        return DEFAULT
-    return only(names, "consumer", f"topic {topic}")
+    if names and DEFAULT not in names:
+        text = f"name the CONSUMER, such as {names[0]}, because this takes its messages from its workers"
+        raise stop(f"{text}; 'falconq peek' only shows them", EXIT_USAGE)
+    echo(f"using consumer {DEFAULT}, since the command names none", err=True)
+    return DEFAULT
 
 
 def schedule_of(client: Client, topic: str, typed: str | None) -> str:

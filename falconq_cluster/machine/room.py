@@ -7,6 +7,8 @@ such as a forward. If it were refused like new work, a full cluster could never 
 - Accepted work may go beyond a limit, into its *reserve*. One write of any size passes while the reserve is unused.
 - The second half of the reserve is only for writes into a topic that is nearly empty, or that waits for their own.
   Otherwise the first stage of a pipeline would take all of it, and leave none for the stages that free the room.
+- A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
+  therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `REMAINS_FACTOR_MAX`.
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
@@ -49,6 +51,8 @@ class Usage(NamedTuple):
     """The part of `used` that the messages of the written topic take."""
     remains: int = 0
     """The part of `used` that ended jobs have left, which are dead letters and outcomes. No further work frees it."""
+    above_mark: int | None = None
+    """What has been added since the mark was set, or 0 without one. It is None for a limit that keeps no mark."""
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
@@ -71,6 +75,11 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
     def under(self, *, covers_source: bool) -> Claim:
         """Returns the claim under one limit. It frees nothing there unless the limit covers its source."""
         return self if covers_source else Claim(self.reserve_percent, is_circular=self.is_circular)
+
+    @property
+    def ordinary(self) -> Claim:
+        """The claim without a credit and without a circle. A write that fits with it removes the mark."""
+        return Claim(self.reserve_percent, self.source)
 
     def freeing(self, source: str, count: int, size: int) -> Claim:
         """Returns the claim of a write by which these messages leave that topic."""
@@ -98,10 +107,17 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0) -> b
     # Jobs can leave more than they took, and that must not stop the other jobs which the same limit has accepted.
     used -= freed + (usage.remains if claim.is_accepted and claim.source else 0)
     reserve = _reserve(most, claim)
+    if (
+        claim.is_circular
+        and claim.is_accepted
+        and usage.above_mark is not None
+        and (usage.above_mark <= 0 or usage.above_mark - freed + added <= reserve // 2)
+    ):
+        return True
     if used <= most or used + added <= most + reserve // 2:
         depth = Depth.RESERVE
     else:
-        depth = Depth.LAST_RESERVE if used < most + max(reserve, 2) else Depth.BEYOND
+        depth = Depth.LAST_RESERVE if used < most + reserve else Depth.BEYOND
     return depth <= claim.depth_allowed(most, usage.backlog, added, freed)
 
 

@@ -44,7 +44,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     outcome_bytes: int = 0
     lost_dead_letter_count: int = 0
     may_drop_dead_letters: bool = False
-    """Whether its dead-letter topic drops letters for size."""
+    """Whether its dead-letter topic drops letters for their age or size."""
     fill: float | None = None
     """The used share of its tightest limit that refuses publishes, or None if it has none."""
     later: LaterTopicSettings = TOPIC_DEFAULTS

@@ -48,6 +48,7 @@ class Usage:
 
     __slots__ = (
         "_limiter",
+        "_mark_bytes",
         "_now_ms",
         "_remains_bytes",
         "_stored_bytes",
@@ -74,6 +75,8 @@ class Usage:
         self._now_ms = now_ms
         self._stored_now = stored_bytes
         self._stored_bytes = self._remains_bytes = 0
+        self._mark_bytes: int | None = None
+        """What was stored when this node began to admit only writes that close a circle (machine/room.py)."""
         self._stored_ms: int | None = None
         """When they were summed up."""
         self._topics: Sequence[str] = ()
@@ -109,7 +112,10 @@ class Usage:
         now_ms = self._now_ms()
         if self._stored_ms is None or now_ms - self._stored_ms >= STORED_MS:
             (self._stored_bytes, self._remains_bytes), self._stored_ms = self._stored_now(self._topics), now_ms
-        return self._stored_bytes + size <= most
+        if self._stored_bytes + size > most:
+            return False
+        self._mark_bytes = None
+        return True
 
     def check_stored(self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0) -> None:
         """Raises: quota_exceeded if the token's topics have no room for `size` more bytes with this claim.
@@ -118,10 +124,14 @@ class Usage:
         """
         if self.has_room(size):
             return
-        usage = RoomUsage(self.quotas.stored_bytes, self._stored_bytes, backlog_bytes, self._remains_bytes)
+        stored_bytes, mark_bytes = self._stored_bytes, self._mark_bytes or self._stored_bytes
+        usage = RoomUsage(
+            self.quotas.stored_bytes, stored_bytes, backlog_bytes, self._remains_bytes, stored_bytes - mark_bytes
+        )
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
         if not fits(usage, size, claim, claim.freed_bytes):
-            raise refusal(self.whose, STORED_BYTES, usage.most, no_room(self._stored_bytes, size))
+            raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
+        self._mark_bytes = None if fits(usage, size, claim.ordinary) else mark_bytes
 
     def take(self, count: int, size: int) -> None:
         """Counts `count` published messages of `size` bytes in total."""

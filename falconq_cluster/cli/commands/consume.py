@@ -15,7 +15,7 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, OptionalConsumer, Topic, with_connection
 from falconq_cluster.cli.message_input import NotJsonError, read_argument
-from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of
+from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of, consumer_to_take_from
 from falconq_cluster.cli.options import AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_REFUSED, EXIT_USAGE, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
@@ -49,6 +49,7 @@ def consume(
 
     A message is acknowledged once it is written, even if nothing reads it, so 'consume | head' discards messages. Use
     --max to take only a few, 'peek' to look without taking any, or 'pull' and 'ack' to acknowledge after processing.
+    Without a CONSUMER, it uses the one named default.
 
     Examples:
         falconq consume orders --max 3
@@ -56,7 +57,7 @@ def consume(
     """
     printed_count, is_first = 0, True
     with suppress(KeyboardInterrupt), connection.client() as client:
-        consumer = consumer_of(client, topic, consumer, may_create=True)
+        consumer = consumer_to_take_from(client, topic, consumer)
         while count is None or printed_count < count:
             wanted = PULL_MAX if count is None else min(PULL_MAX, count - printed_count)
             messages = client.pull(topic, consumer, count=wanted, wait_ms=WAIT_MS if follow and not is_first else 0)
@@ -102,7 +103,7 @@ def pull(
         falconq pull jobs builder --wait 10s --lease 5m > job.json
     """
     with connection.client() as client:
-        consumer = consumer_of(client, topic, consumer, may_create=True)
+        consumer = consumer_to_take_from(client, topic, consumer)
         messages = client.pull(topic, consumer, count=count, wait_ms=to_ms(wait_s) or 0, lease_ms=to_ms(lease_s))
         for message in messages:
             _print(message, is_full=True)
@@ -181,7 +182,7 @@ def ack(
         verb, group, items = ("released", "release", ids) if release else ("acknowledged", "ack", ids)
     ok, failed = 0, []
     with connection.client() as client:
-        consumer = consumer_of(client, topic, consumer)  # The pull that has written stdin may have created it.
+        consumer = consumer_of(client, topic, consumer, prefers_default=True)  # A pull without a name uses that.
         for start in range(0, len(items), LEASES_MAX):
             part: dict[str, Any] = {group: items[start : start + LEASES_MAX]}
             settled = client.settle(topic, consumer, **part)

@@ -189,7 +189,7 @@ def _put_consumer(
     if consumer is not None and "=" in consumer:
         raise stop("name the CONSUMER before its settings, because this command may create it", EXIT_USAGE)
     with connection.client() as client:
-        consumer = consumer_of(client, topic, consumer, may_create=True)
+        consumer = consumer_of(client, topic, consumer)
         call = consumers.put_consumer(topic, consumer, settings)
         found, verb = client.ask(with_verb(call))
     show(found, as_json=as_json, text=f"{verb} consumer {topic}/{consumer}")

@@ -14,7 +14,15 @@ import traceback
 from contextlib import suppress
 
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
-from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Cancelled, Failed, Released, RetryLater, detached
+from falconq_cluster.client.workers.outcomes import (
+    CHOSEN_OUTCOMES,
+    Cancelled,
+    Failed,
+    Released,
+    RetryLater,
+    detached,
+    is_lack_of_room,
+)
 from falconq_cluster.client.workers.suspects import Suspects
 
 log = logging.getLogger("falconq.client")
@@ -57,7 +65,10 @@ def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | Non
         # Middleware has reset its variables by now, such as the user that an error tracker shows.
         context = vars(job).pop("context", None) or contextvars.copy_context()
         is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
-        if (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
+        if is_lack_of_room(error):
+            text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"
+            context.run(log.warning, text, topic, job.id, error)
+        elif (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
             write = log.warning if is_last_retry else log.error
             context.run(write, text, topic, job.id, suspects.delivery_of(job), exc_info=error)

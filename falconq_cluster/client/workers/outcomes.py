@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 
 from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Nack, Postponement, Reject, after_refusal
+from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.values import Duration, seconds
 
@@ -62,6 +63,8 @@ class Cancelled(Exception):
     """A handler raises this to end a job that `is_cancelled`. For any other job it is an ordinary failure."""
 
 
+NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
+NO_ROOM_S = 1.0
 CHOSEN_OUTCOMES = (RejectMessage, RetryLater, Postpone)
 """A handler raises these on purpose, so they are not logged as errors."""
 
@@ -86,12 +89,19 @@ class Released(BaseException):
     """The outcome of a message that was not processed. Its redelivery does not count as a failure."""
 
 
+def is_lack_of_room(error: BaseException) -> bool:
+    """Whether a handler's publish has given up at a limit. That says nothing of its job, so it is no failure."""
+    return isinstance(error, ProblemError) and error.code.code in NO_ROOM
+
+
 def detached(error: Exception) -> Exception:
     """Returns the outcome of an exception in a form that refers to none of its frames."""
     if isinstance(error, RejectMessage):
         return Rejected(_text_of(error), error.traceback if isinstance(error, Rejected) else traceback_of(error))
     if isinstance(error, Postpone):
         return Postpone(error.delay_s)
+    if is_lack_of_room(error):
+        return Postpone(NO_ROOM_S)
     if isinstance(error, Failed):
         return Failed(str(error), delay_s=error.delay_s, traceback=error.traceback)
     cause, delay_s = (error.__cause__ or error, error.delay_s) if isinstance(error, RetryLater) else (error, None)

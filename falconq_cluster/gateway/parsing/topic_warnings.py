@@ -37,21 +37,22 @@ def _of_work_queue(request: TopicRequest, before: TopicBefore, after: TopicInfo)
             warnings.append(f"The work queue now drops unfinished jobs that are older than {_age_text(age_ms)}.")
     if request.later.is_work_queue and after.later.is_work_queue and after.may_drop_dead_letters:
         warnings.append(
-            "Its dead-letter topic drops letters when it is full. To keep them, set that topic's 'overflow' to reject."
+            "Its dead-letter topic has limits of its own that drop letters. To keep them, set that topic's "
+            "'retention' to forever."
         )
     return warnings
 
 
 def _of_dead_letters(given: TopicSettings, before: Retention, config: TopicConfig) -> list[str]:
     retention = config.retention
-    if given.retention is None or not (retention.bytes or retention.messages):
+    if (given.retention, given.overflow) == (None, None) or not (retention.bytes or retention.messages):
         return []
     if config.overflow != REJECT:
         return _of_retention(given, before, config)
     return [
         (
-            "This size drops no dead letter, because 'overflow' is reject. Those of a work queue count toward the "
-            "queue's own limits. To drop the oldest ones instead, set 'overflow' to drop-oldest."
+            "This size does not limit the dead letters, because 'overflow' is reject. Only if they come from a work "
+            "queue do they count toward its limits. To drop the oldest ones instead, set 'overflow' to drop-oldest."
         )
     ]
 

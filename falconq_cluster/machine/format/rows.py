@@ -374,6 +374,8 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The later settings that have no field above, and differ from their defaults."""
     lost_count: int = 0
     """The dead letters or jobs that retention has dropped while no consumer was there to count them as lost."""
+    mark: tuple[int, ...] = ()
+    """The number and the size of its jobs when it began to admit only writes that close a circle (machine/room.py)."""
 
     @property
     def later_settings(self) -> LaterTopicSettings:

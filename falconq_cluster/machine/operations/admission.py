@@ -33,18 +33,55 @@ TOPIC_FULL = "topic_full"
 def refusal_of_full(
     tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int = 0
 ) -> Refused | None:
-    """Why the topic is too full for these messages, of which `kept_count` have their outcomes kept."""
+    """Why the topic is too full for these messages, of which `kept_count` have their outcomes kept.
+
+    It also sets and removes the topic's mark.
+    """
+    claim = tx.claim
+    if not topic.mark and not claim.is_circular:
+        return _refusal(tx, topic, parts, kept_count, claim)
+    mark: tuple[int, ...] = ()
+    if _refusal(tx, topic, parts, kept_count, claim.ordinary) is not None:
+        if (refusal := _refusal(tx, topic, parts, kept_count, claim)) is not None:
+            return refusal
+        mark = topic.mark or _jobs_of(tx.state, topic)
+    if mark != topic.mark:
+        topic.mark = mark
+        tx.topic_changed(topic)
+    return None
+
+
+def above_mark(state: State, topic: TopicState) -> tuple[int, int]:
+    """Returns by how many messages and bytes the topic has grown since its mark was set."""
+    if not topic.mark:
+        return 0, 0
+    count, size = _jobs_of(state, topic)
+    return count - topic.mark[0], size - topic.mark[1]
+
+
+def _jobs_of(state: State, topic: TopicState) -> tuple[int, int]:
+    """Returns their number and size. Delayed and dead jobs count, because they can enter the topic at any time."""
+    count, size = topic.retained_count + topic.delayed_count, topic.retained_bytes + topic.delayed_bytes
+    if (letters := dead_letters_of(state, topic)) is None:
+        return count, size
+    return count + letters.retained_count - letters.tombstone_count, size + letters.retained_bytes
+
+
+def _refusal(
+    tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int, claim: Claim
+) -> Refused | None:
     retention, overflow = topic.config.retention, topic.config.overflow
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
-    if (refusal := refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES, tx.claim)) is not None:
+    above = above_mark(tx.state, topic) if claim.is_circular else (None, None)
+    if (refusal := refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES, claim, above[1])) is not None:
         return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
     if not retention.bytes and not retention.messages:
         return None
-    claim = tx.claim.under(covers_source=tx.claim.source == topic.name)
+    claim = claim.under(covers_source=claim.source == topic.name)
     if 0 < retention.bytes < size and not (claim.is_accepted and overflow == REJECT):
         text = f"the messages have {size} bytes together, topic {topic.name!r} keeps at most {retention.bytes}"
         return Refused("body_too_large", text)
-    messages, size_usage = _usages(tx.state, topic, count)
+    messages, size_usage = _usages(tx.state, topic, count, above)
     if overflow == REJECT:
         return _refusal_of_reject(tx, topic, (messages, size_usage), (count, size), claim)
     if kept_count and not claim.is_accepted and not has_room_for_results(topic):
@@ -68,7 +105,9 @@ def fullest(state: State, topic: TopicState) -> Usage | None:
     return max((each for each in usages if each.most), key=lambda each: (each.used << 32) // each.most, default=None)
 
 
-def _usages(state: State, topic: TopicState, coming_count: int) -> tuple[Usage, Usage]:
+def _usages(
+    state: State, topic: TopicState, coming_count: int, above: tuple[int | None, int | None] = (None, None)
+) -> tuple[Usage, Usage]:
     """Returns what counts toward `retention.messages`, and toward `retention.bytes`."""
     retention, letter_count, remains_bytes = topic.config.retention, 0, 0
     if topic.later.is_work_queue and (letters := dead_letters_of(state, topic)) is not None:
@@ -77,8 +116,8 @@ def _usages(state: State, topic: TopicState, coming_count: int) -> tuple[Usage, 
         remains_bytes += topic.outcomes.size_bytes
     count = topic.retained_count - settled_count(state, topic, coming_count + letter_count)
     return (
-        Usage(retention.messages, count + letter_count, count, letter_count),
-        Usage(retention.bytes, topic.retained_bytes + remains_bytes, topic.retained_bytes, remains_bytes),
+        Usage(retention.messages, count + letter_count, count, letter_count, above[0]),
+        Usage(retention.bytes, topic.retained_bytes + remains_bytes, topic.retained_bytes, remains_bytes, above[1]),
     )
 
 
@@ -100,7 +139,7 @@ def _refusal_of_reject(
     letters = dead_letters_of(tx.state, topic) if topic.later.is_work_queue else None
     if letters is not None and letters.retained_count > letters.tombstone_count:
         return _refusal_of_letters(topic, messages, letters)
-    if _both_fit((messages, size._replace(used=size.backlog, remains=0)), added, claim):
+    if size.remains > size.backlog and _both_fit((messages, size._replace(used=size.backlog, remains=0)), added, claim):
         return _refusal_of_outcomes(topic)
     return _refusal_of_messages(tx, topic, messages.backlog, "is its retention limit")
 
@@ -109,7 +148,17 @@ def _refusal_of_messages(tx: Transaction, topic: TopicState, count: int, why: st
     text = f"topic {topic.name!r} holds {count} messages of {topic.retained_bytes} bytes"
     is_acked = topic.config.retention.acked
     advice = "settle some" if is_acked else "settling frees no room unless its retention has 'acked'; add it"
-    return Refused(TOPIC_FULL, f"{text}, which {why}; {advice}, or raise the limit", _until_room(tx, topic))
+    return Refused(
+        TOPIC_FULL, f"{text}, which {why}; {advice}, or raise the limit{_of_idlest(topic)}", _until_room(tx, topic)
+    )
+
+
+def _of_idlest(topic: TopicState) -> str:
+    """Returns the end of a refusal. A consumer that nobody uses is a common cause, and is easily overlooked."""
+    if not topic.config.retention.acked or len(topic.consumers) < 2:  # noqa: PLR2004
+        return ""
+    _, name = min((each.used_ms, each.name) for each in topic.consumers.values())
+    return f"; a message stays until all its consumers have settled it, and {name!r} has been idle for longest"
 
 
 def _refusal_of_outcomes(topic: TopicState) -> Refused:
@@ -127,7 +176,7 @@ def _refusal_of_letters(topic: TopicState, messages: Usage, letters: TopicState)
         "together reach its retention limit"
     )
     advice = f"let workers finish the jobs, retry the dead ones with 'falconq dlq redrive {topic.name} --to failed'"
-    return Refused(TOPIC_FULL, f"{text}; {advice}, or raise the limit")
+    return Refused(TOPIC_FULL, f"{text}; {advice}, or raise the limit{_of_idlest(topic)}")
 
 
 def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:

@@ -37,11 +37,13 @@ def stored_usage(topic: TopicState) -> Usage:
     return Usage(topic.quotas.stored_bytes, stored_bytes, backlog, stored_bytes - backlog)
 
 
-def refusal_of_stored(topic: TopicState, size: int, claim: Claim = NEW_WORK) -> Refused | None:
+def refusal_of_stored(
+    topic: TopicState, size: int, claim: Claim = NEW_WORK, above_mark: int | None = None
+) -> Refused | None:
     """The refusal if `size` more bytes exceed the topic's quota; else None."""
     if not topic.quotas.stored_bytes:
         return None
-    most, stored_bytes, _, _ = usage = stored_usage(topic)
+    most, stored_bytes, *_ = usage = stored_usage(topic)._replace(above_mark=above_mark)
     claim = claim.under(covers_source=claim.source == topic.name)
     if fits(usage, size, claim, claim.freed_bytes):
         return None
@@ -58,7 +60,7 @@ def refusal_of_moved(tx: Transaction, topic: TopicState, size: int) -> Refused |
 
 def refusal_of_redriven(tx: Transaction, topic: TopicState, size: int) -> Refused | None:
     """The same for dead letters that return. The histories of dead jobs must not keep those jobs from their retry."""
-    most, _, backlog, _ = stored_usage(topic)
+    most, _, backlog, *_ = stored_usage(topic)
     if tx.state.cluster.version >= RESERVE_VERSION and topic.history_count and backlog + size <= most:
         return None
     return refusal_of_moved(tx, topic, size)

@@ -41,7 +41,7 @@ from falconq_cluster.machine.format.records import (
     skip_records,
 )
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
-from falconq_cluster.machine.operations.admission import refusal_of_full
+from falconq_cluster.machine.operations.admission import above_mark, refusal_of_full
 from falconq_cluster.machine.operations.append import append_many, refusal_of_many, store
 from falconq_cluster.machine.operations.clock import SHIFTING
 from falconq_cluster.machine.operations.dedupe import remember
@@ -167,9 +167,8 @@ def _create(
     tx: Transaction, operation: AppendUnique, topic: TopicState | None, earlier: tuple[int, ...]
 ) -> AppendedUnique | Refused:
     # A row leaves only after its message, so a topic that drops messages would never get out of refusing for rows.
-    refusal = (
-        None if topic is None else refusal_of_stored(topic, len(operation.parts[0].records) + UNIQUE_BYTES, tx.claim)
-    )
+    size = len(operation.parts[0].records) + UNIQUE_BYTES
+    refusal = None if topic is None else refusal_of_stored(topic, size, tx.claim, above_mark(tx.state, topic)[1])
     result = refusal or append_many(tx, replace(operation, dedupe_id=None))
     if isinstance(result, Refused):
         return result

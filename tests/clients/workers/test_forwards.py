@@ -318,6 +318,17 @@ def test_a_handlers_own_publish_gets_into_a_full_topic(stage):
 
 
 @once_per_language
+def test_a_handler_whose_publish_gives_up_at_a_limit_counts_no_failure(stage):
+    target = full_topic(stage)
+    stage.publish(["publish", target])
+    worker = stage.start(program=BRIEF)
+    worker.wait_for("the warning", lambda: worker.logged("found no room", "costs no try"))
+    make_room(stage, target)
+    stage.wait_until_settled(worker)
+    assert (stage.consumer().failed, forwarded_to(stage, target)) == (0, ["m0"])
+
+
+@once_per_language
 def test_a_handler_publishes_to_its_own_topic_although_earlier_stages_have_used_their_part_of_the_reserve(stage):
     stage.publish(["publish", stage.topic], ["wait"])
     stage.publish(["wait"], count=9)

@@ -450,8 +450,18 @@ def test_taking_messages_without_a_name_creates_the_default_consumer_and_keeps_t
     assert falconq("consume nameless --max 1").stdout == "1\n"
     client.put_consumer("nameless", "audit")
     falconq("ack nameless", stdin=falconq("pull nameless").stdout)
-    assert "using consumer default" in falconq("consumer show nameless").stderr
+    assert "name one of audit, default" in falconq("consumer pause nameless", code=2).stderr
     assert {each.consumer: each.lag_count for each in client.consumers("nameless")} == {"audit": 3, "default": 1}
+
+
+def test_a_command_without_a_name_neither_takes_an_applications_jobs_nor_adds_a_consumer_for_its_settings(
+    falconq, client
+):
+    client.publish("billed", 1)
+    assert "has no consumer" in falconq("consumer set billed rate=1/min", code=65).stderr
+    client.put_consumer("billed", "billing")
+    assert "name the CONSUMER, such as billing" in falconq("consume billed", code=2).stderr
+    assert [(each.consumer, each.lag_count) for each in client.consumers("billed")] == [("billing", 1)]
 
 
 def test_a_work_queue_is_shown_with_its_fill_and_a_topic_with_the_dead_letters_that_it_has_lost(falconq, client):

@@ -97,6 +97,50 @@ async def test_a_job_publishes_its_next_step_to_its_own_topic_although_earlier_s
     assert await chain.fill("next", headers={"Use-Reserve": "chain/c"}) == (10, "topic_full")
 
 
+async def run_chains(topic, count):
+    """Lets each job publish its next step before it is acknowledged, as a task of Celery does."""
+    own = {"Use-Reserve": f"{topic.name}/c"}
+    for _ in range(count):
+        [job] = await topic.pull(wait_ms=10_000)
+
+        async def has_passed():
+            return (await topic.send("POST", "/messages", {"message": ORDER}, own)).status == 201
+
+        await until("the next step is published", has_passed, timeout=10)
+        await topic.settle(ack=leases_of([job]))
+
+
+async def test_chains_go_on_in_a_queue_that_due_jobs_have_filled_beyond_its_reserve(queue):
+    retries = queue("retries")
+    await retries.put(workQueue=True, retention={"messages": 40})
+    for _ in range(4):
+        await retries.publish(*[ORDER] * 25, delayMs=1500)
+    await retries.until_stored(messages=100)
+    await run_chains(retries, 25)
+    await retries.until_stored(messages=100)
+    added, _ = await retries.fill(ORDER, headers={"Use-Reserve": "retries/c"})
+    assert added == 10
+
+
+async def test_chains_go_on_when_their_topic_holds_twice_the_quota_of_their_token(queue):
+    backlog = queue("late.jobs")
+    await backlog.put(workQueue=True)
+    await backlog.publish(*[ORDER] * 100)
+    tasks = await as_tenant(backlog, 100_000)
+    await run_chains(tasks, 20)
+    added, _ = await tasks.fill(ORDER, headers={"Use-Reserve": "late.jobs/c"})
+    assert added < 30
+
+
+async def test_the_refusal_of_a_full_work_queue_names_a_consumer_that_nobody_uses(queue):
+    mails = queue("mails")
+    await mails.put(workQueue=True, retention={"messages": 2})
+    await mails.pull(consumer="forgotten")
+    await mails.publish(1, 2)
+    await mails.finish(2)
+    assert "'forgotten' has been idle" in (await mails.send("POST", "/messages", {"message": 3})).body["detail"]
+
+
 async def test_jobs_go_round_two_topics_that_earlier_stages_have_filled(queue):
     fetch, parse = queue("fetch"), queue("parse")
     for topic in (fetch, parse):

@@ -14,7 +14,7 @@ import type { Forwards } from "./forwards.js";
 import { jobOf } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
-import { isAbort, isDeliberate, isRetry, outcomeOfError, outcomeOfResult } from "./outcomes.js";
+import { isAbort, isDeliberate, isLackOfRoom, isRetry, outcomeOfError, outcomeOfResult } from "./outcomes.js";
 import { Pacer } from "./pacing.js";
 import type { LeaseAhead } from "./pull-size.js";
 import { inCopiesOfContext } from "./runtime.js";
@@ -240,7 +240,10 @@ export class Handlers<T> {
       if (lease.isAborted || (lease.isCancelled && isAbort(error))) leases.release(lease);
       else {
         leases.finish(lease, outcomeOfError(lease.id, error, lease.isCancelled));
-        if (!lease.isCancelled) this.#logFailure(delivery, error);
+        if (isLackOfRoom(error)) {
+          const what = `The handler of ${name} found no room for message ${delivery.id}`;
+          options.logger.warn(`${what}, so it will run again, which costs no try: ${(error as Error).message}`);
+        } else if (!lease.isCancelled) this.#logFailure(delivery, error);
       }
     } finally {
       if (this.#forget(running))

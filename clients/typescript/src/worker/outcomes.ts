@@ -1,7 +1,7 @@
 /** How the end of a handler settles its message. */
 
 import { type Duration, milliseconds } from "../durations.js";
-import { describe } from "../errors.js";
+import { describe, FalconQError } from "../errors.js";
 import { byteLength, toJson, withExactIntegers } from "../json.js";
 import type { Settlement } from "../types.js";
 import { tracebackOf } from "./stacks.js";
@@ -11,6 +11,8 @@ const REASON_CHARS_MAX = 1024;
 const RESULT_BYTES_MAX = 1024 * 1024;
 /** A week is the longest delay that a redelivery can have. */
 const DELAY_MS_MAX = 604_800_000;
+const NO_ROOM_CODES = ["topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"];
+const NO_ROOM_MS = 1000;
 /** A program may have several copies of this package, whose classes differ. All of them share this mark. */
 const OUTCOME = Symbol.for("falconq-cluster.outcome");
 
@@ -102,6 +104,7 @@ const STRAY = "\nThe job was not cancelled, so this is a failure. To end a job w
 export function outcomeOfError(id: string, error: unknown, isCancelled = false): Settlement {
   const chosen = chosenBy(error);
   if (chosen === "postpone") return { postpone: [{ id, delayMs: (error as Postpone).delayMs }] };
+  if (isLackOfRoom(error)) return { postpone: [{ id, delayMs: NO_ROOM_MS }] };
   const traceback = tracebackOf(error);
   if (chosen === "reject") {
     return { reject: [{ id, reason: validReason(String((error as RejectMessage).message)), traceback }] };
@@ -112,6 +115,11 @@ export function outcomeOfError(id: string, error: unknown, isCancelled = false):
   }
   const isStray = !isCancelled && isAbort(error) && (error as Error).name === "Cancelled";
   return { nack: [{ id, error: validReason(describe(error) + (isStray ? STRAY : "")), traceback }] };
+}
+
+/** Whether a handler's publish has given up at a limit. That says nothing of its job, so it is no failure. */
+export function isLackOfRoom(error: unknown): boolean {
+  return error instanceof FalconQError && NO_ROOM_CODES.includes(error.code);
 }
 
 /** Returns a smaller settlement with the same effect, for one that was refused, or nothing if there is none. */

@@ -129,8 +129,8 @@ class Pipeline:
         self._set_up()
         self._fill()
         if all(each is stage or not each.reaches(stage) for stage in self.stages for each in stage.targets):
-            # No reserve covers a lower limit, so only the credit lets a job forward to its own topic then.
-            for stage in (each for each in self.stages if each.limit == "messages" and not each.publishes):
+            # No reserve covers a lower limit, so only the credit or the mark lets a job write to its own topic then.
+            for stage in (each for each in self.stages if each.limit == "messages"):
                 stage.capacity = self.pick(1, stage.capacity)
                 self._configure(stage)
         self._work()
@@ -176,7 +176,8 @@ class Pipeline:
         records = append.parts[0].records
         for start in range(0, len(records), JOB_BYTES):
             stage.unfinished[records[start : start + JOB_BYTES]] = hops
-        most = stage.highest_capacity * (100 + RESERVE_PERCENT) // 100 + FAN_OUT_MAX
+        # One write of any size passes below the limit, and one more at the mark.
+        most = stage.highest_capacity * (100 + RESERVE_PERCENT) // 100 + 2 * FAN_OUT_MAX
         assert len(stage.unfinished) <= most, f"{stage} has grown beyond its reserve"
 
     def _fill(self):

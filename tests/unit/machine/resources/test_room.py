@@ -26,10 +26,16 @@ def test_the_rest_of_the_reserve_is_for_a_topic_that_is_nearly_empty():
     assert filled_by(NEW_WORK, backlog=0) == 160
 
 
-def test_a_write_that_its_own_topic_waits_for_may_use_the_rest_too_also_under_the_smallest_limit():
+def test_a_write_that_its_own_topic_waits_for_may_use_the_rest_too():
     circular = Claim(50, "source", is_circular=True)
     assert filled_by(circular) == filled_by(circular.under(covers_source=False)) == 240
-    assert [fits(Usage(1, 2, 2), 1, each) for each in (FORWARD, circular)] == [False, True]
+
+
+@pytest.mark.parametrize(("above_mark", "added", "passes"), [(0, 10_000, True), (39, 1, True), (40, 1, False)])
+def test_such_a_write_may_add_half_a_reserve_to_the_mark_however_high_that_is(above_mark, added, passes):
+    usage = Usage(MOST, 1000, 1000, above_mark=above_mark)
+    assert fits(usage, added, Claim(50, "source", is_circular=True)) == passes
+    assert not fits(usage, added, FORWARD)
 
 
 def test_one_accepted_write_of_any_size_passes_while_the_reserve_is_unused():
