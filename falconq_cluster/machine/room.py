@@ -3,13 +3,13 @@
 *New work* comes in from outside, and must fit into every limit. *Accepted work* is what a job needs in order to end,
 such as a forward. If it were refused like new work, a full cluster could never empty itself.
 
-- A write that adds no more than it frees always passes.
+- A write that adds no more than it frees passes. A seek can bring back what it has freed, so that has a bound too.
 - Accepted work may go beyond a limit, into its *reserve*. One write of any size passes while the reserve is unused.
 - The second half of the reserve is only for writes into a topic that is nearly empty, or that waits for their own.
   Otherwise the first stage of a pipeline would take all of it, and leave none for the stages that free the room.
 - A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
-- Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `REMAINS_FACTOR_MAX`.
+- Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
 
@@ -29,8 +29,8 @@ RESERVE_PERCENT = 50
 RESERVE_PERCENT_MAX = 1000
 NEARLY_EMPTY_SHARE = 16
 """A topic is nearly empty if its messages take at most this share of the limit."""
-REMAINS_FACTOR_MAX = 4
-"""Once dead letters and outcomes take this many times the limit, accepted work waits too."""
+OVERRUN_FACTOR_MAX = 4
+"""Accepted work waits once remains take this many times the limit, and gets no credit once its jobs do."""
 
 
 class Depth(IntEnum):
@@ -97,28 +97,25 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 NEW_WORK = Claim()
 
 
-def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0) -> bool:
-    """Whether the limit has room for a write that adds and frees this much."""
+def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, count: int = 1) -> bool:
+    """Whether the limit has room for a write of `count` messages that adds and frees this much."""
     most, used = usage.most, usage.used
     if used - freed + added <= most:
         return True
-    if usage.remains > REMAINS_FACTOR_MAX * most:
+    if usage.remains > OVERRUN_FACTOR_MAX * most:
         return False  # A chain of jobs could otherwise leave outcomes and dead letters without end.
+    half = _reserve(most, claim) // 2
+    above = usage.above_mark if claim.is_circular and claim.is_accepted else None
+    if above is not None and (above - freed + added <= half or (above <= 0 and count == 1)):
+        return True
     # Jobs can leave more than they took, and that must not stop the other jobs which the same limit has accepted.
     used -= freed + (usage.remains if claim.is_accepted and claim.source else 0)
-    reserve = _reserve(most, claim)
-    if (
-        claim.is_circular
-        and claim.is_accepted
-        and usage.above_mark is not None
-        and (usage.above_mark <= 0 or usage.above_mark - freed + added <= reserve // 2)
-    ):
-        return True
-    if used <= most or used + added <= most + reserve // 2:
+    if used <= most or used + added <= most + half:
         depth = Depth.RESERVE
     else:
-        depth = Depth.LAST_RESERVE if used < most + reserve else Depth.BEYOND
-    return depth <= claim.depth_allowed(most, usage.backlog, added, freed)
+        depth = Depth.LAST_RESERVE if used < most + _reserve(most, claim) else Depth.BEYOND
+    is_credited = not claim.is_accepted or used <= OVERRUN_FACTOR_MAX * most
+    return depth <= claim.depth_allowed(most, usage.backlog, added, freed * is_credited)
 
 
 def count_that_fits(most: int, used: int, claim: Claim) -> int:

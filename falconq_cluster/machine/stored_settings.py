@@ -205,10 +205,8 @@ def dead_letter_topic(topic: str, config: TopicConfig) -> str:
     return config.dead_letter_topic or topic[: _NAME_CHARS_MAX - len(DEAD_SUFFIX)] + DEAD_SUFFIX
 
 
-def dead_letter_config(levels: tuple[str, ...], *, of_work_queue: bool = False) -> TopicConfig:
+def dead_letter_config(levels: tuple[str, ...]) -> TopicConfig:
     """The default settings of a dead-letter topic, for a topic with these levels."""
-    if of_work_queue:
-        return TopicConfig(levels=levels, overflow=REJECT)
     return TopicConfig(levels=levels, retention=Retention(ms=DEAD_LETTER_RETENTION_MS))
 
 

@@ -240,7 +240,7 @@ class Plan:
         if (keep_ms := options.keep_outcome_ms) > planner.limits.keep_outcome_ms_max:
             raise keeps_too_long(keep_ms, planner.limits)
         if not keep_ms and not batch.leases:  # The machine compares the default with what a step inherits.
-            keep_ms = self.topic.later.keep_outcome_ms or 0
+            keep_ms = min(self.topic.later.keep_outcome_ms or 0, planner.limits.keep_outcome_ms_max)
         if batch.is_atomic:
             return _Shape(timing, True, None, count_max, bytes_max, keep_ms)
         keyed_as: type[AppendKeyed | AppendEach] | None = None

@@ -110,6 +110,6 @@ class Publisher:
                 claim = claim_of_batch(views, batch)
                 # The credit counts whole records, so the messages must too, or many small ones would gain room.
                 added = sum(map(len, batch.records)) if claim.freed_bytes else size
-                usage.check_stored(added, claim, views.backlog_bytes(batch.topic))
+                usage.check_stored(added, claim, views.backlog_bytes(batch.topic), len(batch.records))
             usage.take(len(batch.records), size)
         self._coalescer.add(pending)

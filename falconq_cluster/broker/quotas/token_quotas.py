@@ -117,10 +117,10 @@ class Usage:
         self._mark_bytes = None
         return True
 
-    def check_stored(self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0) -> None:
+    def check_stored(self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0, count: int = 1) -> None:
         """Raises: quota_exceeded if the token's topics have no room for `size` more bytes with this claim.
 
-        `backlog_bytes` is the size of the messages in the topic that is written.
+        `backlog_bytes` is the size of the messages in the topic that is written, and `count` the number of new ones.
         """
         if self.has_room(size):
             return
@@ -129,7 +129,7 @@ class Usage:
             self.quotas.stored_bytes, stored_bytes, backlog_bytes, self._remains_bytes, stored_bytes - mark_bytes
         )
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
-        if not fits(usage, size, claim, claim.freed_bytes):
+        if not fits(usage, size, claim, claim.freed_bytes, count):
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
         self._mark_bytes = None if fits(usage, size, claim.ordinary) else mark_bytes
 

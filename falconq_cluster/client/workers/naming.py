@@ -1,7 +1,8 @@
 """Finds the consumer of a worker that names none, before its first pull.
 
 The worker waits while its topic is missing. A pull would create the default consumer beside the one that comes with
-the topic, as that of an SQS queue or of a declaration does.
+the topic, as that of an SQS queue does. A declaration creates its consumers just after their topics, so a worker that
+has seen its topic appear also waits a moment for those.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ log = logging.getLogger("falconq.client")
 
 LOOK_S = 0.5
 """How often a worker looks for a topic that is missing."""
+LOOKS_FOR_CONSUMER = 6
+"""How often it then looks again for a consumer, before it creates one."""
 TIMEOUT_S = 7.0
 """The time for each lookup of a run. It bounds how long a shard that is down delays the other topics of a `Spread`."""
 
@@ -39,6 +42,7 @@ async def find_consumer(
         except ProblemError as error:
             return error
 
+    looks_left = 0
     while True:
         results = await asyncio.gather(*map(look, topics))
         found = [each for each in results if isinstance(each, list)]
@@ -47,8 +51,10 @@ async def find_consumer(
             if is_draining or not is_transient(error):
                 raise error
         on_look(not errors)
-        if any(found) or (found and not errors):
+        if any(found) or (found and not errors and not looks_left):
             return choose(name, set[str]().union(*found))
+        if not errors:
+            looks_left = looks_left - 1 if found else LOOKS_FOR_CONSUMER
         if is_draining:
             return None
         if errors:

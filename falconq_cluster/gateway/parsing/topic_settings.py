@@ -367,7 +367,11 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterT
         mistakes.append(("defaultPriority", f"{quoted(priority)} can't be the name of a level."))
     retention = dict(pairs).get("retention")
     ends_acked = isinstance(retention, Pairs) and dict(retention).get("acked") is False
-    if others.get("is_work_queue"):
+    # A program that reads all settings, changes one and sends them back means its change, and not the word beside it.
+    is_copy = all(name in names for name, setting in SETTINGS.items() if setting.is_always_shown)
+    if is_copy and others.get("is_work_queue") and (ends_acked or in_config.get("overflow") != stored.REJECT):
+        others["is_work_queue"] = False
+    elif others.get("is_work_queue"):
         mistakes += _make_work_queue(in_config, ends_acked=ends_acked)
     elif ends_acked:
         others["is_work_queue"] = False

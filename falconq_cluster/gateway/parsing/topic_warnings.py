@@ -35,6 +35,11 @@ def _of_work_queue(request: TopicRequest, before: TopicBefore, after: TopicInfo)
             warnings.append("The topic is no longer a work queue, because its 'overflow' now drops unfinished jobs.")
         elif age_ms and not before.retention.ms:
             warnings.append(f"The work queue now drops unfinished jobs that are older than {_age_text(age_ms)}.")
+    if before.is_work_queue and not after.later.is_work_queue and not after.may_drop_dead_letters:
+        warnings.append(
+            "Its dead letters no longer count toward its limits. If its dead-letter topic exists already, give that "
+            "a 'retention' and the overflow drop-oldest, or nothing limits them."
+        )
     if request.later.is_work_queue and after.later.is_work_queue and after.may_drop_dead_letters:
         warnings.append(
             "Its dead-letter topic has limits of its own that drop letters. To keep them, set that topic's "

@@ -5,7 +5,8 @@
 - Messages count toward all of them.
 - Outcomes count toward `retention.bytes` only in a topic that drops nothing. In another one, the results alone must
   stay below it.
-- The dead letters of a work queue count toward the queue's retention, since nothing else bounds them.
+- The dead letters of a work queue count toward the queue's retention, since nothing else bounds them, unless the
+  consumers of the dead-letter topic have handled them.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
-from falconq_cluster.machine.operations.retention import levels_of, settled_count
+from falconq_cluster.machine.operations.retention import levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.room import Claim, Usage, fits
 from falconq_cluster.machine.state.state import State, TopicState
@@ -59,12 +60,20 @@ def above_mark(state: State, topic: TopicState) -> tuple[int, int]:
     return count - topic.mark[0], size - topic.mark[1]
 
 
+def _unhandled_letters(state: State, topic: TopicState) -> tuple[int, int]:
+    """Returns the number and about the size of the dead letters, without those that their consumers have settled."""
+    letters = dead_letters_of(state, topic)
+    if letters is None or not (count := letters.retained_count):
+        return 0, 0
+    left_count = count - settled_by_all(letters)
+    return min(left_count, count - letters.tombstone_count), letters.retained_bytes * left_count // count
+
+
 def _jobs_of(state: State, topic: TopicState) -> tuple[int, int]:
     """Returns their number and size. Delayed and dead jobs count, because they can enter the topic at any time."""
-    count, size = topic.retained_count + topic.delayed_count, topic.retained_bytes + topic.delayed_bytes
-    if (letters := dead_letters_of(state, topic)) is None:
-        return count, size
-    return count + letters.retained_count - letters.tombstone_count, size + letters.retained_bytes
+    letter_count, letter_bytes = _unhandled_letters(state, topic)
+    count = topic.retained_count - settled_count(state, topic) + topic.delayed_count + letter_count
+    return count, topic.retained_bytes + topic.delayed_bytes + letter_bytes
 
 
 def _refusal(
@@ -73,7 +82,7 @@ def _refusal(
     retention, overflow = topic.config.retention, topic.config.overflow
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
     above = above_mark(tx.state, topic) if claim.is_circular else (None, None)
-    if (refusal := refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES, claim, above[1])) is not None:
+    if (refusal := refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES, claim, above[1], count)) is not None:
         return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
     if not retention.bytes and not retention.messages:
         return None
@@ -109,9 +118,8 @@ def _usages(
     state: State, topic: TopicState, coming_count: int, above: tuple[int | None, int | None] = (None, None)
 ) -> tuple[Usage, Usage]:
     """Returns what counts toward `retention.messages`, and toward `retention.bytes`."""
-    retention, letter_count, remains_bytes = topic.config.retention, 0, 0
-    if topic.later.is_work_queue and (letters := dead_letters_of(state, topic)) is not None:
-        letter_count, remains_bytes = letters.retained_count - letters.tombstone_count, letters.retained_bytes
+    retention = topic.config.retention
+    letter_count, remains_bytes = _unhandled_letters(state, topic) if topic.later.is_work_queue else (0, 0)
     if topic.config.overflow == REJECT and state.cluster.version >= OUTCOME_ROOM_VERSION:
         remains_bytes += topic.outcomes.size_bytes
     count = topic.retained_count - settled_count(state, topic, coming_count + letter_count)
@@ -123,8 +131,8 @@ def _usages(
 
 def _both_fit(usages: tuple[Usage, Usage], added: tuple[int, int], claim: Claim) -> bool:
     messages, size = usages
-    return (not messages.most or fits(messages, added[0], claim, claim.freed_count)) and (
-        not size.most or fits(size, added[1], claim, claim.freed_bytes)
+    return (not messages.most or fits(messages, added[0], claim, claim.freed_count, added[0])) and (
+        not size.most or fits(size, added[1], claim, claim.freed_bytes, added[0])
     )
 
 
@@ -136,9 +144,8 @@ def _refusal_of_reject(
     has_outcomes = size.remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
     if _both_fit(usages, (added[0], added[1] + has_outcomes), claim):
         return None
-    letters = dead_letters_of(tx.state, topic) if topic.later.is_work_queue else None
-    if letters is not None and letters.retained_count > letters.tombstone_count:
-        return _refusal_of_letters(topic, messages, letters)
+    if messages.remains:
+        return _refusal_of_letters(topic, messages, size.remains - topic.outcomes.size_bytes)
     if size.remains > size.backlog and _both_fit((messages, size._replace(used=size.backlog, remains=0)), added, claim):
         return _refusal_of_outcomes(topic)
     return _refusal_of_messages(tx, topic, messages.backlog, "is its retention limit")
@@ -169,10 +176,10 @@ def _refusal_of_outcomes(topic: TopicState) -> Refused:
     return Refused(TOPIC_FULL, f"{text}; raise the limit, {freeing_outcomes(topic)}")
 
 
-def _refusal_of_letters(topic: TopicState, messages: Usage, letters: TopicState) -> Refused:
+def _refusal_of_letters(topic: TopicState, messages: Usage, letter_bytes: int) -> Refused:
     text = (
         f"work queue {topic.name!r} holds {messages.backlog} jobs of {topic.retained_bytes} bytes, {messages.remains} "
-        f"dead letters of {letters.retained_bytes} bytes and {topic.outcomes.size_bytes} bytes of outcomes, which "
+        f"dead letters of {letter_bytes} bytes and {topic.outcomes.size_bytes} bytes of outcomes, which "
         "together reach its retention limit"
     )
     advice = f"let workers finish the jobs, retry the dead ones with 'falconq dlq redrive {topic.name} --to failed'"

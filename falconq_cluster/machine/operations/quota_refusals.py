@@ -38,14 +38,14 @@ def stored_usage(topic: TopicState) -> Usage:
 
 
 def refusal_of_stored(
-    topic: TopicState, size: int, claim: Claim = NEW_WORK, above_mark: int | None = None
+    topic: TopicState, size: int, claim: Claim = NEW_WORK, above_mark: int | None = None, count: int = 1
 ) -> Refused | None:
     """The refusal if `size` more bytes exceed the topic's quota; else None."""
     if not topic.quotas.stored_bytes:
         return None
     most, stored_bytes, *_ = usage = stored_usage(topic)._replace(above_mark=above_mark)
     claim = claim.under(covers_source=claim.source == topic.name)
-    if fits(usage, size, claim, claim.freed_bytes):
+    if fits(usage, size, claim, claim.freed_bytes, count):
         return None
     advice = no_room(stored_bytes, size)
     if kept_bytes := topic.outcomes.size_bytes:

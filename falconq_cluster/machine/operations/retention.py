@@ -94,10 +94,14 @@ def settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int
 
     The leader removes them only a moment later. The result is exact for one consumer, and too low for several.
     """
-    retention, consumers = topic.config.retention, topic.consumers
-    if not 0 < retention.messages < topic.retained_count + coming_count or not removes_settled(state, topic):
-        return 0
-    if len(consumers) * len(topic.partitions) * len(topic.config.levels) > _COUNTED_MAX:
+    is_over = 0 < topic.config.retention.messages < topic.retained_count + coming_count
+    return settled_by_all(topic) if is_over and removes_settled(state, topic) else 0
+
+
+def settled_by_all(topic: TopicState) -> int:
+    """Returns a lower bound of the retained messages that all consumers have settled. It is 0 without consumers."""
+    consumers = topic.consumers
+    if not 0 < len(consumers) * len(topic.partitions) * len(topic.config.levels) <= _COUNTED_MAX:
         return 0
     needed_count = 0
     for consumer in consumers.values():

@@ -28,6 +28,7 @@ from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSet
 from falconq_cluster.machine.operations.homes import not_beside
 from falconq_cluster.machine.operations.work_queues import (
     dead_letters_of,
+    default_for_dead_letters,
     for_work_queue,
     protect_dead_letters,
     work_queue_mistakes,
@@ -51,7 +52,6 @@ from falconq_cluster.machine.stored_settings import (
     Retry,
     Scheduler,
     TopicConfig,
-    dead_letter_config,
     dead_letter_topic,
     with_default_names,
     with_settings,
@@ -107,7 +107,7 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
         refusal = not_beside(tx.state, operation.topic, named) or _claim_dead_letter_topic(tx, config, later)
     if refusal is not None:
         return refusal
-    is_new = topic is None
+    is_new, config_before = topic is None, config if topic is None else topic.config
     if topic is None:
         is_dead_letters = _owner(tx, operation.topic) is not None
         topic = create_topic(tx, operation.topic, config, is_dead_letters=is_dead_letters, later=later)
@@ -119,8 +119,7 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
         tx.state.watch(topic)
         tx.put(keys.topic_key(topic.name), topic.row())
         tx.events.append(TopicChanged(topic.name))
-    if later.is_work_queue and not before.is_work_queue:
-        protect_dead_letters(tx, topic)
+    protect_dead_letters(tx, topic, config_before, before)
     return _answer(tx, topic, is_new=is_new)
 
 
@@ -144,7 +143,7 @@ def _default(tx: Transaction, name: str) -> TopicConfig:
 
 def default_of_dead_letters(owner: TopicState) -> TopicConfig:
     """The default settings of the topic's dead-letter topic."""
-    return dead_letter_config(owner.config.levels, of_work_queue=bool(owner.later.is_work_queue))
+    return default_for_dead_letters(owner.config, owner.later)
 
 
 def _owner(tx: Transaction, name: str) -> TopicState | None:
@@ -164,7 +163,7 @@ def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig, later: LaterT
     if found is None:
         refusal = no_room(tx)
         if refusal is None:
-            default = dead_letter_config(config.levels, of_work_queue=bool(later.is_work_queue))
+            default = default_for_dead_letters(config, later)
             create_topic(tx, name, default, is_dead_letters=True)
         return refusal
     if found.sqs is not None:

@@ -18,6 +18,7 @@ from falconq_cluster.machine.later_settings import LaterTopicSettings, Mistake
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import (
     DEAD_SUFFIX,
+    DROP_OLDEST,
     REJECT,
     Retention,
     TopicConfig,
@@ -53,17 +54,33 @@ def work_queue_mistakes(config: TopicConfig) -> list[Mistake]:
     return [("workQueue", f"A work queue needs 'retention.acked' and the overflow {REJECT!r}.")]
 
 
-def protect_dead_letters(tx: Transaction, queue: TopicState) -> None:
-    """Ends the defaults by which the dead-letter topic of a new work queue would drop letters.
+def bounds_dead_letters(config: TopicConfig, later: LaterTopicSettings) -> bool:
+    """Whether a topic with these settings limits its dead letters itself, so that none has to be dropped for size."""
+    return bool(later.is_work_queue and (config.retention.bytes or config.retention.messages))
+
+
+def default_for_dead_letters(config: TopicConfig, later: LaterTopicSettings) -> TopicConfig:
+    """Returns the default settings of the dead-letter topic of a topic with these settings."""
+    if not later.is_work_queue:
+        return dead_letter_config(config.levels)
+    return TopicConfig(levels=config.levels, overflow=REJECT if bounds_dead_letters(config, later) else DROP_OLDEST)
+
+
+def protect_dead_letters(
+    tx: Transaction, queue: TopicState, config_before: TopicConfig, before: LaterTopicSettings
+) -> None:
+    """Ends the defaults that would drop dead letters, when their topic has become a work queue or has got a size.
 
     A dead-letter topic with another name may serve other topics too, so it stays as it is.
     """
     letters = dead_letters_of(tx.state, queue)
-    if letters is None or letters.name != queue.name + DEAD_SUFFIX:
+    if letters is None or letters.name != queue.name + DEAD_SUFFIX or not queue.later.is_work_queue:
         return
-    config = replace(letters.config, overflow=REJECT)
-    if letters.config == dead_letter_config(config.levels):
-        config = dead_letter_config(config.levels, of_work_queue=True)
+    config = letters.config
+    if not before.is_work_queue and config == dead_letter_config(config.levels):
+        config = replace(config, retention=Retention())
+    if bounds_dead_letters(queue.config, queue.later) and not bounds_dead_letters(config_before, before):
+        config = replace(config, overflow=REJECT)
     if config != letters.config:
         letters.configure(config, tx.next_number())
         tx.state.watch(letters)

@@ -61,6 +61,20 @@ def test_a_worker_that_waits_for_its_topic_can_be_stopped_and_a_drain_ends_at_on
     assert draining.logged("not exist")
 
 
+@once_per_language
+def test_a_worker_whose_topic_appears_looks_again_for_the_consumer_that_is_declared_with_it(stage):
+    stage.topic += "-declared"
+    link = stage.link()
+    worker = stage.start(program=NAMELESS | {"url": link.url})
+    worker.wait_for("the warning", lambda: worker.logged("not exist"))
+    stage.publish()
+    wanted = link.lookup_count + 2
+    worker.wait_for("it has seen the topic", lambda: link.lookup_count >= wanted or link.pull_counts)
+    stage.client.put_consumer(stage.topic, "billing")
+    worker.wait_for_starts(1)
+    assert [each.consumer for each in stage.client.consumers(stage.topic, fresh=True)] == ["billing"]
+
+
 @pytest.mark.parametrize("count", [1, 12])
 @once_per_language
 def test_among_several_consumers_a_worker_uses_the_default_one_or_asks_for_a_name(stage, count):

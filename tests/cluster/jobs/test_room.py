@@ -132,6 +132,17 @@ async def test_chains_go_on_when_their_topic_holds_twice_the_quota_of_their_toke
     assert added < 30
 
 
+async def test_forwards_whose_jobs_a_seek_brings_back_do_not_escape_the_limit(queue):
+    loop = queue("loop")
+    await loop.put(workQueue=True, retention={"messages": 8})
+    await loop.fill(0)
+    for _ in range(80):
+        [job] = await loop.pull()
+        await loop.forward(job, "loop", 1)
+        await loop.call("POST", "/consumers/c/seek", {"to": "earliest"})
+    assert (await loop.stored())["messages"] <= 4 * 8 + 2
+
+
 async def test_the_refusal_of_a_full_work_queue_names_a_consumer_that_nobody_uses(queue):
     mails = queue("mails")
     await mails.put(workQueue=True, retention={"messages": 2})

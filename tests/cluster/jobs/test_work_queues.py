@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from falconq_cluster.gateway.parsing.topic_settings import SETTINGS
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support.clients import Http
 from tests.cluster.support.faketime import FakedClock
@@ -77,6 +78,36 @@ async def test_a_dead_letter_that_its_owner_lets_go_is_counted(http, url):
     await jobs.reject(10)
     await jobs.beside("lossy.dead").put(retention={"messages": 4}, overflow="drop-oldest")
     await jobs.until_stored(lostDeadLetters=6)
+
+
+async def test_dead_letters_that_their_own_worker_has_handled_do_not_fill_the_queue(http, url):
+    jobs, letters = Queue(http, url, "handled"), Queue(http, url, "handled.dead")
+    await jobs.put(workQueue=True, retention={"messages": 5})
+    for number in range(1, 4):
+        await jobs.publish(*range(5))
+        await jobs.reject(5)
+        await letters.until_stored(messages=5 * number)
+        assert (await jobs.send("POST", "/messages", {"message": 5})).status == 429
+        assert len(await letters.finish(5)) == 5
+        await jobs.until_stored(messages=0)
+
+
+async def test_the_size_limit_of_dead_letters_stays_in_force_until_their_queue_has_one(http, url):
+    jobs, letters = Queue(http, url, "endless"), Queue(http, url, "endless.dead")
+    await jobs.put(workQueue=True)
+    assert (await letters.put(retention={"messages": 20}))["overflow"] == "drop-oldest"
+    assert "drop letters" in (await jobs.put(workQueue=True))["warnings"][0]
+    await jobs.put(retention="1MiB")
+    assert (await letters.call("GET"))["overflow"] == "reject"
+    assert "nothing limits them" in (await jobs.put(workQueue=False))["warnings"][0]
+
+
+async def test_a_program_that_sends_back_all_settings_can_change_the_overflow(http, url):
+    jobs = Queue(http, url, "copied")
+    shown = await jobs.put(workQueue=True)
+    settings = {name: shown[name] for name in SETTINGS if name in shown}
+    changed = await jobs.put(**settings | {"overflow": "drop-oldest"})
+    assert (changed.get("workQueue"), changed["overflow"]) == (None, "drop-oldest")
 
 
 async def test_a_topic_keeps_outcomes_by_default_unless_a_publish_says_otherwise(http, url):

@@ -14,6 +14,8 @@ import type { Source } from "./types.js";
 
 /** How often a worker looks for a topic that is missing. */
 const LOOK_MS = 500;
+/** A declaration creates its consumers just after their topics, so a topic that appears gets this many more looks. */
+const LOOKS_FOR_CONSUMER = 6;
 /** The first lookup is short, so that a wrong address is logged soon. */
 const TIMEOUT_MS = { first: 2000, later: 10_000 };
 
@@ -24,14 +26,18 @@ export async function consumerOf(
 ): Promise<string | undefined> {
   const { topic } = source;
   let hasWarned = false;
+  let looksLeft = 0;
   for (let timeoutMs = TIMEOUT_MS.first; !signal.aborted; timeoutMs = TIMEOUT_MS.later) {
     try {
-      return (await source.findConsumer({ timeoutMs, signal })) ?? DEFAULT_CONSUMER;
+      const found = await source.findConsumer({ timeoutMs, signal });
+      if (found !== undefined || looksLeft-- === 0) return found ?? DEFAULT_CONSUMER;
+      await sleep(LOOK_MS, signal);
     } catch (error) {
       if (signal.aborted) break;
       if (hasCode(error, "topic_not_found")) {
         if (!hasWarned) logger.warn(`The topic ${topic} does not exist. Its worker gets no job until it does.`);
         hasWarned = true;
+        looksLeft = LOOKS_FOR_CONSUMER;
         if (isDrain) break;
         await sleep(LOOK_MS, signal);
       } else if (isTransient(error)) {

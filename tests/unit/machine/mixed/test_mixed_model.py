@@ -5,14 +5,13 @@ from __future__ import annotations
 import sys
 
 import pytest
-from msgspec.structs import asdict, replace
 
+from falconq_cluster.machine import machine
 from falconq_cluster.machine.delivery import consumers, outcomes
 from falconq_cluster.machine.operations import consumers as managing
-from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.dead_letters import redrive
-from falconq_cluster.machine.operations.leases import ack_and_append, job_actions
-from falconq_cluster.machine.room import NEW_WORK
+from falconq_cluster.machine.operations.leases import job_actions
+from falconq_cluster.machine.room import NEW_WORK, Claim
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun
@@ -144,11 +143,13 @@ def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, run
 
 @pytest.mark.slow
 @pytest.mark.rule("P29")
-@pytest.mark.parametrize("undone", [{"freed_count": 0, "freed_bytes": 0}, asdict(NEW_WORK)], ids=["credit", "all"])
-def test_the_fixed_seeds_notice_a_forward_that_needs_room_before_it_frees_any(monkeypatch, undone):
-    monkeypatch.setattr(ack_and_append, "claim_of_forward", lambda *given: replace(claim_of_forward(*given), **undone))
+@pytest.mark.parametrize(
+    "undone", [lambda *_: NEW_WORK, lambda percent, source, _: Claim(percent, source)], ids=["all", "circles"]
+)
+def test_the_fixed_seeds_notice_a_job_that_needs_room_before_it_frees_any(monkeypatch, undone):
+    monkeypatch.setattr(machine, "Claim", undone)
     with pytest.raises(AssertionError, match="accepted jobs never end"):
-        list(map(Run.run, map(Run, SEARCHED_SEEDS[7:])))
+        list(map(Run.run, map(Run, SEARCHED_SEEDS)))
 
 
 @pytest.mark.slow

@@ -36,6 +36,7 @@ def test_such_a_write_may_add_half_a_reserve_to_the_mark_however_high_that_is(ab
     usage = Usage(MOST, 1000, 1000, above_mark=above_mark)
     assert fits(usage, added, Claim(50, "source", is_circular=True)) == passes
     assert not fits(usage, added, FORWARD)
+    assert not fits(usage, 41, Claim(50, "source", is_circular=True), count=2)
 
 
 def test_one_accepted_write_of_any_size_passes_while_the_reserve_is_unused():
@@ -45,8 +46,12 @@ def test_one_accepted_write_of_any_size_passes_while_the_reserve_is_unused():
 
 @pytest.mark.parametrize("claim", [NEW_WORK, FORWARD])
 def test_a_write_that_adds_no_more_than_it_frees_passes_far_beyond_the_limit(claim):
-    assert fits(Usage(MOST, 1000, 1000), 5, claim, freed=5)
-    assert not fits(Usage(MOST, 1000, 1000), 6, claim, freed=5)
+    assert fits(Usage(MOST, 640, 640), 5, claim, freed=5)
+    assert not fits(Usage(MOST, 640, 640), 6, claim, freed=5)
+
+
+def test_the_credit_of_a_forward_ends_at_four_times_the_limit():
+    assert [fits(Usage(MOST, used, used), 5, FORWARD, freed=5) for used in (645, 646)] == [True, False]
 
 
 def test_what_ended_jobs_have_left_holds_up_the_jobs_under_the_same_limit_only_at_four_times_that_limit():
