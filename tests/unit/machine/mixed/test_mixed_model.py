@@ -144,12 +144,15 @@ def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, run
 @pytest.mark.slow
 @pytest.mark.rule("P29")
 @pytest.mark.parametrize(
-    "undone", [lambda *_: NEW_WORK, lambda percent, source, _: Claim(percent, source)], ids=["all", "circles"]
+    ("undone", "seed"),
+    [(lambda *_: NEW_WORK, 1), (lambda percent, source, _: Claim(percent, source), 27)],
+    ids=["all", "circles"],
 )
-def test_the_fixed_seeds_notice_a_job_that_needs_room_before_it_frees_any(monkeypatch, undone):
+def test_the_fixed_seeds_notice_a_job_that_needs_room_before_it_frees_any(monkeypatch, undone, seed):
+    """`seed` finds it at once today. After a change of the generators, a later one does."""
     monkeypatch.setattr(machine, "Claim", undone)
     with pytest.raises(AssertionError, match="accepted jobs never end"):
-        list(map(Run.run, map(Run, SEARCHED_SEEDS)))
+        list(map(Run.run, map(Run, range(seed, 300))))
 
 
 @pytest.mark.slow
