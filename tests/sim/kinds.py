@@ -38,6 +38,7 @@ from tests.sim.clients.workers import Workers
 from tests.sim.clients.workload import Workload
 from tests.sim.faults.releases import UnknownOperations
 from tests.sim.profiles import Profile, plain_profile
+from tests.sim.room.workload import FullPipeline
 from tests.sim.shards.cancellations import Cancellations
 from tests.sim.shards.workload import ShardClients
 from tests.sim.world.disk_speed import DiskSpeed
@@ -147,6 +148,7 @@ KINDS: dict[str, Kind] = {
     "keyed_batches": Kind(0.15, "batches with a key are retried whole and in part", KeyedBatches),
     "forwarding": Kind(0.2, "workers acknowledge and publish in one operation", Pipelines),
     "outcomes": Kind(0.25, "callers ask for the outcomes of jobs that are retried, given up and redriven", Jobs),
+    "limits": Kind(1.0, "a pipeline is filled to its limits, and all its jobs must end under them", FullPipeline),
     "producers": Kind(0.2, "bursts of publishes are coalesced, retried and cancelled", Producers),
     "long_polls": Kind(0.2, "pulls wait, share operations and are cancelled", Pollers),
     "topic_changes": Kind(0.4, "topics are created, changed and deleted", TopicAdmin),

@@ -1,7 +1,8 @@
 """Runs one seed: injects faults while clients work, heals the cluster, lets it converge, and checks the outcome.
 
 A run depends only on its seed and its profile. After healing there must be one leader within 5 simulated seconds, all
-nodes must serve and agree within 30, and each node must accept a message.
+nodes must serve and agree within 30, and each node must accept a message. In the last phase, all accepted jobs must end
+while limits are in force (room/workload.py).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from tests.sim.world.disk import markers_in
 from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.nodes import RunningNode, bounded_upkeep, build_node, controlled_library, small_limits
 from tests.sim.world.store import SimStore
-from tests.sim.world.time import US_PER_MS, US_PER_S, Process, Violation
+from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Process, Violation
 from tests.unit.machine.scans import trim_now
 
 LEADER_WITHIN_US = 5 * US_PER_S
@@ -52,7 +53,6 @@ NARROW_BYTES_PER_S = 100_000
 NARROW_SNAPSHOT_US = 120 * US_PER_S
 """A node whose flipped bit is detected late is wiped, and needs a snapshot of megabytes over the narrow link."""
 QUIET_US = 500 * US_PER_MS
-NOT_CONVERGED = "not converged"
 
 
 @dataclass(slots=True)
@@ -187,6 +187,8 @@ class Run:
             self.cluster.network.set_bandwidth(HEALED_BYTES_PER_S)
         for name, workload in self.workloads.items():
             self._expect(f"the clients of {name} finish", workload.is_finished, FINISHED_WITHIN_US)
+        for workload in self.workloads.values():
+            workload.run_last_phase()
         self._expect_trimming()
         self._expect("all applied the same", self._all_equal, CONVERGED_WITHIN_US)
         self.world.run(self.world.now_us + QUIET_US)
@@ -397,6 +399,7 @@ class Run:
             report.kinds[name] = min(effects, default=int(KINDS[name].is_setting))
         for workload in self.workloads.values():
             report.shared += workload.feature_counts
+            report.totals += workload.totals
         report.kinds["edits"] = report.operations["CancelMessage"] + report.operations["ChangeMessage"]
         # An added shard may begin with a backup, so its log cannot be replayed. Its operations are only counted.
         for group in self.cluster.groups.groups.values() if isinstance(self.cluster, Group) else ():

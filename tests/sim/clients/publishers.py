@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.delivery.lease_ids import as_ranges, lease_id
 from falconq_cluster.broker.proposals.waiters import ProposalResult
 from falconq_cluster.errors import FalconQError
@@ -112,6 +113,8 @@ class Clients:
         self._world = cluster.world
         self._is_over = False
         self._paths: dict[RunningNode, RequestPath] = {}
+        self.brokers: dict[RunningNode, Broker] = {}
+        """The workloads that need a whole broker share one for each process."""
 
     def start(self) -> None:
         for number in range(self._cluster.profile.publishers):

@@ -7,9 +7,8 @@ consumers are created in random order. After the run they drain every consumer. 
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -23,11 +22,8 @@ from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, JobStep
 from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
-from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
+from falconq_cluster.broker.api.token_quota import TokenLimits
 from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.errors import FalconQError
@@ -50,14 +46,14 @@ from falconq_cluster.machine.stored_settings import (
     TopicSettings,
 )
 from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader, StoreClosedError
+from falconq_cluster.storage.store import Reader
+from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
 from tests.sim.clients.publishers import Clients
-from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
+from tests.sim.clients.workload import ignore
 from tests.sim.models.shared import SHARED, VISITOR, Sent, SharedModel, result_of
 from tests.sim.replay import unmerged
 from tests.sim.world.cluster import Host, SimCluster
-from tests.sim.world.nodes import RunningNode
-from tests.sim.world.time import US_PER_MS, Crashed, Violation
+from tests.sim.world.time import US_PER_MS, Violation
 
 TOPICS = (f"{SHARED}.jobs", f"{SHARED}.events.fifo")
 CONSUMERS = ("workers", "audit", "mail")
@@ -66,25 +62,9 @@ READER = "reader"
 LEVELS = ("low", "high")
 KEYS = ("ash", "ash", "ash", "elm", "fir", "oak", None)
 BURST_MAX = 12
-STEPS_APART = 8
 PARTITIONS_MAX = 3
 TRIES_MAX = 4
-SILENCE_MS = 500
-"""A client waits this much longer than its deadline before it gives up."""
 SETTLEMENTS = {ActionKind.ACK: 75, ActionKind.NACK: 10, ActionKind.RELEASE: 5, ActionKind.EXTEND: 5}
-UNKNOWN_OUTCOME = FalconQError("unknown_outcome", "the node did not respond")
-NO_CONNECTION = FalconQError("not_ready", "the node is down")
-
-
-@dataclass(slots=True)
-class _Node:
-    """The broker of one process. It also serves as the account of the clients' access token."""
-
-    broker: Broker
-    engine: BrokerEngine
-    awaited: AsyncEngine
-    usage: Usage | None = None
-    token_quota: TokenQuota | None = None
 
 
 @dataclass(slots=True)
@@ -101,11 +81,7 @@ class _Topic:
     """Responses whose leases no client has settled yet."""
 
 
-BrokerCall = Callable[[_Node, int], Awaitable[Any]]
-"""Makes a request to a node, with a deadline."""
-
-
-class SharedTopics(Workload):
+class SharedTopics(BrokerClients):
     """Chooses random actions from those that the seed's kinds allow."""
 
     pace_ms_min = 120
@@ -116,9 +92,6 @@ class SharedTopics(Workload):
         self._has = cluster.profile.has
         self._topics = [_Topic(name) for name in random.sample(TOPICS, len(TOPICS))]
         self._model = SharedModel(TOPICS)
-        self._burst_us = self._burst_size = 0
-        """The time of the latest request, and the number of requests at that time."""
-        self._nodes: dict[RunningNode, _Node] = {}
         actions = (
             # The kind that enables an action, its weight, and the action.
             ("shared_topics", 22, self._publish),
@@ -153,74 +126,15 @@ class SharedTopics(Workload):
         super().stop()
         self._drain()
 
-    # Requests.
-
-    def _request(
-        self, host: Host, request: BrokerCall, then: Callable[[Any], None] = ignore, *, uses: Sequence[str] = ()
-    ) -> None:
-        """Runs the request as a task of the node. `then` is called once, with its result or its error."""
-        within_ms, is_open = self._random.choice(DEADLINES_MS), True
-        position = self._burst_size if self._world.now_us == self._burst_us else 0
-        self._burst_us, self._burst_size = self._world.now_us, position + 1
-
-        def end(result: object) -> None:
-            nonlocal is_open
-            if is_open:
-                is_open = False
-                if isinstance(result, FalconQError) and result.code.status == 500:
-                    raise Violation(f"{host.name} had an internal error: {result.message}")
-                self._world.note("client", "gets", f"{getattr(result, 'code', type(result).__name__)} at {host.name}")
-                self.feature_counts.update(() if isinstance(result, FalconQError) else uses)
-                then(result)
-
-        def ended(task: asyncio.Task[Any]) -> None:
-            error = None if task.cancelled() else task.exception()
-            if task.cancelled() or isinstance(error, Crashed) or not task.get_loop().process.is_alive:
-                return
-            if isinstance(error, StoreClosedError):
-                error = FalconQError("unknown_outcome", "the gateway says so while a snapshot replaces the store")
-            if error is not None and not isinstance(error, FalconQError):
-                self._world.at(0, partial(self._world.on_error, task.get_loop().process, error))
-            else:
-                self._world.at(0, partial(end, error or task.result()))
-
-        async def serve(node: _Node) -> object:
-            # Some requests take several loop iterations to reach the log. This keeps a burst in its random order.
-            for _ in range(position * STEPS_APART):
-                await asyncio.sleep(0)
-            return await request(node, node.engine.clock.monotonic_ms() + within_ms)
-
-        def begin() -> None:
-            asyncio.get_running_loop().create_task(serve(self._node(host))).add_done_callback(ended)
-
-        if self._cluster.run_as(host, begin):
-            self._world.at((within_ms + SILENCE_MS) * US_PER_MS, partial(end, UNKNOWN_OUTCOME))
-        else:
-            self._world.at(US_PER_MS, partial(end, NO_CONNECTION))
-
-    def _node(self, host: Host) -> _Node:
-        running, loop = host.node, asyncio.get_running_loop()
-        assert isinstance(running, RunningNode)
-        if running not in self._nodes:
-            engine = running.node.engine
-            node = self._nodes[running] = _Node(Broker(engine, loop), engine, AsyncEngine(engine, loop))
-            if self._has("tokens"):
-                whose, patterns = "token 'shared'", (f"{SHARED}.*",)
-                node.usage = Usage(whose, engine.clock.monotonic_ms, node.broker.stored_bytes)
-                node.usage.limit(Quotas(publishes_per_second=60), patterns)
-                limits = {"keys_max": 300, "in_flight_max": 80, "polls_max": 3}
-                node.token_quota = node.broker.token_quota(
-                    TokenLimits(whose=whose, publish_patterns=patterns, consume_patterns=patterns, **limits)
-                )
-        return self._nodes[running]
-
-    def _until_ok(self, request: BrokerCall, then: Callable[[], None]) -> None:
-        """Retries the request through any node until it succeeds."""
-
-        def answered(result: object) -> None:
-            self._soon(partial(self._until_ok, request, then) if isinstance(result, FalconQError) else then, 20)
-
-        self._request(self._any_host(), request, answered)
+    def _limit(self, node: BrokerNode) -> None:
+        if self._has("tokens"):
+            whose, patterns = "token 'shared'", (f"{SHARED}.*",)
+            node.usage = Usage(whose, node.engine.clock.monotonic_ms, node.broker.stored_bytes)
+            node.usage.limit(Quotas(publishes_per_second=60), patterns)
+            limits = {"keys_max": 300, "in_flight_max": 80, "polls_max": 3}
+            node.token_quota = node.broker.token_quota(
+                TokenLimits(whose=whose, publish_patterns=patterns, consume_patterns=patterns, **limits)
+            )
 
     def _burst(self) -> None:
         if self._is_over:
@@ -290,7 +204,7 @@ class SharedTopics(Workload):
         """Makes the topic an SQS queue as well, or changes the queue's visibility timeout."""
         config = QueueConfig(self._random.choice((300, 900)), 0, RETENTION_DEFAULT_MS, "", 0, {}, {})
 
-        async def request(node: _Node, deadline_ms: int) -> object:
+        async def request(node: BrokerNode, deadline_ms: int) -> object:
             queue = getattr(node.engine.views().state.topics.get(topic.name), "sqs", None)
             operation = SetQueue(0, topic.name, NO_QUEUE if queue is None else queue.version, config)
             return accepted(await node.awaited.outcome(operation, deadline_ms), Done)
@@ -353,7 +267,7 @@ class SharedTopics(Workload):
         message = _message_id(self._random.choice(topic.forwarded_ids if has_steps else topic.recent_ids))
         asked = partial(LookupRequest, topic=topic.name, id=message, wait_ms=self._random.choice((0, 300)))
 
-        async def request(node: _Node, deadline_ms: int) -> object:
+        async def request(node: BrokerNode, deadline_ms: int) -> object:
             if has_steps:
                 return await node.broker.look_up_steps(asked(deadline_ms=deadline_ms), ignore)
             return await node.broker.look_up_job(asked(deadline_ms=deadline_ms))
@@ -368,7 +282,7 @@ class SharedTopics(Workload):
         if action == "cancel" and topic.held and random.random() < 0.5:
             consumer, ids = topic.held[-1].consumer, [each.id for each in topic.held[-1].messages]
 
-        async def request(node: _Node, deadline_ms: int) -> object:
+        async def request(node: BrokerNode, deadline_ms: int) -> object:
             selection, selections = _selection(topic, ids, deadline_ms), node.broker.selections
             if action == "give up":
                 return await selections.give_up(selection, consumer, None, "")
@@ -460,7 +374,7 @@ class SharedTopics(Workload):
         is_to_failed, is_by_job = (self._has("outcomes") and self._random.random() < 0.5 for _ in range(2))
         count = self._random.choice((1, 3))
 
-        async def request(node: _Node, deadline_ms: int) -> object:
+        async def request(node: BrokerNode, deadline_ms: int) -> object:
             page = await node.broker.dead_letters(DeadLettersRequest(topic=name, after=(0, -1), limit=count))
             if is_single and page.letters:
                 ids = dict.fromkeys(each.job_id if is_by_job else each.id for each in reversed(page.letters))
@@ -608,7 +522,7 @@ def _settle(
     """Returns the request that reports this progress by lease id, and settles each message in the given way."""
     outcomes = list(zip(held.messages, kinds, strict=True))
 
-    async def by_lease(node: _Node, deadline_ms: int) -> object:
+    async def by_lease(node: BrokerNode, deadline_ms: int) -> object:
         actions = [LeaseAction(kind=ActionKind.PROGRESS, lease_id=at, progress=own) for at, own in progress.items()]
         actions += [
             LeaseAction(
@@ -628,7 +542,7 @@ def _settle(
         )
         return await node.broker.settle(request)
 
-    async def by_receipt(node: _Node, deadline_ms: int) -> object:
+    async def by_receipt(node: BrokerNode, deadline_ms: int) -> object:
         number = getattr(node.engine.views().state.topics.get(held.topic), "number", 0)
         timeouts = {ActionKind.ACK: DELETE, ActionKind.EXTEND: 1000}
         nonce = held.slices[0].nonce

@@ -41,6 +41,8 @@ class Workload:
         """How much work has succeeded. Clients that are always refused would check nothing."""
         self.feature_counts = Counter[str]()
         """How often it has successfully used kinds other than its own."""
+        self.totals = Counter[str]()
+        """What it adds to the totals of the run's report."""
 
     def start(self) -> None:
         raise NotImplementedError
@@ -54,6 +56,9 @@ class Workload:
     def is_finished(self) -> bool:
         """Whether the work that must follow `stop` is done."""
         return True
+
+    def run_last_phase(self) -> None:
+        """Runs what needs the healed cluster for itself, after all workloads have finished. Raises: Violation."""
 
     def watching_replay(self) -> AbstractContextManager[object]:
         """Returns a context that surrounds the replay of the committed log."""

@@ -16,6 +16,7 @@ from random import Random
 from typing import Protocol
 
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
+from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION
 from falconq_cluster.node.damage import RestartProcess
 from falconq_cluster.storage.store import StoreClosedError
@@ -58,7 +59,8 @@ class Host:
     may_refuse_repair: bool = False
     """The rules forbid a repair, so the node may exit, and then stays down."""
     free_bytes: int = 1
-    """What the node measures as free space. Only a story that crowds a store makes that too little."""
+    disk_bytes: int = 1
+    """What the node measures as its disk's free space and size. A disk this small is never low."""
     disk_trouble_until_us: int = 0
     """Until this time, the node may exit because of disk errors."""
     is_lossy: bool = False
@@ -101,6 +103,8 @@ class SimCluster:
         self.counts = Counts()
         self.version = FIRST_VERSION
         """The latest cluster version that a node has applied."""
+        self.capacity = Capacity()
+        """The capacity limits in the nodes' settings. A change takes effect at a node's next start."""
         self.network = SimNetwork(world, lambda source, target: profile.make_link(world.random))
         self._build = build
         self.hosts = {name: self._make_host(name) for name in profile.nodes}

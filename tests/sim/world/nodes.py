@@ -13,6 +13,7 @@ from random import Random
 from unittest.mock import patch
 
 import pysyncobj.syncobj
+from msgspec.structs import replace
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
@@ -29,7 +30,6 @@ from falconq_cluster.raft.ports import PeerEvents
 from falconq_cluster.storage.store import StoreDamageError
 from tests.costs import STEP_COST_MAX
 from tests.sim.models.invariants import Position
-from tests.sim.profiles import Profile
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.disk_worker import SimDiskWorker
 from tests.sim.world.network import NodeNetwork
@@ -39,6 +39,7 @@ from tests.sim.world.time import Process, Violation, World
 DATA_DIR = "/data"
 JOURNAL_CACHE_BYTES = 20_000
 """The cache is small, so that entries are read back from the simulated disk."""
+DISK_LOW_BYTES = 1 << 30
 
 
 class RunningNode:
@@ -110,10 +111,10 @@ class RunningNode:
         return self.node.raft.is_serving
 
 
-def _capacity(profile: Profile, host: Host) -> Capacity:
+def _capacity(cluster: SimCluster, host: Host) -> Capacity:
     """Returns the node's capacity settings. In some seeds, one node's settings differ from the others'."""
-    differs = profile.has("short_dedupe_windows") and host.name == profile.nodes[-1]
-    return Capacity(dedupe_max=1_000_000) if differs else Capacity()
+    differs = cluster.profile.has("short_dedupe_windows") and host.name == cluster.profile.nodes[-1]
+    return replace(cluster.capacity, dedupe_max=1_000_000) if differs else cluster.capacity
 
 
 def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode:
@@ -151,12 +152,13 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
                 send_window_bytes=profile.send_window_bytes,
                 send_frame_bytes=profile.send_window_bytes // 16,
             ),
-            broker=BrokerLimits(capacity=_capacity(profile, host)),
+            broker=BrokerLimits(capacity=_capacity(cluster, host)),
             machine=profile.machine_limits,
             check=CheckLimits(profile.check_interval_ms),
             repair=RepairLimits(store_repair_interval_ms=profile.repair_interval_ms),
             journal_segment_bytes=profile.segment_bytes,
             journal_cache_bytes=JOURNAL_CACHE_BYTES,
+            disk_low_bytes=DISK_LOW_BYTES,
             reads_version=host.reads_version,
         ),
         NodeParts(
@@ -169,7 +171,7 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
             make_network=make_network,
             on_fatal=cluster.fatal(host, process),
             log=log,
-            disk_space=lambda: Space(host.free_bytes, 1),
+            disk_space=lambda: Space(host.free_bytes, host.disk_bytes),
         ),
     )
     cluster.network.attach(networks[0])

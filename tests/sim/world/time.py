@@ -22,6 +22,8 @@ EVENTS_PER_INSTANT_MAX = 20_000
 """More events than this at a single instant are reported as a livelock."""
 LIBRARY_CLOCK_STEP_S = 1e-6
 """PySyncObj busy-waits for its clock to advance, so each reading adds this step. It is too small to skew timers."""
+NOT_CONVERGED = "not converged"
+"""A violation of liveness begins with these words."""
 
 
 class Crashed(BaseException):
