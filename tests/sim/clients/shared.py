@@ -32,7 +32,7 @@ from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
 from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
-from falconq_cluster.machine.later_settings import LaterTopicSettings
+from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
@@ -191,13 +191,15 @@ class SharedTopics(BrokerClients):
 
     def _set_batching(self, host: Host, topic: _Topic) -> None:
         name, count = self._random.choice(CONSUMERS), self._random.choice((1, 3))
-        request = _set_consumer(topic, name, ConsumerSettings(), messages_per_key=count, is_change=True)
+        later = LaterConsumerSettings(messages_per_key=count)
+        request = _set_consumer(topic, name, ConsumerSettings(), later=later, is_change=True)
         self._request(host, request, uses=["ordering"])
 
     def _set_rates(self, host: Host, topic: _Topic) -> None:
         rate, key_rate = (self._random.choice((NO_RATE, Rate(count, 1000, 3))) for count in (150, 100))
         name = self._random.choice(topic.consumers)
-        request = _set_consumer(topic, name, ConsumerSettings(), rate=rate, key_rate=key_rate, is_change=True)
+        later = LaterConsumerSettings(rate=rate, key_rate=key_rate)
+        request = _set_consumer(topic, name, ConsumerSettings(), later=later, is_change=True)
         self._request(host, request, uses=["schedules"])
 
     def _set_queue(self, host: Host, topic: _Topic) -> None:

@@ -3,8 +3,9 @@
 - Every job that was accepted ends once: a sound one succeeds, and a rejected one becomes a dead letter.
 - A job is delivered again only if its handler has failed, or if a fault has disturbed its worker.
 - The unfinished jobs of a queue exceed its limit by no more than the reserve and one write.
-- From `ROOM_VERSION` on, a forward that adds no more than it frees is not refused by its topic's size, every step of a
-  kept job has an outcome, and a dead letter stays until the operator deletes it.
+- From `RESERVE_VERSION` on, a forward that adds no more than it frees is not refused by its topic's size, and every
+  step of a kept job has an outcome.
+- Once a topic is stored as a work queue, its dead letters stay until the operator deletes them.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, Leased, LeaseSettled, Settle, SettleKind
 from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.versions import LATEST_VERSION as ROOM_VERSION
+from falconq_cluster.machine.versions import RESERVE_VERSION
 from falconq_cluster.machine.views.jobs import JobView
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
@@ -114,9 +115,9 @@ class RoomJudge:
         if not isinstance(result, Refused):
             self._end(stored, ACKED, views)
             self.accepted += job.steps
-            if views.version < ROOM_VERSION or not stored.is_kept:
+            if views.version < RESERVE_VERSION or not stored.is_kept:
                 self._unkept.update(step.name for step in job.steps)
-        elif views.version >= ROOM_VERSION and (result.code == "topic_full" or "storedBytes" in result.details):
+        elif views.version >= RESERVE_VERSION and (result.code == "topic_full" or "storedBytes" in result.details):
             adds_outcome = job.is_kept and not self._plan.queues[job.topic].retention.messages
             if [step.topic for step in job.steps] == [job.topic] and not adds_outcome:
                 raise Violation(f"the forward of {job.name} adds no more than it frees, but gets: {result.detail}")
@@ -126,7 +127,7 @@ class RoomJudge:
         if stored.ending:
             raise Violation(f"{job.name} ends twice")
         stored.ending = ending
-        if not stored.is_kept or ending != ACKED or views.version < ROOM_VERSION:
+        if not stored.is_kept or ending != ACKED or views.version < RESERVE_VERSION:
             return
         state, queue = self._look_up(stored, views).together, self._plan.queues[job.topic]
         result, why_missing = views.jobs(0).result(state)
@@ -146,7 +147,8 @@ class RoomJudge:
             return
         letters += [self._plan.jobs[each.message] for each in _messages_from(views, topic.name, len(letters))]
         dropped_count = len(letters) - topic.retained_count
-        if dropped_count > self._dropped_counts[topic.name] and not is_purged and views.version >= ROOM_VERSION:
+        is_safe = views.state.topics[queue.name].later.is_work_queue and not is_purged
+        if is_safe and dropped_count > self._dropped_counts[topic.name]:
             raise Violation(f"a dead letter of the work queue {queue.name} has vanished")
         self._dropped_counts[topic.name] = dropped_count
 
@@ -167,6 +169,8 @@ class RoomJudge:
             if counts[job.name] != 1:
                 raise Violation(f"{job.name} was accepted, and is stored {counts[job.name]} times")
         for each in stored:
+            if each.job.publishes and not counts[each.job.steps[0].name]:
+                raise Violation(f"the publish of {each.job.name} was accepted, and is not stored")
             if each.ending != (DEAD if each.job.is_rejected else ACKED):
                 raise Violation(f"{each.job} has ended as {each.ending or 'nothing that its worker has said'}")
         dead = sorted(job.name for letters in self._letters.values() for job in letters)

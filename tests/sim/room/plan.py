@@ -26,7 +26,8 @@ JOBS_MAX = 10
 """The publishers keep at most this many jobs in the first queue, even if no limit refuses them."""
 
 SUCCEEDS, FORWARDS, LOOPS, FANS_OUT, FANS_BACK = "succeeds", "forwards", "loops", "fans out", "fans back"
-HANDLERS = {SUCCEEDS: 2, FORWARDS: 4, LOOPS: 3, FANS_OUT: 2, FANS_BACK: 1}
+PUBLISHES = "publishes"
+HANDLERS = {SUCCEEDS: 2, FORWARDS: 4, LOOPS: 3, FANS_OUT: 2, FANS_BACK: 1, PUBLISHES: 1}
 """Those that loop or fan back forward to their own topic. The numbers are the weights by which a seed draws them."""
 OUTAGE_SHARE = EXPLOSION_SHARE = 0.04
 """In an outage most jobs fail, and in an explosion the steps of a fan-out do so again. Only these seeds are likely to
@@ -61,6 +62,8 @@ class Job:
     delay_ms: int = 0
     steps: list[Job] = field(default_factory=list)
     """The handler forwards these, which all have the same topic."""
+    publishes: bool = False
+    """Whether the handler publishes its steps as accepted work instead, and then acknowledges, as Celery's does."""
 
     @property
     def body(self) -> bytes:
@@ -85,7 +88,7 @@ class Queue:
 class Plan:
     """The pipeline of one seed."""
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, *, is_upgrading: bool) -> None:
         self._random = random
         self.queues = {
             name: Queue(name, random.randint(2, 4))
@@ -104,6 +107,8 @@ class Plan:
         self.jobs: dict[bytes, Job] = {}
         """All jobs that were ever drawn, by their bodies."""
         self._handlers = random.choices(list(HANDLERS), list(HANDLERS.values()), k=random.choice((1, 1, 2, 3)))
+        self.keeps_by_default = random.random() < 0.2 and not is_upgrading
+        """Whether the queues keep all outcomes, so that no publish asks for that."""
         self._kept_share = random.choice((0, 0.5, 1))
         self._is_outage, self._is_explosion = random.random() < OUTAGE_SHARE, random.random() < EXPLOSION_SHARE
         self._rejections_left = JOBS_MAX if self._is_outage else random.choice((0, 1, 1, 2))
@@ -144,6 +149,7 @@ class Plan:
 
     def _job(self, stage: int, depth: int, *, is_kept: bool) -> Job:
         random, names = self._random, list(self.queues)
+        is_kept |= self.keeps_by_default
         job = Job(f"job {len(self.jobs)}", names[stage], is_kept, delay_ms=DELAY_MS * self.has_delays)
         self.jobs[job.body] = job
         job.fails_once, job.has_progress = random.random() < 0.08, is_kept and random.random() < 0.4
@@ -156,7 +162,12 @@ class Plan:
             handler = FANS_BACK if depth < 2 else SUCCEEDS
         elif depth:
             handler = FORWARDS if handler in (FORWARDS, FANS_OUT) and not is_last_stage else SUCCEEDS
-        if handler == SUCCEEDS:
+        if handler == PUBLISHES and not is_last_stage:
+            # A job that runs again publishes again, so its step does nothing that would have to happen once.
+            step = Job(f"job {len(self.jobs)}", names[stage + 1], self.keeps_by_default, delay_ms=job.delay_ms)
+            self.jobs[step.body], job.steps, job.publishes = step, [step], True
+            return job
+        if handler in (SUCCEEDS, PUBLISHES):
             job.has_result = is_kept and random.random() < 0.6
             return job
         target = stage if handler in (LOOPS, FANS_BACK) or is_last_stage else stage + 1

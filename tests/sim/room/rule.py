@@ -1,8 +1,9 @@
 """The rule for room as the manual states it, applied to the sizes that topics show. It uses none of the product's code.
 
 Accepted work passes if it adds no more than it frees, if the limit itself is not exceeded, or if it stays within the
-first half of the reserve. The second half is for writes into an empty topic. Only limits of size can excuse a
-standstill, because the room under all others returns by itself.
+first half of the reserve. The second half is for writes into an empty topic. Dead letters and outcomes don't hold up a
+forward until they take `REMAINS_FACTOR_MAX` times the limit. Only limits of size can excuse a standstill, because the
+room under all others returns by itself.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from falconq_cluster.machine.state.state import State, TopicState
 from tests.sim.room.plan import JOB_BYTES, PROGRESS, Job, Plan, Queue
 
 RESERVE_SHARE = 0.5
+REMAINS_FACTOR_MAX = 4
 OUTCOME_BYTES = 64
 """The manual promises that an outcome counts this much."""
 DEAD_JOB_BYTES = 300
@@ -21,36 +23,45 @@ DEAD_JOB_BYTES = 300
 
 
 class Fill(NamedTuple):
-    """What one limit of size holds, and what a forward would do to that."""
+    """What one limit of size holds, and what a write would do to that."""
 
     limit: str
+    """The name by which the nodes report it."""
     most: int
-    used: int
+    jobs: int
+    remains: int
+    """What dead letters and outcomes take."""
     added: int
     freed: int
 
 
-def unexcused(plan: Plan, state: State, job: Job) -> str:
-    """Returns why the job's forward must pass, or nothing if it is beyond the reserve of some limit."""
+def exhausted_limits(plan: Plan, state: State, job: Job) -> list[str]:
+    """Returns the limits whose reserve has no room for the job's steps."""
     is_empty = not state.topics[job.steps[0].topic].retained_count
     reserve_share = RESERVE_SHARE if is_empty else RESERVE_SHARE / 2
-    fills = [each for each in _fills(plan, state, job) if each.most]
-    for _, most, used, added, freed in fills:
-        if added > freed and used > most and used + added - freed > int(most * (1 + reserve_share)):
-            return ""
-    return f"is within the reserve of {fills}"
+    exhausted = []
+    for limit, most, jobs, remains, added, freed in _fills(plan, state, job):
+        used = jobs + remains * job.publishes - freed
+        is_beyond = added > freed and used > most and used + added > int(most * (1 + reserve_share))
+        if most and (is_beyond or remains > REMAINS_FACTOR_MAX * most):
+            exhausted.append(limit)
+    return exhausted
 
 
 def _fills(plan: Plan, state: State, job: Job) -> Iterator[Fill]:
     target = plan.queues[job.steps[0].topic]
-    topics, is_own = _with_dead_letters(state, target), target.name == job.topic
-    added_bytes = len(job.steps) * (JOB_BYTES + OUTCOME_BYTES * job.is_kept)
-    count, size = sum(each.retained_count for each in topics), sum(map(_size, topics))
-    yield Fill("messages", target.retention.messages, count, len(job.steps), is_own)
-    yield Fill("bytes", target.retention.bytes, size, added_bytes, JOB_BYTES * is_own)
-    yield Fill("storedBytes", target.quotas.stored_bytes, size, added_bytes, JOB_BYTES * is_own)
-    size = sum(_size(each) for queue in plan.queues.values() for each in _with_dead_letters(state, queue))
-    yield Fill("storedBytes", plan.token_quotas.stored_bytes, size, added_bytes, JOB_BYTES)
+    (topic, *dead), is_own = _with_dead_letters(state, target), target.name == job.topic
+    counts = topic.retained_count, sum(each.retained_count for each in dead)
+    yield Fill("retention", target.retention.messages, *counts, len(job.steps), int(is_own))
+    added = sum(JOB_BYTES + OUTCOME_BYTES * step.is_kept for step in job.steps)
+    yield Fill("retention", target.retention.bytes, *_sizes([topic, *dead]), added, JOB_BYTES * is_own)
+    yield Fill("quotas.storedBytes", target.quotas.stored_bytes, *_sizes([topic]), added, JOB_BYTES * is_own)
+    freed = 0 if job.publishes else JOB_BYTES
+    yield Fill("token.storedBytes", plan.token_quotas.stored_bytes, *_sizes(_topics(plan, state)), added, freed)
+
+
+def stored_bytes(plan: Plan, state: State) -> int:
+    return sum(map(_size, _topics(plan, state)))
 
 
 def held_beyond_dead_jobs(plan: Plan, state: State) -> bool:
@@ -66,13 +77,16 @@ def held_beyond_dead_jobs(plan: Plan, state: State) -> bool:
 
 def describe(plan: Plan, state: State) -> str:
     """Describes the limits and the sizes, for the message of a violation."""
-    topics = [each for queue in plan.queues.values() for each in _with_dead_letters(state, queue)]
     sizes = (
         f"{each.name} has {each.retained_count} messages of {each.retained_bytes} bytes, {each.delayed_count} delayed, "
         f"{each.held_count.value} in flight, and {each.outcomes.size_bytes} bytes of outcomes"
-        for each in topics
+        for each in _topics(plan, state)
     )
     return f"under {' and '.join(plan.limits)}, {'; '.join(sizes)}"
+
+
+def _topics(plan: Plan, state: State) -> list[TopicState]:
+    return [each for queue in plan.queues.values() for each in _with_dead_letters(state, queue)]
 
 
 def _with_dead_letters(state: State, queue: Queue) -> list[TopicState]:
@@ -81,3 +95,9 @@ def _with_dead_letters(state: State, queue: Queue) -> list[TopicState]:
 
 def _size(topic: TopicState) -> int:
     return topic.retained_bytes + topic.delayed_bytes + topic.outcomes.size_bytes
+
+
+def _sizes(topics: list[TopicState]) -> tuple[int, int]:
+    """Returns the bytes of jobs, and those of dead letters and outcomes."""
+    jobs = sum(each.retained_bytes + each.delayed_bytes for each in topics if not each.is_dead_letters)
+    return jobs, sum(map(_size, topics)) - jobs

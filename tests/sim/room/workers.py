@@ -6,10 +6,12 @@ takes. Such a job holds its slot, unless it waits for its own topic, whose other
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, PublishResult
@@ -17,7 +19,7 @@ from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
 from falconq_cluster.broker.delivery.retried_pulls import nonce_of
 from falconq_cluster.errors import FalconQError
-from tests.sim.clients.brokers import BrokerCall, BrokerClients
+from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
 from tests.sim.clients.publishers import Clients
 from tests.sim.room.judge import RoomJudge
 from tests.sim.room.plan import CONSUMER, KEEP_MS, PROGRESS, RESULT, Job, Plan, Queue
@@ -70,7 +72,7 @@ class PipelineWorkers(BrokerClients):
 
     def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
         super().__init__(cluster, clients, random)
-        self._plan = Plan(random)
+        self._plan = Plan(random, is_upgrading=cluster.profile.has("rolling_upgrade"))
         self._judge = RoomJudge(self._plan)
         self._workers = [Worker(queue, self._any_host()) for queue in self._plan.queues.values()]
         self._is_draining = False
@@ -152,13 +154,21 @@ class PipelineWorkers(BrokerClients):
         self._request(running.worker.host, _settlement(running.job, actions), then)
 
     def _forward(self, running: Running) -> None:
-        job = running.job
-        forward = ForwardRequest(
-            topic=job.topic, consumer=CONSUMER, lease_ids=[running.lease_id], results=batch_of(job.steps)
-        )
+        job, batch = running.job, batch_of(running.job.steps)
+
+        def request(node: BrokerNode, deadline_ms: int) -> Awaitable[PublishResult]:
+            if job.publishes:
+                own = replace(batch, idempotency_key=job.name, uses_reserve=True)
+                return node.broker.publish(own, account=node, deadline_ms=deadline_ms)
+            forward = ForwardRequest(topic=job.topic, consumer=CONSUMER, lease_ids=[running.lease_id], results=batch)
+            return node.broker.forward(forward, account=node, deadline_ms=deadline_ms)
 
         def then(result: PublishResult | FalconQError) -> None:
             error = error_of(result)
+            if error is None and job.publishes:
+                running.refusal = None
+                self._settle(running, [LeaseAction(kind=ActionKind.ACK, lease_id=running.lease_id)])
+                return
             if error is None or error.code.code == LEASE_LOST:
                 self._end(running)
                 return
@@ -170,9 +180,7 @@ class PipelineWorkers(BrokerClients):
                 self._leave_node(running.worker, running.nonce, error)
             self._retry(running, partial(self._forward, running))
 
-        self._request(
-            running.worker.host, lambda node, ms: node.broker.forward(forward, account=node, deadline_ms=ms), then
-        )
+        self._request(running.worker.host, request, then)
 
     def _retry(self, running: Running, call: Callable[[], None]) -> None:
         self._world.at(running.retry_ms * US_PER_MS, lambda: call() if running in running.worker.running else None)
@@ -203,11 +211,11 @@ class PipelineWorkers(BrokerClients):
             self._pull_soon(running.worker)
 
 
-def batch_of(jobs: list[Job], *, is_new: bool = False) -> PublishBatch:
-    """Only new jobs ask for their outcomes, because steps inherit that."""
+def batch_of(jobs: list[Job], *, asks_to_keep: bool = False) -> PublishBatch:
+    """Steps need not ask for their outcomes, because they inherit that from their job."""
     batch = PublishBatch(jobs[0].topic, is_atomic=True, may_create=False)
     for job in jobs:
-        options = Options(delay_ms=job.delay_ms, keep_outcome_ms=KEEP_MS * (is_new and job.is_kept))
+        options = Options(delay_ms=job.delay_ms, keep_outcome_ms=KEEP_MS * (asks_to_keep and job.is_kept))
         batch.add(job.body, options=None if options == Options() else options)
     return batch
 
@@ -220,7 +228,7 @@ def _settlement(job: Job, actions: list[LeaseAction]) -> BrokerCall:
     has_details = any(action.has_details for action in actions)
     request = partial(SettleRequest, topic=job.topic, consumer=CONSUMER, actions=actions, has_details=has_details)
 
-    async def settle(node, deadline_ms: int) -> Settled:
+    async def settle(node: BrokerNode, deadline_ms: int) -> Settled:
         return await node.broker.settle(request(deadline_ms=deadline_ms))
 
     return settle

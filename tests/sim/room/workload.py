@@ -19,7 +19,6 @@ from msgspec.structs import astuple, replace
 from falconq_cluster.broker.api.consumers import ConsumerRequest
 from falconq_cluster.broker.api.publish import PublishResult
 from falconq_cluster.broker.api.token_quota import TokenLimits
-from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.broker.quotas.token_quotas import Usage
@@ -29,6 +28,7 @@ from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import ConsumerSettings
+from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, REJECT, Quotas, Retention, Retry, TopicSettings
@@ -37,9 +37,9 @@ from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerNode
 from tests.sim.replay import unmerged
-from tests.sim.room.plan import CONSUMER, FAMILY, JOB_BYTES, JOBS_MAX, WINDOW_MS, Queue
-from tests.sim.room.rule import describe, held_beyond_dead_jobs, unexcused
-from tests.sim.room.workers import NO_ROOM, PipelineWorkers, batch_of, error_of
+from tests.sim.room.plan import CONSUMER, FAMILY, JOBS_MAX, KEEP_MS, WINDOW_MS, Queue
+from tests.sim.room.rule import describe, exhausted_limits, held_beyond_dead_jobs, stored_bytes
+from tests.sim.room.workers import NO_ROOM, PipelineWorkers, Running, batch_of, error_of
 from tests.sim.world.nodes import DISK_LOW_BYTES
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
@@ -62,7 +62,8 @@ class FullPipeline(PipelineWorkers):
 
     def start(self) -> None:
         plan = self._plan
-        requests = [request for queue in plan.queues.values() for request in (_set_queue(queue), _set_consumer(queue))]
+        requests = [_set_queue(queue, KEEP_MS * plan.keeps_by_default) for queue in plan.queues.values()]
+        requests += [_set_consumer(queue) for queue in plan.queues.values()]
         requests += [_limit_dead_letters(plan.first)] * plan.limits_dead_letters
         requests += [_create_token(plan.token_quotas)] * (plan.token_quotas != NO_QUOTAS)
         self._one_by_one(requests, self._begin)
@@ -99,10 +100,10 @@ class FullPipeline(PipelineWorkers):
             )
 
     def _set_disks(self, *, is_low: bool) -> None:
-        """A low disk has half of its reserve left."""
+        """A low disk is within the first half of its reserve."""
         if "low disks" in self._plan.limits:
             for host in self._cluster.hosts.values():
-                host.free_bytes, host.disk_bytes = (DISK_LOW_BYTES * 3 // 4, 100 * DISK_LOW_BYTES) if is_low else (1, 1)
+                host.free_bytes, host.disk_bytes = (DISK_LOW_BYTES * 7 // 8, 100 * DISK_LOW_BYTES) if is_low else (1, 1)
 
     def _restart_with(self, capacity: Capacity) -> None:
         if capacity != self._cluster.capacity:
@@ -119,7 +120,7 @@ class FullPipeline(PipelineWorkers):
         for queue in plan.queues.values():
             count, size = queue.retention.messages * RAISED_TIMES, queue.retention.bytes * RAISED_TIMES
             queue.retention, queue.quotas = replace(queue.retention, messages=count, bytes=size), _raised(queue.quotas)
-        self._do("the limits are raised", [_set_queue(queue) for queue in plan.queues.values()])
+        self._do("the limits are raised", [_change_limits(queue) for queue in plan.queues.values()])
 
     # The publisher.
 
@@ -137,7 +138,7 @@ class FullPipeline(PipelineWorkers):
             return
         may_keep = state.cluster.version >= JOBS_VERSION
         jobs = [self._plan.new_job(may_keep=may_keep) for _ in range(random.randint((count + 1) // 2, count))]
-        batch = batch_of(jobs, is_new=True)
+        batch = batch_of(jobs, asks_to_keep=not self._plan.keeps_by_default)
         batch.idempotency_key = jobs[0].name
 
         def published(result: PublishResult | FalconQError) -> None:
@@ -168,6 +169,9 @@ class FullPipeline(PipelineWorkers):
         plan = self._plan
         self._world.note("checker", "last phase", plan.limits)
         self._await("the pipeline exists", lambda: self._is_ready and self._state().cluster.version >= LATEST_VERSION)
+        # An earlier cluster version has stored only the settings that the word stands for.
+        older = [queue for queue in plan.queues.values() if not self._state().topics[queue.name].later.is_work_queue]
+        self._do("the topics are work queues", [_set_queue(queue, 0) for queue in older])
         self._restart_with(plan.capacity)
         plan.has_delays = plan.capacity.delayed_per_topic_max > 0
         self._fill_for_the_last_time()
@@ -187,7 +191,7 @@ class FullPipeline(PipelineWorkers):
         self._await("dead jobs hold only their own room", lambda: not held_beyond_dead_jobs(plan, self._state()))
         if dead := [queue for queue in plan.queues.values() if queue.dead_name in self._state().topics]:
             self._do("the dead letters are deleted", [_delete_dead_letters(queue) for queue in dead])
-        self._await("all room returns", lambda: not self._views().stored_bytes(PATTERNS))
+        self._await("all room returns", lambda: not stored_bytes(plan, self._state()))
         self._set_disks(is_low=False)
 
     def _drain(self) -> bool:
@@ -207,10 +211,19 @@ class FullPipeline(PipelineWorkers):
             if name in self._unfinished() and not waiting:
                 raise Violation(f"{NOT_CONVERGED}: the worker of {name} gets none of its jobs: {self._describe()}")
             for each in waiting:
-                if why := unexcused(self._plan, self._state(), each.job):
-                    text = f"the forward of {each.job.name} in {name} {why}, but gets: {each.refusal.message}"
-                    raise Violation(f"{NOT_CONVERGED}: {text}: {self._describe()}")
+                self._check_wait(each)
         self.totals["excused standstills"] += 1
+
+    def _check_wait(self, running: Running) -> None:
+        job, target = running.job, running.job.steps[0].topic
+        what = f"the write of {job.name} from {job.topic} into {target}"
+        if not (limits := exhausted_limits(self._plan, self._state(), job)):
+            text = f"{what} is within the reserve, but gets: {running.refusal.message}"
+            raise Violation(f"{NOT_CONVERGED}: {text}: {self._describe()}")
+        source = None if job.publishes else (job.topic, CONSUMER)
+        waits = [wait for host in self._cluster.live_hosts() for wait in host.node.node.engine.room_waits.current()]
+        if not any((wait.target, wait.source) == (target, source) and wait.limit in limits for wait in waits):
+            raise Violation(f"{what} waits for {limits}, but the nodes report {waits}")
 
     def _do(self, what: str, requests: Sequence[BrokerCall]) -> None:
         done: list[bool] = []
@@ -277,13 +290,20 @@ def _set_topic(name: str, **settings: object) -> BrokerCall:
     return lambda node, deadline_ms: node.broker.set_topic(request(deadline_ms=deadline_ms))
 
 
-def _set_queue(queue: Queue) -> BrokerCall:
+def _set_queue(queue: Queue, keep_ms: int) -> BrokerCall:
     given = TopicSettings(retention=queue.retention, overflow=REJECT, retry=Retry(0, 0), dedupe_window_ms=WINDOW_MS)
-    return _set_topic(queue.name, given=given, later=LaterSettings(queue.quotas))
+    later = LaterTopicSettings(quotas=queue.quotas, is_work_queue=True, keep_outcome_ms=keep_ms)
+    return _set_topic(queue.name, given=given, later=later)
+
+
+def _change_limits(queue: Queue) -> BrokerCall:
+    """Names nothing but the limits, as an operator would. The topic must remain a work queue."""
+    given = TopicSettings(retention=replace(queue.retention, acked=False))
+    return _set_topic(queue.name, given=given, later=LaterTopicSettings(quotas=queue.quotas))
 
 
 def _limit_dead_letters(queue: Queue) -> BrokerCall:
-    return _set_topic(queue.dead_name, given=TopicSettings(retention=Retention(bytes=2 * JOB_BYTES)))
+    return _set_topic(queue.dead_name, given=TopicSettings(retention=Retention(messages=1)))
 
 
 def _set_consumer(queue: Queue) -> BrokerCall:
