@@ -4,7 +4,8 @@ The leader's ApplyRetention does this for the topics that it names, in the order
 fixed rate, which clients can exceed. So while it is behind, an entry that sets timers also runs the topic's due ones.
 
 A *sweep* deletes some before their time. An operator's sweep takes all that had ended by the request. The leader also
-begins one when an eighth of a topic's histories and keys may have become needless, if a limit counts them.
+begins one when an eighth of a topic's histories and keys may have become needless, if a limit counts them or the
+topic is a work queue.
 """
 
 from __future__ import annotations
@@ -169,12 +170,12 @@ def needs_sweep(state: State, topic: TopicState) -> bool:
     if topic.sweep is not None:
         return True
     row_count = topic.history_count + topic.unique_count
-    if not row_count or not (limits := state.byte_limits_of(topic)):
+    if not row_count or not ((limits := state.byte_limits_of(topic)) or topic.later.is_work_queue):
         return False
     gone_count = abs(_letters_gone(state, topic) - topic.letters_gone) if topic.history_count else 0
     # A key, or the history of a cancelled or redriven job, waits for a message of the topic itself. But most of those
     # that leave have none, so they count only where room is short.
-    if min(limits) <= _SHORT_SHARE * topic.outcomes.size_bytes:
+    if limits and min(limits) <= _SHORT_SHARE * topic.outcomes.size_bytes:
         gone_count += (_gone_count(topic) - topic.messages_gone) * max(len(topic.consumers), 1)
     return gone_count > row_count // _SWEEP_SHARE
 

@@ -141,11 +141,18 @@ def _look_at_page(tx: Transaction, topic: TopicState, message: Stored) -> None:
 def drop_needless(tx: Transaction, topic: TopicState, job: tuple[int, int, str], kept_to_ms: int) -> bool:
     """Deletes a row before its time, unless it is needed, or is still kept for a death after this log time."""
     dead = _read(tx, topic, *job)
-    if dead is None or (dead.keep_ms and dead.died_ms > max(kept_to_ms, tx.log_time_ms - dead.keep_ms)):
+    if dead is None:
+        return False
+    left_ms = min(dead.died_ms - tx.log_time_ms, 0) + dead.keep_ms if dead.died_ms > kept_to_ms else 0
+    if left_ms > 0 and (not tx.forgets_singly or dead.check_ms <= tx.elapsed_ms + left_ms):
         return False
     if _is_needed(tx, topic, job[2], dead):
         return False
     tx.key_store.rows.delete(keys.kept_key(topic.number, Kept(dead.check_ms, KeptKind.DEAD_JOB, *job)))
+    if left_ms > 0:
+        # No later sweep is certain, and the row would count until its timer, which may be minutes after its own time.
+        _write_with_timer(tx, topic, job[2], replace(dead, check_ms=tx.elapsed_ms + left_ms))
+        return False
     _delete(tx, topic, job[2], dead)
     return True
 

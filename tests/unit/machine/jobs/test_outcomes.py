@@ -32,12 +32,20 @@ from falconq_cluster.machine.commands.deliver import (
     SettleWithDetails,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessageToFailed
-from falconq_cluster.machine.commands.topics import DeleteOutcomes, EraseDeleted, Purge, PurgeWithDelayed
+from falconq_cluster.machine.commands.topics import (
+    ANY_VERSION,
+    ConfigureTopic,
+    DeleteOutcomes,
+    EraseDeleted,
+    Purge,
+    PurgeWithDelayed,
+)
 from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import OutcomeTotals
+from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.operations.forgetting import BEHIND_MS
 from falconq_cluster.machine.stored_settings import (
     DROP_LOWEST,
@@ -47,6 +55,7 @@ from falconq_cluster.machine.stored_settings import (
     Retention,
     Retry,
     TopicConfig,
+    TopicSettings,
 )
 from falconq_cluster.machine.versions import JOB_FACTS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
@@ -749,3 +758,29 @@ def test_a_job_is_forgotten_at_its_own_time_whatever_becomes_of_the_others_in_it
     assert [jobs.state(job) for job in ids] == [None] * 63
     assert jobs.state(straggler).status == neighbour
     jobs.assert_all_is_forgotten_later()
+
+
+def test_a_dead_job_whose_letter_is_deleted_early_frees_its_room_when_its_own_time_is_over():
+    jobs = Jobs(retention=Retention(acked=True, bytes=1 << 20))
+    (job,) = jobs.publish(keep_ms=5000)
+    jobs.settle(SettleKind.REJECT, *jobs.pull())
+    jobs.upkeep()
+    jobs.node.result(Purge(0, "t.dead"))
+    jobs.upkeep(4000)
+    assert jobs.state(job).status == "dead"
+    for _ in range(2):
+        jobs.upkeep(1100)
+    assert jobs.topic.outcomes.size_bytes == 0
+
+
+def test_a_work_queue_without_a_limit_of_bytes_forgets_the_histories_of_deleted_dead_letters():
+    jobs = Jobs(retention=Retention(acked=True, messages=10), overflow=REJECT)
+    later = LaterTopicSettings(is_work_queue=True)
+    jobs.node.result(ConfigureTopic(0, "t", ANY_VERSION, is_change=True, given=TopicSettings(), later=later))
+    jobs.publish(keep_ms=0)
+    jobs.settle(SettleKind.REJECT, *jobs.pull())
+    jobs.upkeep()
+    assert jobs.topic.outcomes.size_bytes > 0
+    jobs.node.result(Purge(0, "t.dead"))
+    jobs.upkeep()
+    assert jobs.topic.outcomes.size_bytes == 0
