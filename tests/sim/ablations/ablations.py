@@ -25,6 +25,7 @@ from tests.sim.ablations import (
     releases,
     repair,
     retention,
+    room,
     schedules,
     snapshots,
 )
@@ -453,6 +454,21 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "P25-redrives": Ablation(
         "a redriven job is still told as dead", machine.does_not_link_redrives, 5, kinds=("outcomes",)
+    ),
+    "P25-own-time": Ablation(
+        "a dead job keeps the outcomes of the jobs beside it", room.forgets_only_whole_pages, 15, kinds=("limits",)
+    ),
+    "P15-dead-letters": Ablation(
+        "a work queue's dead letters are dropped for size", room.drops_dead_letters, 60, kinds=("limits",)
+    ),
+    "P29-credit": Ablation(
+        "a forward is not credited with the job that it settles", room.gives_no_credit, 60, kinds=("limits",)
+    ),
+    "P29-reserve": Ablation("accepted work has no reserve", room.has_no_reserve, 10, kinds=("limits",)),
+    "P29-bound": Ablation("the reserve has no bound", room.has_an_endless_reserve, 60, kinds=("limits",)),
+    "P29-report": Ablation("no node reports a wait for room", room.reports_no_wait, 60, kinds=("limits",)),
+    "P29-schedules": Ablation(
+        "a schedule's run that finds no room is lost", room.loses_refused_runs, 15, kinds=("schedules",)
     ),
 }
 

@@ -1,9 +1,11 @@
 """Simulated schedules on a fair topic, whose consumer has delivery rates.
 
 The leaders run the schedules. One is never touched, and a few belong to a tenant whose rate is too low for them. In
-most runs an operator replaces, pauses, runs and deletes others. In the rest, no edit wakes a new leader.
+most runs an operator replaces, pauses, runs and deletes others. In the rest, no edit wakes a new leader. In
+some runs the topic has no room for a while.
 
-- Every time of the untouched schedule is published once, or counted as missed or refused.
+- Every time of the untouched schedule is published once, or counted as missed. A run that finds no room waits, except
+  that a cluster before version 12 counts it as refused.
 - It still runs after the faults, and no schedule stays far ahead.
 - No leader gives the tenant more runs than its rate allows.
 - No schedule publishes twice for one time, and each run keeps its outcome for as long as its schedule says.
@@ -38,11 +40,12 @@ from falconq_cluster.machine.commands.schedules import (
     SetSchedule,
     Timing,
 )
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, TopicSet
+from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, SetLimitedTopic, TopicSet
 from falconq_cluster.machine.events import SchedulesRan
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
+from falconq_cluster.machine.versions import RESERVE_VERSION
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.workers import settlements
@@ -56,6 +59,8 @@ TENANT_QUOTAS = OwnerQuotas(Quotas(publishes_per_second=1), (TOPIC,))
 EVERY_MS, YEAR_MS = 1000, 365 * 86_400_000
 RATE, KEY_RATE = Rate(12, 1000, 4), Rate(5, 1000, 2)
 KEYS = ("flood", "flood", "fir", "oak")
+FULL_MS, WITH_ROOM_MS = 2000, 5000
+"""The mean times for which the topic's quota refuses every message, and for which it has no quota."""
 
 
 class Schedules(Workload):
@@ -69,6 +74,8 @@ class Schedules(Workload):
         self._is_working = False
         self._has_operator = self._random.random() < 0.6
         self._keeps_ms = {}
+        self._lost_count = 0
+        """The runs of the untouched schedule that were refused for good."""
         self._tenant_runs = defaultdict(list)
         """The elapsed times of the tenant's runs, by term."""
         self._deliveries = defaultdict(deque)
@@ -88,6 +95,8 @@ class Schedules(Workload):
             self._is_working = True
             for begin in (self._publish, self._work, self._work, *[self._operate] * self._has_operator):
                 self._soon(begin, 10)
+            if self._random.random() < 0.4:
+                self._soon(partial(self._change_room, is_full=True), WITH_ROOM_MS)
 
         def then(request):
             is_done = isinstance(request.result, TopicSet | ConsumerSet | ScheduleSet)
@@ -136,6 +145,10 @@ class Schedules(Workload):
 
         self._submit(operation, then)
 
+    def _change_room(self, *, is_full):
+        again = partial(self._soon, partial(self._change_room, is_full=not is_full))
+        self._submit(_set_quota(int(is_full)), lambda _request: again(FULL_MS if is_full else WITH_ROOM_MS))
+
     def _operate(self):
         random = self._random
         name = random.choice(CHANGED)
@@ -173,6 +186,8 @@ class Schedules(Workload):
     def _pause_all(self):
         """Lets the log come to rest, so that the nodes can be compared. A pause would wake the leader, so it waits."""
         rows, far_ms = self._rows(), self._soon_ms() + YEAR_MS // 2
+        if rows and self._latest().state.topics[TOPIC].quotas.stored_bytes:
+            self._clients.submit(self._any_host(), _set_quota(0), b"", 1000, ignore)
         if STEADY in rows and (rows[STEADY].is_paused or rows[STEADY].next_ms > self._stopped_ms):
             for name, row in rows.items():
                 if not row.is_paused and row.next_ms < far_ms:
@@ -186,6 +201,8 @@ class Schedules(Workload):
     def replayed(self, applied, operations, views):
         topic = views.state.topics.get(TOPIC)
         ran = {name for event in applied.events if isinstance(event, SchedulesRan) for _, name, _, _ in event.runs}
+        if STEADY in ran and views.version < RESERVE_VERSION:
+            *_, self._lost_count = topic.schedules[STEADY].counts
         for _ in ran.intersection(OF_TENANT):
             self._ran_for_tenant(applied)
         for name in ran.intersection(CHANGED):
@@ -238,6 +255,12 @@ class Schedules(Workload):
             raise Violation(f"these runs were published twice: {repeated}")
         row, steady = topic.schedules[STEADY], {at_ms for body, at_ms in runs if body == STEADY}
         due = range(self._first_ms, row.next_ms, EVERY_MS)
-        if len(steady) != row.counts[0] or len(due) != sum(row.counts) or not all(at_ms in due for at_ms in steady):
+        published_count, missed_count, *_ = row.counts
+        is_counted = len(steady) == published_count == len(due) - missed_count - self._lost_count
+        if not is_counted or not all(at_ms in due for at_ms in steady):
             raise Violation(f"the runs {sorted(steady)} and the counts of {row} don't fit the times {due}")
         self.done_count = len(steady)
+
+
+def _set_quota(stored_bytes):
+    return SetLimitedTopic(0, TOPIC, ANY_VERSION, True, TopicSettings(), quotas=Quotas(stored_bytes=stored_bytes))

@@ -1,0 +1,50 @@
+"""Replacements that disable the rule for room, and what lets room return."""
+
+from __future__ import annotations
+
+from falconq_cluster.broker.room.waits import RoomWaits
+from falconq_cluster.machine import room
+from falconq_cluster.machine.operations import schedules, topics
+from falconq_cluster.machine.operations.leases import ack_and_append
+from falconq_cluster.machine.room import Claim, Depth
+from falconq_cluster.machine.stored_settings import dead_letter_config
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.views import topics as topic_views
+from tests.sim.ablations.patches import Patches
+
+
+def gives_no_credit() -> Patches:
+    def frees_nothing(_state, _reader, _read, settles, reserve_percent: int) -> Claim:
+        return Claim(reserve_percent, settles[0].name)
+
+    return [(ack_and_append, "claim_of_forward", frees_nothing), (topic_views, "claim_of_forward", frees_nothing)]
+
+
+def has_no_reserve() -> Patches:
+    def only_with_credit(_claim: Claim, _most: int, _backlog: int, added: int, freed: int) -> Depth:
+        return Depth.BEYOND if 0 < freed >= added else Depth.WITHIN
+
+    return [(Claim, "depth_allowed", only_with_credit)]
+
+
+def has_an_endless_reserve() -> Patches:
+    return [(room, "_reserve", lambda most, claim: 1000 * most)]
+
+
+def reports_no_wait() -> Patches:
+    return [(RoomWaits, "note", lambda self, target, error, source=None: None)]
+
+
+def loses_refused_runs() -> Patches:
+    return [(schedules, "NO_ROOM", frozenset())]
+
+
+def forgets_only_whole_pages() -> Patches:
+    return [(Transaction, "forgets_singly", False)]
+
+
+def drops_dead_letters() -> Patches:
+    return [
+        (topics, "dead_letter_config", lambda levels, of_work_queue: dead_letter_config(levels)),
+        (topics, "protect_dead_letters", lambda tx, queue: None),
+    ]
