@@ -96,7 +96,7 @@ class TenantModel:
     def _applied(self, applied: Applied, id_index: int, operation: AnyOperation, result: Result) -> None:
         match operation, result:
             case _, TopicSet():
-                self._fairness = result.fairness
+                self._fairness = Fairness(result.later.fairness, result.later.in_flight_per_key_max)
                 self._forget_turns()
             case Append(), Appended():
                 for number, record in enumerate(iter_records(operation.records)):
