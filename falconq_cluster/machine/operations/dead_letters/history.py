@@ -29,7 +29,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, PAGE_SIZE, DeadRow, End, Ending, JobRun, JobsRow, Stored
 from falconq_cluster.machine.format.keys import Kept, KeptKind
 from falconq_cluster.machine.format.records import JOB_ID, iter_records, read_headers, record_keys
-from falconq_cluster.machine.format.rows import InFlightRow, decode_row, encode_row
+from falconq_cluster.machine.format.rows import InFlightRow, PlacedRow, decode_row, encode_row
 from falconq_cluster.machine.operations.delayed.waiting import LastKey, find_waiting
 from falconq_cluster.machine.operations.splitting import find_placed
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -200,7 +200,18 @@ def _may_be_there(tx: Transaction, topic: TopicState | None, message: Stored) ->
         batch = topic.partitions[message.partition].levels[message.level].batch_holding(tx.reader, message.offset)
         if batch is not None and not batch.is_cancelled:
             return True
-    return _was_moved(tx.last_key_of_ids, topic, message)
+    if not tx.forgets_singly:
+        return _was_moved(tx.last_key_of_ids, topic, message)
+    ids = message.log_index, message.number
+    if find_waiting(tx.last_key_of_ids, topic, *ids) is not None:
+        return True
+    key = find_placed(tx.last_key_of_ids, topic.number, *ids)
+    if key is None or (value := tx.reader.get(key)) is None:
+        return key is not None  # An edit in this entry has moved it.
+    # The key stays until the message is erased, and no sweep follows that.
+    placed = decode_row(value, PlacedRow)
+    offset = placed.base + message.number - keys.read_placed_key(key).first_id
+    return not topic.partitions[placed.partition].levels[placed.level].is_trimmed(offset)
 
 
 def _may_be_there_before_v11(tx: Transaction, topic: TopicState | None, message: Stored) -> bool:

@@ -784,3 +784,14 @@ def test_a_work_queue_without_a_limit_of_bytes_forgets_the_histories_of_deleted_
     jobs.node.result(Purge(0, "t.dead"))
     jobs.upkeep()
     assert jobs.topic.outcomes.size_bytes == 0
+
+
+def test_a_delayed_job_leaves_no_history_if_its_dead_letter_is_deleted_before_its_message_is_erased():
+    jobs = Jobs(retention=Retention(acked=True, bytes=1 << 20))
+    jobs.publish(keep_ms=0, delay_ms=100)
+    jobs.upkeep(100)
+    jobs.settle(SettleKind.REJECT, *jobs.pull())
+    for name in ("t", "t.dead"):
+        jobs.node.result(Purge(0, name))
+    jobs.upkeep()
+    assert jobs.topic.outcomes.size_bytes == 0
