@@ -14,8 +14,8 @@ from tests.sim.ablations.patches import Patches
 
 
 def gives_no_credit() -> Patches:
-    def frees_nothing(_state, _reader, _read, settles, reserve_percent: int) -> Claim:
-        return Claim(reserve_percent, settles[0].name)
+    def frees_nothing(_state, _reader, _read, settles, claim: Claim) -> Claim:
+        return claim.freeing(settles[0].name, 0, 0)
 
     return [(ack_and_append, "claim_of_forward", frees_nothing), (topic_views, "claim_of_forward", frees_nothing)]
 

@@ -3,8 +3,8 @@
 - Every job that was accepted ends once: a sound one succeeds, and a rejected one becomes a dead letter.
 - A job is delivered again only if its handler has failed, or if a fault has disturbed its worker.
 - The unfinished jobs of a queue exceed its limit by no more than the reserve and one write.
-- From `RESERVE_VERSION` on, a forward that adds no more than it frees is not refused by its topic's size, and every
-  step of a kept job has an outcome.
+- If its node has proposed a forward as accepted work, which needs `RESERVE_VERSION`, every step of a kept job has an
+  outcome, and the topic's size refuses no forward that adds no more than it frees.
 - Once a topic is stored as a work queue, its dead letters stay until the operator deletes them.
 """
 
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from falconq_cluster.machine.commands.append import Duplicate
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.capacity import UseReserve
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, Leased, LeaseSettled, Settle, SettleKind
 from falconq_cluster.machine.commands.topics import Purge
@@ -68,8 +69,13 @@ class RoomJudge:
         own = [pair for pair in outcomes if getattr(pair[0], "topic", "").startswith(f"{FAMILY}.")]
         queues = [queue for queue in self._plan.queues.values() if queue.name in views.state.topics]
         new = [each for queue in queues for each in self._read_new(queue, views)]
-        for operation, result in own:
-            self._follow(operation.one_by_one() if isinstance(operation, AckRanges) else operation, result, views)
+        is_accepted = False
+        for operation, result in outcomes if own else ():
+            if isinstance(operation, UseReserve):
+                is_accepted = operation.percent > 0
+            elif (operation, result) in own:
+                single = operation.one_by_one() if isinstance(operation, AckRanges) else operation
+                self._follow(single, result, views, is_accepted=is_accepted)
         for stored in new:
             stored.is_kept &= stored.job.name not in self._unkept
             if stored.is_kept and not self._look_up(stored, views).keep_ms:
@@ -86,7 +92,7 @@ class RoomJudge:
         known += new
         return new
 
-    def _follow(self, operation: AnyOperation, result: Result, views: Views) -> None:
+    def _follow(self, operation: AnyOperation, result: Result, views: Views, *, is_accepted: bool) -> None:
         stored = self._stored.get(operation.topic, [])
         if isinstance(result, Leased):
             for found in (each.messages for each in result.ranges):
@@ -101,7 +107,7 @@ class RoomJudge:
                     self._end(stored[item.offset], ACKED if item.kind is SettleKind.ACK else DEAD, views)
         elif isinstance(operation, AckAndAppend) and not isinstance(result, Duplicate):
             [(_, offset, _)] = operation.leases
-            self._follow_forward(stored[offset], result, views)
+            self._follow_forward(stored[offset], result, views, is_accepted=is_accepted)
 
     def _deliver(self, stored: _Stored, nonce: bytes) -> None:
         if stored.ending:
@@ -110,14 +116,14 @@ class RoomJudge:
             raise Violation(f"{stored.job.name} runs again, although neither its handler nor a request has failed")
         stored.nonce = nonce
 
-    def _follow_forward(self, stored: _Stored, result: Result, views: Views) -> None:
+    def _follow_forward(self, stored: _Stored, result: Result, views: Views, *, is_accepted: bool) -> None:
         job = stored.job
         if not isinstance(result, Refused):
             self._end(stored, ACKED, views)
             self.accepted += job.steps
-            if views.version < RESERVE_VERSION or not stored.is_kept:
+            if not is_accepted or not stored.is_kept:
                 self._unkept.update(step.name for step in job.steps)
-        elif views.version >= RESERVE_VERSION and (result.code == "topic_full" or "storedBytes" in result.details):
+        elif is_accepted and (result.code == "topic_full" or "storedBytes" in result.details):
             adds_outcome = job.is_kept and not self._plan.queues[job.topic].retention.messages
             if [step.topic for step in job.steps] == [job.topic] and not adds_outcome:
                 raise Violation(f"the forward of {job.name} adds no more than it frees, but gets: {result.detail}")

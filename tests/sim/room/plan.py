@@ -30,8 +30,8 @@ PUBLISHES = "publishes"
 HANDLERS = {SUCCEEDS: 2, FORWARDS: 4, LOOPS: 3, FANS_OUT: 2, FANS_BACK: 1, PUBLISHES: 1}
 """Those that loop or fan back forward to their own topic. The numbers are the weights by which a seed draws them."""
 OUTAGE_SHARE = EXPLOSION_SHARE = 0.04
-"""In an outage most jobs fail, and in an explosion the steps of a fan-out do so again. Only these seeds are likely to
-need an excuse."""
+"""In an outage most jobs of the last queue fail, and in an explosion the steps of a fan-out fan out again. Only these
+seeds are likely to need an excuse."""
 
 SIZE_LIMITS = ("messages", "bytes", "topic storedBytes", "token storedBytes")
 OTHER_LIMITS = (
@@ -153,11 +153,12 @@ class Plan:
         job = Job(f"job {len(self.jobs)}", names[stage], is_kept, delay_ms=DELAY_MS * self.has_delays)
         self.jobs[job.body] = job
         job.fails_once, job.has_progress = random.random() < 0.08, is_kept and random.random() < 0.4
-        if self._rejections_left and random.random() < (0.7 if self._is_outage else 0.1):
+        is_last_stage = stage == len(names) - 1
+        if self._rejections_left and random.random() < (0.9 * is_last_stage if self._is_outage else 0.1):
             self._rejections_left -= 1
             job.is_rejected = True
             return job
-        handler, is_last_stage = random.choice(self._handlers), stage == len(names) - 1
+        handler = FORWARDS if self._is_outage else random.choice(self._handlers)
         if self._is_explosion:
             handler = FANS_BACK if depth < 2 else SUCCEEDS
         elif depth:

@@ -1,9 +1,9 @@
 """The rule for room as the manual states it, applied to the sizes that topics show. It uses none of the product's code.
 
 Accepted work passes if it adds no more than it frees, if the limit itself is not exceeded, or if it stays within the
-first half of the reserve. The second half is for writes into an empty topic. Dead letters and outcomes don't hold up a
-forward until they take `REMAINS_FACTOR_MAX` times the limit. Only limits of size can excuse a standstill, because the
-room under all others returns by itself.
+first half of the reserve. The second half is for writes into an empty topic, or into the job's own. Dead letters and
+outcomes don't hold up the jobs under the same limit until they take `REMAINS_FACTOR_MAX` times that limit. Only limits
+of size can excuse a standstill, because the room under all others returns by itself.
 """
 
 from __future__ import annotations
@@ -32,16 +32,18 @@ class Fill(NamedTuple):
     remains: int
     """What dead letters and outcomes take."""
     added: int
-    freed: int
+    own: int
+    """What the writing job itself takes. It is 0 if that job is in a topic which the limit does not cover."""
 
 
 def exhausted_limits(plan: Plan, state: State, job: Job) -> list[str]:
     """Returns the limits whose reserve has no room for the job's steps."""
-    is_empty = not state.topics[job.steps[0].topic].retained_count
-    reserve_share = RESERVE_SHARE if is_empty else RESERVE_SHARE / 2
+    target = state.topics[job.steps[0].topic]
+    reserve_share = RESERVE_SHARE if target.name == job.topic or not target.retained_count else RESERVE_SHARE / 2
     exhausted = []
-    for limit, most, jobs, remains, added, freed in _fills(plan, state, job):
-        used = jobs + remains * job.publishes - freed
+    for limit, most, jobs, remains, added, own in _fills(plan, state, job):
+        freed = 0 if job.publishes else own
+        used = jobs - freed if own else jobs + remains
         is_beyond = added > freed and used > most and used + added > int(most * (1 + reserve_share))
         if most and (is_beyond or remains > REMAINS_FACTOR_MAX * most):
             exhausted.append(limit)
@@ -56,8 +58,7 @@ def _fills(plan: Plan, state: State, job: Job) -> Iterator[Fill]:
     added = sum(JOB_BYTES + OUTCOME_BYTES * step.is_kept for step in job.steps)
     yield Fill("retention", target.retention.bytes, *_sizes([topic, *dead]), added, JOB_BYTES * is_own)
     yield Fill("quotas.storedBytes", target.quotas.stored_bytes, *_sizes([topic]), added, JOB_BYTES * is_own)
-    freed = 0 if job.publishes else JOB_BYTES
-    yield Fill("token.storedBytes", plan.token_quotas.stored_bytes, *_sizes(_topics(plan, state)), added, freed)
+    yield Fill("token.storedBytes", plan.token_quotas.stored_bytes, *_sizes(_topics(plan, state)), added, JOB_BYTES)
 
 
 def stored_bytes(plan: Plan, state: State) -> int:

@@ -158,7 +158,7 @@ class PipelineWorkers(BrokerClients):
 
         def request(node: BrokerNode, deadline_ms: int) -> Awaitable[PublishResult]:
             if job.publishes:
-                own = replace(batch, idempotency_key=job.name, uses_reserve=True)
+                own = replace(batch, idempotency_key=job.name, uses_reserve=True, source=(job.topic, CONSUMER))
                 return node.broker.publish(own, account=node, deadline_ms=deadline_ms)
             forward = ForwardRequest(topic=job.topic, consumer=CONSUMER, lease_ids=[running.lease_id], results=batch)
             return node.broker.forward(forward, account=node, deadline_ms=deadline_ms)

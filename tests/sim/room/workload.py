@@ -220,7 +220,7 @@ class FullPipeline(PipelineWorkers):
         if not (limits := exhausted_limits(self._plan, self._state(), job)):
             text = f"{what} is within the reserve, but gets: {running.refusal.message}"
             raise Violation(f"{NOT_CONVERGED}: {text}: {self._describe()}")
-        source = None if job.publishes else (job.topic, CONSUMER)
+        source = job.topic, CONSUMER
         waits = [wait for host in self._cluster.live_hosts() for wait in host.node.node.engine.room_waits.current()]
         if not any((wait.target, wait.source) == (target, source) and wait.limit in limits for wait in waits):
             raise Violation(f"{what} waits for {limits}, but the nodes report {waits}")
