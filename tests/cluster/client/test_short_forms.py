@@ -102,8 +102,9 @@ def test_one_word_makes_a_work_queue_and_keeps_its_limit_of_size(client, caplog)
         with pytest.raises(BadRequest, match=r"work ?[qQ]ueue"):
             client.put_topic("t", {"workQueue": True} | wrong)
     assert "workQueue" not in client.put_topic("t", {"workQueue": False}).settings
+    assert "dead letters no longer count" in caplog.messages[0]
     client.put_topic("t", {"retention": "30d"})
-    assert "has no 'acked'" in caplog.messages[0]
+    assert "has no 'acked'" in caplog.messages[1]
 
 
 def test_a_work_queue_may_get_its_settings_from_several_documents(client):
