@@ -119,7 +119,11 @@ export function outcomeOfError(id: string, error: unknown, isCancelled = false):
 
 /** Whether a handler's publish has given up at a limit. That says nothing of its job, so it is no failure. */
 export function isLackOfRoom(error: unknown): boolean {
-  return error instanceof FalconQError && NO_ROOM_CODES.includes(error.code);
+  try {
+    return error instanceof FalconQError && NO_ROOM_CODES.includes(error.code);
+  } catch {
+    return false; // Even `instanceof` throws for a revoked proxy.
+  }
 }
 
 /** Returns a smaller settlement with the same effect, for one that was refused, or nothing if there is none. */
