@@ -66,6 +66,8 @@ class RetentionSweep:
         self._rest_timer: Timer | None = None
         self._over: dict[str, None] = {}
         """Topics that may exceed their age or size; each is checked again before it is proposed."""
+        self._first_over = ""
+        """The one of those that went first in the last command."""
         self._found: dict[str, tuple[Found, list[LevelGaps]]] = {}
         """topic -> what its consumers' progress allows to be removed, not proposed yet."""
         self._settled: dict[str, RetentionScanner] = {}
@@ -151,7 +153,7 @@ class RetentionSweep:
         over = list(self._over)[:TOPICS_MAX]
         for name in over:
             del self._over[name]
-        over = [name for name in over if self._is_over(name)]
+        over = self._in_turn([name for name in over if self._is_over(name)])
         scans: list[Found] = []
         gaps: list[LevelGaps] = []
         count = 0
@@ -164,6 +166,12 @@ class RetentionSweep:
             return None
         self._proposed |= dict.fromkeys([*over, *(found.topic for found in scans)])
         return retention_command(over, scans, gaps)
+
+    def _in_turn(self, names: list[str]) -> list[str]:
+        """Lets another topic go first each time, because one with a long sweep takes all that a command may do."""
+        names.sort(key=lambda name: (name <= self._first_over, name))
+        self._first_over = names[0] if names else self._first_over
+        return names
 
     def _is_over(self, name: str) -> bool:
         state = self._machine().state

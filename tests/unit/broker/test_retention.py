@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.upkeep import retention as retention_sweep
 from falconq_cluster.broker.upkeep.retention import REST_MS
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.deliver import AckRanges, LeasePull, LeaseRange
@@ -12,6 +13,7 @@ from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purge
 from falconq_cluster.machine.format.keys import BATCH, prefix_end
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
+from falconq_cluster.machine.views import retention_scan
 from tests.unit.broker.loopback import Loopback, Member, append, pull, settled
 
 INTERVAL_MS = BrokerLimits().trim_interval_ms
@@ -38,13 +40,9 @@ def stored(node: Member) -> int:
     return sum(1 for _ in node.store.scan_keys(BATCH, prefix_end(BATCH)))
 
 
-def trims_of(cluster: Loopback) -> int:
-    count = 0
-    for _, entry in cluster.committed:
-        if entry[0] == 0:
-            operations = decode_command(decode_entry(entry)[2]).operations
-            count += sum(isinstance(operation, ApplyRetention) for operation in operations)
-    return count
+def trims_in(cluster: Loopback) -> list[ApplyRetention]:
+    commands = (decode_command(decode_entry(entry)[2]) for _, entry in cluster.committed if entry[0] == 0)
+    return [each for command in commands for each in command.operations if isinstance(each, ApplyRetention)]
 
 
 def test_a_topic_that_grew_too_large_is_trimmed_at_once_and_erased_a_little_later():
@@ -54,9 +52,9 @@ def test_a_topic_that_grew_too_large_is_trimmed_at_once_and_erased_a_little_late
     assert [kept(node) for node in cluster.nodes.values()] == [["b", "c"]] * 2
     cluster.advance(3 * INTERVAL_MS)
     assert [stored(node) for node in cluster.nodes.values()] == [2, 2]
-    before = trims_of(cluster)
+    before = len(trims_in(cluster))
     cluster.advance(5 * LOOK_MS)
-    assert trims_of(cluster) == before
+    assert len(trims_in(cluster)) == before
     assert cluster["n2"].engine.metrics.trimmed_count == 1
     assert cluster["n1"].engine.metrics.trimmed_count == 0
 
@@ -92,7 +90,7 @@ def test_a_busy_work_queue_is_trimmed_only_a_few_times_a_second():
         publish(cluster, "a")
         cluster["n1"].submit(pull(1))
         cluster.advance(10)
-    assert LOOK_MS // REST_MS <= trims_of(cluster) <= 3 * LOOK_MS // REST_MS
+    assert LOOK_MS // REST_MS <= len(trims_in(cluster)) <= 3 * LOOK_MS // REST_MS
     assert len(kept(cluster["n1"])) <= 2 * REST_MS // 10
 
 
@@ -132,7 +130,7 @@ def test_without_retention_no_leader_looks_at_anything():
     publish(cluster, *"abc")
     before = cluster.clock.live_count
     cluster.advance(5 * LOOK_MS)
-    assert (trims_of(cluster), cluster.clock.live_count <= before) == (0, True)
+    assert (len(trims_in(cluster)), cluster.clock.live_count <= before) == (0, True)
 
 
 def test_more_topics_than_one_look_takes_are_all_looked_at():
@@ -155,9 +153,9 @@ def test_a_purge_frees_every_batch_but_the_one_that_an_attempt_needs():
     cluster["n2"].submit(Purge(0, "t"))
     cluster.advance(2 * LOOK_MS)
     assert [stored(node) for node in cluster.nodes.values()] == [1, 1]
-    before = trims_of(cluster)
+    before = len(trims_in(cluster))
     cluster.advance(3 * LOOK_MS)
-    assert trims_of(cluster) == before
+    assert len(trims_in(cluster)) == before
 
 
 def test_the_settled_messages_of_hundreds_of_topics_are_removed_within_two_seconds():
@@ -173,3 +171,14 @@ def test_the_settled_messages_of_hundreds_of_topics_are_removed_within_two_secon
         cluster["n1"].submit(AckRanges(0, name, "c", [LeaseRange(0, 1, 1, bytes(16))]))
     cluster.advance(2000)
     assert [name for name in names if kept(cluster["n1"], name) != ["slow"]] == []
+
+
+def test_topics_that_always_have_more_to_remove_take_turns_to_go_first(monkeypatch):
+    for module in (retention_sweep, retention_scan):
+        monkeypatch.setattr(module, "is_over", lambda *_: True)
+    cluster = settled("n1", leader="n1")
+    for topic in "abc":
+        keep(cluster, Retention(ms=10_000), topic)
+    cluster.advance(2 * LOOK_MS)
+    firsts = [trim.topics[0] for trim in trims_in(cluster)][-6:]
+    assert sorted(firsts) == list("aabbcc")
