@@ -61,6 +61,7 @@ class RoomJudge:
         self._unkept: set[str] = set()
         """The steps that an earlier cluster version may have left without outcomes."""
         self._letters: dict[str, list[Job]] = {name: [] for name in plan.queues}
+        self._unfinished_counts = Counter[str]()
         self._dropped_counts = Counter[str]()
         """By dead-letter topic, the letters that the operator or an earlier cluster version has removed."""
 
@@ -82,7 +83,7 @@ class RoomJudge:
                 raise Violation(f"entry {applied.index} stores {stored.job.name} of a kept job without its outcome")
         for queue in queues:
             self._follow_dead_letters(queue, views, is_purged=any(_purges(queue, *pair) for pair in own))
-            if new:
+            if own or new:
                 self._check_size(queue, views)
 
     def _read_new(self, queue: Queue, views: Views) -> list[_Stored]:
@@ -159,12 +160,13 @@ class RoomJudge:
         self._dropped_counts[topic.name] = dropped_count
 
     def _check_size(self, queue: Queue, views: Views) -> None:
-        """Delayed messages enter a topic even if it is full, so they don't count."""
+        """Delayed messages enter a topic even if it is full, so they don't count. A lowered limit only stops growth."""
         topic = views.state.topics[queue.name]
         count = sum(not each.ending and not each.job.delay_ms for each in self._stored[queue.name])
+        before_count, self._unfinished_counts[queue.name] = self._unfinished_counts[queue.name], count
         sizes = topic.config.retention.bytes, topic.quotas.stored_bytes
         for most in (topic.config.retention.messages, *(size / JOB_BYTES for size in sizes)):
-            if most and count > most * (1 + RESERVE_SHARE) + STEPS_MAX:
+            if most and count > max(most * (1 + RESERVE_SHARE) + STEPS_MAX, before_count):
                 raise Violation(f"{queue.name} has {count} unfinished jobs, and its limit has room for {most:.1f}")
 
     def check_end(self) -> int:

@@ -113,6 +113,11 @@ class Plan:
         self._is_outage, self._is_explosion = random.random() < OUTAGE_SHARE, random.random() < EXPLOSION_SHARE
         self._rejections_left = JOBS_MAX if self._is_outage else random.choice((0, 1, 1, 2))
         self.has_delays = False
+        keeps_some = self.keeps_by_default or self._kept_share > 0
+        grows = self._is_explosion or not {SUCCEEDS, FORWARDS, LOOPS}.issuperset(self._handlers)
+        grows |= keeps_some and "topic storedBytes" in self.limits
+        self.lowers_limits = not grows and random.random() < 0.5
+        """Whether the operator lowers the limits until the backlog is beyond the reserve, where only credit helps."""
 
     def _add_limit(self, limit: str) -> None:
         random = self._random

@@ -112,6 +112,16 @@ class FullPipeline(PipelineWorkers):
                 self._cluster.crash(host, restart=False)
                 self._cluster.start(host)
 
+    def _lower_limits(self) -> None:
+        plan, first = self._plan, self._plan.first
+        plan.token_quotas = replace(plan.token_quotas, stored_bytes=plan.token_quotas.stored_bytes // 2)
+        self._nodes.clear()
+        first.retention = replace(
+            first.retention, messages=first.retention.messages // 2, bytes=first.retention.bytes // 2
+        )
+        first.quotas = replace(first.quotas, stored_bytes=first.quotas.stored_bytes // 2)
+        self._do("the limits are lowered", [_change_limits(first)])
+
     def _raise_limits(self) -> None:
         plan = self._plan
         plan.token_quotas = _raised(plan.token_quotas)
@@ -176,6 +186,8 @@ class FullPipeline(PipelineWorkers):
         plan.has_delays = plan.capacity.delayed_per_topic_max > 0
         self._fill_for_the_last_time()
         self._await("the pipeline is full", lambda: self._is_full)
+        if plan.lowers_limits:
+            self._lower_limits()
         self._set_disks(is_low=True)
         if "low disks" in plan.limits:
             self._await("the nodes know that their disks are low", self._are_disks_low)
