@@ -5,7 +5,8 @@
 - The unfinished jobs of a queue exceed its limit by no more than the reserve and one write.
 - If its node has proposed a forward as accepted work, which needs `RESERVE_VERSION`, every step of a kept job has an
   outcome, and the topic's size refuses no forward that adds no more than it frees.
-- Once a topic is stored as a work queue, its dead letters stay until the operator deletes them.
+- Once a topic is stored as a work queue, its dead letters stay until the operator deletes them. Only under a queue
+  without a size does a limit of their own topic drop them.
 """
 
 from __future__ import annotations
@@ -154,7 +155,9 @@ class RoomJudge:
             return
         letters += [self._plan.jobs[each.message] for each in _messages_from(views, topic.name, len(letters))]
         dropped_count = len(letters) - topic.retained_count
-        is_safe = views.state.topics[queue.name].later.is_work_queue and not is_purged
+        has_size = queue.retention.messages or queue.retention.bytes
+        is_asked_for = is_purged or (self._plan.limits_dead_letters and queue is self._plan.first and not has_size)
+        is_safe = views.state.topics[queue.name].later.is_work_queue and not is_asked_for
         if is_safe and dropped_count > self._dropped_counts[topic.name]:
             raise Violation(f"a dead letter of the work queue {queue.name} has vanished")
         self._dropped_counts[topic.name] = dropped_count
