@@ -399,7 +399,12 @@ tests:
             exp_annotations:
               summary: Accepted work waits for room in t, at the limit quotas.storedBytes.
               description: For five minutes, forwards, results or runs of schedules have been refused although they may use the limit's reserve. Their jobs keep their leases and don't fail, but more workers would not help.
-              runbook: If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and if a consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
+              runbook: >-
+                If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and
+                if a consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the
+                topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with
+                disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its
+                advice.
 
   - name: A burst fills one topic briefly, and another stays nearly full through a change of leader
     interval: 15s
@@ -674,7 +679,12 @@ tests:
             exp_annotations:
               summary: a has 14% of its disk left.
               description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
-              runbook: Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished and dead jobs, so let its workers finish them, and don't give it an age limit, which would drop them. On another topic, a shorter retention frees room, but also drops what slow consumers have not read; name its size limit again, because a new retention replaces all limits. falconq topic delete-outcomes frees results. Never delete a node's files to make room.
+              runbook: >-
+                Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only
+                unfinished and dead jobs, so let its workers finish them, and don't give it an age limit, which would
+                drop them. On another topic, a shorter retention frees room, but also drops what slow consumers have not
+                read; name its size limit again, because a new retention replaces all limits. falconq topic
+                delete-outcomes frees results. Never delete a node's files to make room.
 
   - name: Healthy shards with logs of different lengths are silent
     interval: 15s

@@ -89,7 +89,12 @@ spec:
           annotations:
             summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left."
             description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
-            runbook: Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished and dead jobs, so let its workers finish them, and don't give it an age limit, which would drop them. On another topic, a shorter retention frees room, but also drops what slow consumers have not read; name its size limit again, because a new retention replaces all limits. falconq topic delete-outcomes frees results. Never delete a node's files to make room.
+            runbook: >-
+              Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished
+              and dead jobs, so let its workers finish them, and don't give it an age limit, which would drop them. On
+              another topic, a shorter retention frees room, but also drops what slow consumers have not read; name its
+              size limit again, because a new retention replaces all limits. falconq topic delete-outcomes frees results.
+              Never delete a node's files to make room.
         - alert: FalconQDiskFillsSoon
           expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
           for: 15m
@@ -156,8 +161,14 @@ spec:
             severity: warning
           annotations:
             summary: The message of a schedule was refused.
-            description: In the last ten minutes, a schedule was due and could not publish, as when its topic is full. A run that lacks room waits for it, and the schedule then goes on as after an outage. A run that was refused for another reason is not repeated.
-            runbook: The leader's log event schedule_run_refused names the schedule, and falconq schedule show has the error. If the run lacks room, make room and it is published by itself, unless it has become too late and the schedule has missed=skip. After fixing any other cause, run falconq schedule run.
+            description: >-
+              In the last ten minutes, a schedule was due and could not publish, as when its topic is full. A run that
+              lacks room waits for it, and the schedule then goes on as after an outage. A run that was refused for
+              another reason is not repeated.
+            runbook: >-
+              The leader's log event schedule_run_refused names the schedule, and falconq schedule show has the error. If
+              the run lacks room, make room and it is published by itself, unless it has become too late and the schedule
+              has missed=skip. After fixing any other cause, run falconq schedule run.
         - alert: FalconQScheduleSkipping
           expr: max by (namespace, job, topic, schedule) (max_over_time(falconq_schedule_runs_skipped_in_a_row[1m])) > 0
           for: 5m
@@ -166,7 +177,10 @@ spec:
           annotations:
             summary: "The schedule {{ $labels.schedule }} of {{ $labels.topic }} has skipped {{ $value }} runs in a row."
             description: It has skipIfUnsettled, and the job of its last run is still not settled.
-            runbook: The schedule's field waitsFor names the job, the consumer and the reason. Restart a worker that hangs, retry or give up a failing job, or resume a paused consumer. If FalconQWaitingForRoom fires too, the job may only wait for room. Delete a consumer only if no program will use it again.
+            runbook: >-
+              The schedule's field waitsFor names the job, the consumer and the reason. Restart a worker that hangs, retry
+              or give up a failing job, or resume a paused consumer. If FalconQWaitingForRoom fires too, the job may only
+              wait for room. Delete a consumer only if no program will use it again.
         - alert: FalconQLongJob
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_long_job_seconds[1m])) > 0
           for: 5m
@@ -175,7 +189,10 @@ spec:
           annotations:
             summary: "A job of {{ $labels.consumer }} on {{ $labels.topic }} has been running for {{ $value }} seconds."
             description: That is more than long_job_ms, and three times as long as any job that this consumer has lately finished. Its worker still holds the lease.
-            runbook: The consumer's list of workers names the job, its host and its process. If it hangs, restart that worker, and give its handlers a time limit. But if FalconQWaitingForRoom fires too, a Celery task may only wait to store its result. If such jobs are normal, raise long_job_ms.
+            runbook: >-
+              The consumer's list of workers names the job, its host and its process. If it hangs, restart that worker,
+              and give its handlers a time limit. But if FalconQWaitingForRoom fires too, a Celery task may only wait to
+              store its result. If such jobs are normal, raise long_job_ms.
         - alert: FalconQConsumerFailing
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_failing[1m])) > 0
           for: 5m
@@ -201,7 +218,10 @@ spec:
           annotations:
             summary: "{{ $labels.topic }} drops its oldest dead letter in {{ $value | humanizeDuration }}."
             description: A dead letter that nobody has handled reaches the age limit in less than three days, which leaves time for a weekend. It may be the only copy of a failed job.
-            runbook: Read the letters with falconq dlq list, and retry or delete them. To keep them for longer, give the topic that the alert names a longer retention, and repeat its size limit if it has one. Or raise the MessageRetentionPeriod of an SQS queue.
+            runbook: >-
+              Read the letters with falconq dlq list, and retry or delete them. To keep them for longer, give the topic
+              that the alert names a longer retention, and repeat its size limit if it has one. Or raise the
+              MessageRetentionPeriod of an SQS queue.
         - alert: FalconQDeadLettersNearlyFull
           expr: max by (namespace, job, topic) (max_over_time(falconq_topic_dead_letter_fill_ratio[1m])) >= 0.5
           labels:
@@ -209,7 +229,10 @@ spec:
           annotations:
             summary: Dead letters take {{ $value | humanizePercentage }} of the size at which {{ $labels.topic }} drops them.
             description: That is at least half, and an outage can use up the rest within minutes. At the limit, each new dead letter pushes out the oldest one.
-            runbook: Pause the failing consumer, and retry or delete the letters. To keep all of them, make the topic that they come from a work queue with a size limit, and then set retention=forever on the topic that the alert names. They then count toward the queue's limit.
+            runbook: >-
+              Pause the failing consumer, and retry or delete the letters. To keep all of them, make the topic that they
+              come from a work queue with a size limit, and then set retention=forever on the topic that the alert names.
+              They then count toward the queue's limit.
         - alert: FalconQMessagesLost
           expr: max by (namespace, job, topic) (falconq_topic_recently_lost_messages) > 0
           labels:
@@ -217,7 +240,11 @@ spec:
           annotations:
             summary: The retention of {{ $labels.topic }} has dropped {{ $value }} messages that somebody still needed.
             description: In the last 15 minutes, a limit of age or size has removed messages that a consumer had not settled, jobs of a work queue, or dead letters. They can't be brought back, and more may follow. A purge does not count.
-            runbook: Raise the topic's retention at once, or make it a work queue, which refuses new messages instead. For dead letters, see FalconQDeadLettersNearlyFull. Each consumer's field lost says whose messages they were; start its workers, or delete it if nobody uses it. If the topic is meant to drop what slow consumers miss, silence this alert for it.
+            runbook: >-
+              Raise the topic's retention at once, or make it a work queue, which refuses new messages instead. For dead
+              letters, see FalconQDeadLettersNearlyFull. Each consumer's field lost says whose messages they were; start
+              its workers, or delete it if nobody uses it. If the topic is meant to drop what slow consumers miss, silence
+              this alert for it.
         - alert: FalconQTopicNearlyFull
           expr: max by (namespace, job, topic) (max_over_time(falconq_topic_fill_ratio[1m])) >= 0.8
           for: 2m
@@ -226,7 +253,11 @@ spec:
           annotations:
             summary: "{{ $labels.topic }} has used {{ $value | humanizePercentage }} of its limit."
             description: That is at least 80% of its retention or of its quota storedBytes. At the limit, publishes get 429, while jobs that were accepted still end.
-            runbook: falconq topic list shows whether messages, outcomes or dead letters take the room. Start more workers for waiting jobs, retry or delete dead letters, or free results with falconq topic delete-outcomes. Otherwise raise the limit, if the disks have room. For the topic (other), sort the dashboard's topics by their fill level.
+            runbook: >-
+              falconq topic list shows whether messages, outcomes or dead letters take the room. Start more workers for
+              waiting jobs, retry or delete dead letters, or free results with falconq topic delete-outcomes. Otherwise
+              raise the limit, if the disks have room. For the topic (other), sort the dashboard's topics by their fill
+              level.
         - alert: FalconQWaitingForRoom
           expr: max by (namespace, job, topic, limit) (max_over_time(falconq_waiting_for_room[1m])) > 0
           for: 5m
@@ -235,7 +266,11 @@ spec:
           annotations:
             summary: Accepted work waits for room in {{ $labels.topic }}, at the limit {{ $labels.limit }}.
             description: For five minutes, forwards, results or runs of schedules have been refused although they may use the limit's reserve. Their jobs keep their leases and don't fail, but more workers would not help.
-            runbook: If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and if a consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
+            runbook: >-
+              If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and if a
+              consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the topic's
+              retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see
+              FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
         - alert: FalconQLagNotShown
           expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
           for: 5m
