@@ -464,7 +464,7 @@ ABLATIONS: dict[str, Ablation] = {
     "P29-credit": Ablation(
         "a forward is not credited with the job that it settles", room.gives_no_credit, 60, kinds=("limits",)
     ),
-    "P29-reserve": Ablation("accepted work has no reserve", room.has_no_reserve, 10, kinds=("limits",)),
+    "P29-reserve": Ablation("accepted work has no reserve", room.has_no_reserve, 60, kinds=("limits",)),
     "P29-bound": Ablation("the reserve has no bound", room.has_an_endless_reserve, 60, kinds=("limits",)),
     "P29-report": Ablation("no node reports a wait for room", room.reports_no_wait, 60, kinds=("limits",)),
     "P29-schedules": Ablation(

@@ -45,6 +45,6 @@ def forgets_only_whole_pages() -> Patches:
 
 def drops_dead_letters() -> Patches:
     return [
-        (topics, "dead_letter_config", lambda levels, of_work_queue: dead_letter_config(levels)),
-        (topics, "protect_dead_letters", lambda tx, queue: None),
+        (topics, "default_for_dead_letters", lambda config, later: dead_letter_config(config.levels)),
+        (topics, "protect_dead_letters", lambda tx, queue, config_before, before: None),
     ]
