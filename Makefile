@@ -118,19 +118,19 @@ kube-chaos: ## Chaos Mesh's kills, or the files in ARGS, on Kubernetes under the
 
 ##@ Long checks
 
-release-check: $(VENV)/.installed ## Every stage of CI, and all long checks with fresh seeds, in about 100 minutes; needs root
+release-check: $(VENV)/.installed ## Every stage of CI, and all long checks with fresh seeds, in about two hours; needs root
 	$(BIN)/python -m tests.release_check $(ARGS)
 
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on; fails if a feature never ran
 	$(BIN)/python -m tests.sim --complete --kept all --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --seconds $(or $(SECONDS),3600)
 
-prove-fixed: $(VENV)/.installed ## The simulation with the same seeds every time, in about three minutes
+prove-fixed: $(VENV)/.installed ## The simulation with the same seeds every time, in about ten minutes
 	$(BIN)/python -m tests.sim --complete --kept all --seeds 1-70
 
 model: $(VENV)/.installed ## The machine beside a restarting twin and a naive model, for SECONDS (default 600) with the seeds from FROM on
 	$(BIN)/python -m tests.unit.machine.mixed $(or $(FROM),1000)-$$(( $(or $(FROM),1000) + 100000 )) --complete --seconds $(or $(SECONDS),600)
 
-model-fixed: $(VENV)/.installed ## The same with the same seeds every time, in about two minutes
+model-fixed: $(VENV)/.installed ## The same with the same seeds every time, in about five minutes
 	$(BIN)/python -m tests.unit.machine.mixed 1-300 --complete
 
 properties: $(VENV)/.installed ## The properties with 200 examples each, the same ones every time
