@@ -17,12 +17,15 @@ from random import Random
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
+from falconq_cluster.machine.format.keys import KeptKind
+from falconq_cluster.machine.format.rows import Sweep
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS, Retention
 from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
 from tests.sim.clients.reads import SHOWN, Read
+from tests.sim.clients.workload import Workload
 from tests.sim.faults.absence import bring_back, choose_dispensable, impair, keep_away
 from tests.sim.faults.clocks import AllClocks
 from tests.sim.faults.member_changes import MemberChanges
@@ -186,7 +189,7 @@ class Run:
                 self._expect_publish(host, within_us, deadline_ms=10_000)
             self.cluster.network.set_bandwidth(HEALED_BYTES_PER_S)
         for name, workload in self.workloads.items():
-            self._expect(f"the clients of {name} finish", workload.is_finished, FINISHED_WITHIN_US)
+            self._expect_finish(name, workload)
         for workload in self.workloads.values():
             workload.run_last_phase()
         self._expect_trimming()
@@ -201,6 +204,14 @@ class Run:
     def _expect(self, what: str, is_true: Callable[[], bool], within_us: int) -> None:
         if not is_true() and not self.world.run(self.world.now_us + within_us, stop=is_true):
             raise Violation(f"{NOT_CONVERGED}: {what}, within {within_us / US_PER_S:.0f} s of healing: {self.states()}")
+
+    def _expect_finish(self, name: str, workload: Workload) -> None:
+        """An ordered key drains one message per round trip, so there is more time while a backlog keeps halving."""
+        while not workload.is_finished():
+            before_count = workload.backlog_count()
+            is_done = self.world.run(self.world.now_us + FINISHED_WITHIN_US, stop=workload.is_finished)
+            if not is_done and 2 * workload.backlog_count() >= before_count:
+                raise Violation(f"{NOT_CONVERGED}: the clients of {name} don't finish after healing: {self.states()}")
 
     def _expect_trimming(self) -> None:
         """An entry handles only a few keys here, so there is more time while the stores shrink or a sweep advances."""
@@ -219,7 +230,7 @@ class Run:
         """Returns how far the leader's sweeps have come. A pass that has deleted something is followed by another."""
         nodes = (node.node for host in self.cluster.hosts.values() if (node := _node(host)) is not None)
         topics = (topic for node in nodes if node.raft.is_leader for topic in node.machine.state.topics.values())
-        return {topic.name: (not topic.sweep.has_deleted, *topic.sweep.at) for topic in topics if topic.sweep}
+        return {topic.name: _progress_of(topic.sweep) for topic in topics if topic.sweep}
 
     def _key_count(self) -> int:
         stores = (node.node.store for host in self.cluster.hosts.values() if (node := _node(host)) is not None)
@@ -443,6 +454,12 @@ def _has_unscanned(machine: Machine, name: str) -> bool:
     return removes_settled(machine.state, topic) and any(
         each is None or each.term != machine.applied_term or each.recent or each.unvisited for each in records
     )
+
+
+def _progress_of(sweep: Sweep) -> tuple[object, ...]:
+    """Orders the positions of a sweep. Pages and ends come after the timers, although they have no time."""
+    until_ms, kind, *_ = sweep.at
+    return not sweep.has_deleted, not until_ms and kind in (KeptKind.PAGE, KeptKind.ENDS), *sweep.at
 
 
 def _is_trimmed(machine: Machine, is_leader: bool) -> bool:

@@ -34,6 +34,7 @@ from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
 from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
 from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.machine.machine import Applied, Machine
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
     NO_RATE,
@@ -455,30 +456,24 @@ class SharedTopics(BrokerClients):
                 self._request(self._any_host(), _settle(result, [ActionKind.ACK] * result.count, {}))
 
         unfinished = self._unfinished()
-        for topic, consumer in unfinished:
+        for topic, consumer, _ in unfinished:
             self._request(self._any_host(), _pull(topic, consumer, count=200, lease_ms=2000), acknowledge)
         self._world.at((50 if unfinished else 300) * US_PER_MS, self._drain)
 
-    def _unfinished(self) -> list[tuple[_Topic, str]]:
-        """Returns the consumers that have messages left, in the view of the node that has applied most."""
+    def _unfinished(self) -> list[tuple[_Topic, str, int]]:
+        """Returns the consumers that have messages left, and how many, as the node that has applied most sees it."""
         machines = [host.node.node.machine for host in self._cluster.live_hosts()]
         state = max(machines, key=lambda machine: machine.applied_index).state if machines else None
         return [
-            (topic, name)
+            (topic, name, count)
             for topic in self._topics
             if state is not None and (found := state.topics.get(topic.name)) is not None
             for name, consumer in sorted(found.consumers.items())
-            if name != VISITOR
-            and (
-                found.delayed_count
-                or consumer.unsettled_count
-                or any(
-                    cursor.left_count(level)
-                    for partition in found.partitions
-                    for level, cursor in zip(partition.levels, consumer.cursors_of(partition), strict=True)
-                )
-            )
+            if name != VISITOR and (count := _left_count(found, consumer))
         ]
+
+    def backlog_count(self) -> int:
+        return sum(count for _, _, count in self._unfinished())
 
     def is_finished(self) -> bool:
         return all(topic.is_ready for topic in self._topics) and not self._unfinished()
@@ -489,6 +484,15 @@ class SharedTopics(BrokerClients):
     def check(self, machine: Machine, reader: Reader) -> None:
         self._model.check_end(Views(machine, reader))
         self.done_count = self._model.delivered_count
+
+
+def _left_count(topic: TopicState, consumer: ConsumerState) -> int:
+    waiting_count = sum(
+        cursor.left_count(level)
+        for partition in topic.partitions
+        for level, cursor in zip(partition.levels, consumer.cursors_of(partition), strict=True)
+    )
+    return topic.delayed_count + consumer.unsettled_count + waiting_count
 
 
 def _message_id(text: str) -> MessageId:

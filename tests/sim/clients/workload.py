@@ -53,6 +53,10 @@ class Workload:
     def heal(self) -> None:
         """Ends the faults that the workload itself injects."""
 
+    def backlog_count(self) -> int:
+        """Returns how many messages the clients must still take, if they can tell."""
+        return 0
+
     def is_finished(self) -> bool:
         """Whether the work that must follow `stop` is done."""
         return True
