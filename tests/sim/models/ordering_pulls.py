@@ -17,7 +17,7 @@ from math import gcd
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED
-from falconq_cluster.machine.versions import STORED_RETRIES_VERSION
+from falconq_cluster.machine.versions import AGED_TURNS_VERSION, STORED_RETRIES_VERSION
 from tests.sim.models.ordering_state import Consumer, Held, Lane, Message, Position, Topic
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
@@ -223,6 +223,8 @@ class Giving:
             ]
             mine = self._overdue_ms(given, self._slack_ms)
             if overdue or mine is not None:
+                if self._count and self._now.version < AGED_TURNS_VERSION:
+                    return  # Those cluster versions finish a key's turn first.
                 if mine is None or any(other + self._slack_ms < mine for other in overdue):
                     raise Violation(f"{given} is delivered before a message that is more overdue: {deliverable}")
                 return
