@@ -240,7 +240,7 @@ class Outcomes:
                     expected = end.result if end.result and is_kept else None
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"
                 if name in states and job.published_ms and status != "unknown":
-                    self._check_facts(last, name, end, states[name], what, node.machine)
+                    self._check_facts(last, name, end, states[name], what, node.machine, elapsed_ms)
             for name in states.keys() - job.topic.consumers.keys() if job.topic.consumers else ():
                 assert states[name].status != "waiting", f"job {job.message.id} waits for the deleted consumer {name}"
             if view is not None and view.keep_ms and job.published_ms:
@@ -248,7 +248,7 @@ class Outcomes:
             if view is not None and any(state.is_abandoned for state in view.consumers):
                 assert view.together.status != "acked", f"{job.message} was abandoned, and counts as a success"
 
-    def _check_facts(self, job, name, end, state, what, machine):
+    def _check_facts(self, job, name, end, state, what, machine, elapsed_ms):
         consumer, tries = job.topic.consumers.get(name), job.tries[name]
         if state.id != "{}.{}".format(*job.message.id) or job.has_moved_on:
             return
@@ -271,7 +271,7 @@ class Outcomes:
             steps = state.steps and (state.steps.topic, state.steps.log_index, state.steps.number, state.steps.count)
             assert steps == end.steps, f"{what} with {steps}"
             # Texts go when their time is over, and progress is left out while outcomes fill their topic.
-            is_over = end.at_ms + job.keep_ms <= machine.elapsed_ms or end.at_ms <= job.topic.deleted_ms
+            is_over = end.at_ms + job.keep_ms <= elapsed_ms or end.at_ms <= job.topic.deleted_ms
             is_over, is_short = (
                 each and machine.cluster.version >= OWN_TIMES_VERSION for each in (is_over, end.may_lack_room)
             )
