@@ -40,3 +40,10 @@ async def taskiq_worker(broker, tasks=2):
         finish.set()
         await listening
         await broker.shutdown()
+
+
+def leave_no_room(client, queue):
+    """A task may add one step to its own queue at any level, unless outcomes take many times the limit."""
+    kept = client.publish(queue, "", delay_ms=3_600_000, keep_outcome_ms=3_600_000)
+    client.cancel_message(queue, kept.id)
+    client.put_topic(queue, {"quotas": {"storedBytes": 1}})

@@ -17,6 +17,7 @@ from falconq_cluster.client.errors import DiskLow, QuotaExceeded, TopicFull
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.small_disk import FULL, LOW, small_disk_node
 from tests.cluster.support.task_apps.work import recorded, worker
+from tests.cluster.support.task_workers import leave_no_room
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 ADMIN = "an-admin-token-for-these-tests"
@@ -154,8 +155,8 @@ def fault(application, kind):
             application.app.backend.mark_as_done(f"filler{number}", FILLER)
         client.put_topic(application.results, {"retention": {"bytes": 1 << 20}, "overflow": "reject"})
 
-    def limit_queue(stored_bytes):
-        client.put_topic(application.queue, {"quotas": {"storedBytes": stored_bytes}})
+    def raise_limit():
+        client.put_topic(application.queue, {"quotas": {"storedBytes": 1 << 30}})
 
     def use_up_quota():
         client.publish_batch(f"{application.host}.other", [FILLER] * 5)
@@ -169,7 +170,7 @@ def fault(application, kind):
         "disk": (lambda: node.set_free(FULL), node.restore),
         "outage": (node.node.kill, node.restore),
         "results": (fill_results, lambda: client.put_topic(application.results, {"retention": "10MB"})),
-        "queue": (lambda: limit_queue(1), lambda: limit_queue(1 << 30)),
+        "queue": (lambda: leave_no_room(client, application.queue), raise_limit),
         "quota": (use_up_quota, lambda: client.delete_topic(f"{application.host}.other")),
     }[kind]
     return token, begin, end

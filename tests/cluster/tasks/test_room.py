@@ -21,7 +21,7 @@ from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.queues import QUEUE_SETTINGS
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.support.small_disk import FULL, LOW, small_disk_node
-from tests.cluster.support.task_workers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
+from tests.cluster.support.task_workers import DEADLINE_MS, becomes, dramatiq_worker, leave_no_room, taskiq_worker
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
 ADMIN = "an-admin-token-for-these-tests"
@@ -54,22 +54,24 @@ class Fault:
         self.has_begun, self.failed_at = threading.Event(), []
 
     def begin(self):
-        {"outage": self.node.node.kill, "disk": lambda: self.node.set_free(FULL), "quota": self._limit}[self.kind]()
+        {
+            "outage": self.node.node.kill,
+            "disk": lambda: self.node.set_free(FULL),
+            "quota": lambda: leave_no_room(self.node.client, self.queue),
+        }[self.kind]()
         for module in transport, async_transport:
             self.monkeypatch.setattr(module, "exchange", self._impatient(module.exchange))
         self.has_begun.set()
-
-    def _limit(self, stored_bytes=1):
-        self.node.client.put_topic(self.queue, {"quotas": {"storedBytes": stored_bytes}})
 
     def _impatient(self, exchange):
         def impatient(call, *args, timeout_s, **kwargs):
             is_publish = call.target.endswith("/messages")
             try:
                 return (yield from exchange(call, *args, timeout_s=TIMEOUT_S if is_publish else timeout_s, **kwargs))
-            finally:
+            except ProblemError:
                 if is_publish:
                     self.failed_at.append(time.monotonic())
+                raise
 
         return impatient
 
@@ -77,7 +79,7 @@ class Fault:
         await becomes("the fault has lasted", lambda: self.failed_at and time.monotonic() > self.failed_at[0] + FAULT_S)
         self.monkeypatch.undo()
         self.node.restore()
-        self._limit(1 << 30)
+        self.node.client.put_topic(self.queue, {"quotas": {"storedBytes": 1 << 30}})
 
 
 @pytest.fixture(params=["outage", "quota"])
@@ -156,7 +158,8 @@ def test_dramatiq_retries_in_a_queue_without_room_end_as_usual(node, queue, acto
 
     fails.send("once", 1)
     fails.send("always", 9)
-    node.client.put_topic(queue, {"quotas": {"storedBytes": 1}, "maxDeliveries": 1})
+    node.client.put_topic(queue, {"maxDeliveries": 1})
+    leave_no_room(node.client, queue)
     with dramatiq_worker(actors):
         actors.join(queue, timeout=DEADLINE_MS)
     assert (runs.count("once"), runs.count("always")) == (2, 3)
@@ -246,7 +249,8 @@ async def test_taskiq_retries_in_a_queue_without_room_end_as_usual(node, queue):
 
     await fails.kiq("once", 1)
     await fails.kiq("always", 9)
-    node.client.put_topic(queue, {"quotas": {"storedBytes": 1}, "maxDeliveries": 1})
+    node.client.put_topic(queue, {"maxDeliveries": 1})
+    leave_no_room(node.client, queue)
     async with taskiq_worker(broker):
         await becomes("the queue is empty", lambda: is_empty(node, queue))
     assert (runs.count("once"), runs.count("always"), dead_letters(node, queue)) == (2, 3, [])
