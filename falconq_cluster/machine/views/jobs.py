@@ -339,7 +339,8 @@ class _Message:
         if not row.noted >> self._number % PAGE_SIZE & 1 or (value := self._machine.reader.get(key)) is None:
             return state
         notes = decode_row(value, NotesRow)
-        state = replace(state, progress=state.progress or notes.progress)
+        if not state.is_held:  # Otherwise the notes are of a run before a seek.
+            state = replace(state, progress=state.progress or notes.progress)
         if state.status == "acked":
             return replace(state, earlier_error=notes.error, steps=notes.steps)
         return state if state.error or state.reason else replace(state, error=notes.error, traceback=notes.traceback)

@@ -258,6 +258,8 @@ class Topic:
     redrives_to_failed: bool = False
     deleted_ms: int = -1
     """The elapsed time of the last deletion of its outcomes."""
+    deleted_at_ms: int = -1
+    """The latest log time of such a deletion."""
 
     def at(self, ranges):
         return [self.messages[each.partition, each.offset + n] for each in ranges for n in range(each.count)]
@@ -458,7 +460,9 @@ class Model:
                 keep_ms = state.schedules[operation.name].keep_ms or state.later.keep_outcome_ms or 0
                 self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result, keep_ms)
             case DeleteOutcomes():
-                self.topics[operation.topic].deleted_ms = self._tx.elapsed_ms
+                topic = self.topics[operation.topic]
+                topic.deleted_ms = self._tx.elapsed_ms
+                topic.deleted_at_ms = max(topic.deleted_at_ms, self._tx.log_time_ms)
             case SetClockBack() if self._tx.events:
                 self._set_back(self._tx.events[-1].step_ms)
             case PauseSchedule():

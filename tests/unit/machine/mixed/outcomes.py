@@ -327,7 +327,8 @@ class Outcomes:
         is_letter_there = end is not None and end.letter is not None and self._is_there(end.letter)
         if last is job and job.removal and not is_letter_there and elapsed_ms >= job.removed_ms + job.keep_ms:
             allowed |= {"unknown"}
-        if job.removal and not is_letter_there and job.removed_ms <= job.topic.deleted_ms:
+        had_expired = job.removal == "expired" and message.expires_ms <= job.topic.deleted_at_ms
+        if job.removal and not is_letter_there and (job.removed_ms <= job.topic.deleted_ms or had_expired):
             allowed |= {"unknown"} if job.topic.deleted_ms >= 0 else set()
         if not job.keep_ms:
             allowed |= self._without_outcome(job, name, now_ms, elapsed_ms)
