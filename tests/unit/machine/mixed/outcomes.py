@@ -254,6 +254,8 @@ class Outcomes:
             return
         if consumer is not None and job.message in consumer.in_flight and not job.removal:
             assert state.progress == consumer.in_flight[job.message].progress, f"{what} with {state.progress}"
+        if state.status == "skipped" and state.redrive_count and consumer is None:
+            return  # The redrive has handed the job of a deleted consumer to the others.
         if state.status == "skipped":
             is_owed = (
                 consumer is not None
