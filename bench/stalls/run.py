@@ -27,6 +27,7 @@ from bench.stalls.node import OTHER_SHARD, MeasuredNode, Period, Request, Respon
 from bench.stalls.snapshots import install_snapshots
 from bench.stalls.states import CONSUMER, STATES, Topic
 from falconq_cluster.sqs.endpoint import SqsEndpoint
+from tests.cluster.support.waiting import until
 
 STEP_MS_MAX = 100
 """A third of the shortest election timeout."""
@@ -81,6 +82,7 @@ class Run:
             process.settings |= {"admin_token": node.token}
         node.start_other()
         await self._restart()
+        await until("the other shard is ready", lambda: node.is_ready(node.other))
         await self._call_each(calls.OF_TOKENS)
         node.token = (await node.call("POST", "/v1/tokens", calls.TENANT))["token"]
         await self._call_each(calls.OF_A_TENANT, where="with a tenant's token")

@@ -82,6 +82,14 @@ def let_retention_work(client, topic, *, left=0):
     return is_work_queue
 
 
+def is_known(client, topic, job_id):
+    try:
+        client.wait(topic, job_id)
+    except JobUnknown:
+        return False
+    return True
+
+
 def reject_all(client, topic, count, text="bad"):
     while count:
         pulled = client.pull(topic, "c", count=100, wait_ms=10_000)
@@ -225,6 +233,8 @@ def test_results_count_toward_the_limit_are_shown_and_can_be_deleted(client, top
     falconq("topic", "delete-outcomes", topic, "--yes")
     wait_for("the outcomes are gone", lambda: client.topic(topic).outcome_bytes < (1 if is_gone else 10_000))
     publish(client, topic, "x" * 60_000)
+    if is_gone:  # A job stops counting one entry before it is forgotten.
+        wait_for("the job is forgotten", lambda: not is_known(client, topic, ids[0]))
     with pytest.raises(JobUnknown if is_gone else NoResult):
         _ = client.wait(topic, ids[0]).result
 

@@ -275,7 +275,10 @@ def test_runs_count_toward_the_quotas_of_their_token_also_after_its_revocation(g
     assert admin.token_schedules("tenant", after="t/s37") == ["t/s38", "t/s39"]
     before = admin.schedule("t", "of-admin").runs["published"]
     wait_for("more runs were due", lambda: admin.schedule("t", "of-admin").runs["published"] > before + 2)
-    assert {each.last_run.error for each in admin.schedules("t")[1:]} == {"quota_exceeded"}
+    wait_for(
+        "each schedule shows that it waits",
+        lambda: {each.last_run and each.last_run.error for each in admin.schedules("t")[1:]} == {"quota_exceeded"},
+    )
     assert sum(each.runs["published"] for each in admin.schedules("t")[1:]) == 16
     assert admin.schedule("t", "of-admin").runs["refused"] == 0
 
