@@ -32,6 +32,9 @@ class Clock(Protocol):
     def wall_ms(self) -> int:
         """Milliseconds since 1970, according to the machine; may jump."""
 
+    def cpu_ms(self) -> int:
+        """The CPU time that the process has used."""
+
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Timer:
         """Runs the callback once, `delay_ms` from now; 0 means in the next loop iteration."""
 
@@ -55,6 +58,9 @@ class LoopClock:
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
+
+    def cpu_ms(self) -> int:
+        return time.process_time_ns() // 1_000_000
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Timer:
         if delay_ms <= 0:

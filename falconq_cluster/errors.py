@@ -28,6 +28,8 @@ class ErrorCode:
     status: int
     title: str
     is_retryable: bool = False
+    is_of_node: bool = False
+    """Whether another node may do better. The response then closes its connection, which a balancer would keep."""
     cause: str = ""
     """What the title leaves unsaid. The table in docs/reference/errors.md is generated from these fields."""
     remedy: str = ""
@@ -309,7 +311,14 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         remedy="Upgrade all nodes, then retry.",
         guide="docs/operate/upgrade.md",
     ),
-    ErrorCode("expired", 503, "The operation was not applied before its deadline", is_retryable=True, remedy="Retry."),
+    ErrorCode(
+        "expired",
+        503,
+        "The operation was not applied before its deadline",
+        is_retryable=True,
+        is_of_node=True,
+        remedy="Retry.",
+    ),
     ErrorCode(
         "partitions_changed",
         503,
@@ -322,6 +331,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         503,
         "There is no leader with a quorum",
         is_retryable=True,
+        is_of_node=True,
         cause="This node may also be cut off from the majority.",
         remedy="Retry, also through another node.",
     ),
@@ -334,7 +344,13 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         remedy="Close unused connections, or use another node.",
     ),
     ErrorCode(
-        "not_ready", 503, "The node is starting, catching up or stopping", is_retryable=True, remedy="Use another node."
+        "not_ready",
+        503,
+        "The node is starting, catching up or stopping",
+        is_retryable=True,
+        is_of_node=True,
+        cause="It may also be under repair, or much slower than the others.",
+        remedy="Use another node.",
     ),
     ErrorCode(
         "leader_not_moved",
@@ -348,6 +364,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         503,
         "The node has not applied the requested index yet",
         is_retryable=True,
+        is_of_node=True,
         remedy="Retry with the same `FalconQ-Min-Index`, or use another node.",
     ),
     ErrorCode(
@@ -371,8 +388,9 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         "unknown_outcome",
         504,
         "It is not known whether the operation was applied",
-        cause="The deadline passed, or the node was cut off. It may still be applied until `request_timeout_ms` is "
-        "over.",
+        is_of_node=True,
+        cause="The deadline passed, or the node could no longer serve. It may still be applied until "
+        "`request_timeout_ms` is over.",
         remedy="Retry with the same idempotency key, or read to see what happened.",
         guide="docs/guides/exactly-once.md",
     ),

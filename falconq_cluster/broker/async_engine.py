@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult
-from falconq_cluster.errors import FalconQError, detached
+from falconq_cluster.errors import FalconQError, copied, detached
 from falconq_cluster.machine.commands.codec import ClientOperation
 
 T = TypeVar("T")
@@ -62,10 +62,22 @@ class AsyncEngine:
                 begun.cancel()
             raise
 
-    async def fresh(self) -> bool:
-        """True once this node has applied all that is committed now; False if it could not find out in time."""
-        is_sure: bool = await self.result_of(self._engine.freshness.when_fresh)
-        return is_sure
+    async def confirm(self) -> None:
+        """Returns once this node has applied all that is committed now. Raises: not_ready, no_leader, overloaded."""
+        refusal: FalconQError | None = await self.result_of(self._engine.freshness.confirm)
+        if refusal is not None:
+            raise copied(refusal)
+
+    async def refresh_briefly(self) -> bool:
+        """Tries the same for `fresh_wait_ms`, and returns whether it could. Only `confirm` can prove an absence."""
+        refusal: FalconQError | None = await self.result_of(self._engine.freshness.try_briefly)
+        return refusal is None
+
+    async def latest(self, find: Callable[[], T | None]) -> T | None:
+        """Returns what `find` sees after a refresh, or without one if that fails. Raises: as `confirm`, for None."""
+        if not await self.refresh_briefly() and find() is None:
+            await self.confirm()
+        return find()
 
 
 def _set_result(future: asyncio.Future[T], result: T) -> None:

@@ -54,7 +54,6 @@ from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
-from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.room.fill import drops_for_size, fill_of, lost_dead_letter_count
 from falconq_cluster.broker.schedules.management import Schedules
 from falconq_cluster.broker.settings_operations import topic_operation
@@ -85,6 +84,7 @@ from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
+from falconq_cluster.raft.ports import Unfit
 
 T = TypeVar("T")
 Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
@@ -99,6 +99,7 @@ class Broker:
         publisher = Publisher(engine)
         self.begin_publish = publisher.publish
         self.check_room = publisher.check_room
+        self.refusal, self.turned_away = engine.refusal, engine.limits.turned_away
         self._pulls = Dispatcher(engine)
         self.responses, self.work = self._pulls.responses, self._pulls.work
         self._settler = Settler(engine)
@@ -208,14 +209,8 @@ class Broker:
 
         None if it resumes one that another client's stream replaced: what was seen is acknowledged, and that was all.
         """
-        if self._engine.views().topic(request.topic) is None:
-            is_sure = await self._waits.fresh()
-            try:
-                known_topic(self._engine.views(), request.topic)
-            except FalconQError as error:
-                if is_sure:
-                    raise
-                raise unconfirmed(error) from error
+        await self.confirm_absence(request.topic)
+        known_topic(self._engine.views(), request.topic)
         stream = Stream(self._engine, self._waits, self.pull, request, is_ending=lambda: self._is_ending)
         return stream.parts() if await stream.open() else None
 
@@ -362,13 +357,8 @@ class Broker:
 
     async def topic(self, topic: str) -> TopicInfo:
         """The topic's settings on this node, whose state is refreshed first if the topic is missing there."""
-        index = self._engine.raft.applied_index
-        view = self._engine.views().topic(topic)
-        if view is None:
-            await self._waits.fresh()
-            index = self._engine.raft.applied_index
-            view = known_topic(self._engine.views(), topic)
-        return self._described(topic_info(view, index))
+        await self.confirm_absence(topic)
+        return self._described(topic_info(known_topic(self._engine.views(), topic), self._engine.raft.applied_index))
 
     def topics_after(self, after: str, limit: int, sees: Callable[[str], bool]) -> Sequence[TopicInfo]:
         """The first topics after this name that `sees` admits, sorted by name."""
@@ -448,13 +438,12 @@ class Broker:
     async def consumer(self, topic: str, consumer: str) -> ConsumerInfo:
         """The consumer on this node, whose state is refreshed first if the consumer is missing there."""
         if not self._engine.views().consumer_exists(topic, consumer):
-            await self._waits.fresh()
+            await self._waits.confirm()
         return self._consumer_info(topic, consumer, index=self._engine.raft.applied_index)
 
     async def consumers_after(self, topic: str, after: str, limit: int) -> tuple[Sequence[ConsumerInfo], bool]:
         """Consumers after this name, sorted by name, and whether there are more."""
-        if self._engine.views().topic(topic) is None:
-            await self._waits.fresh()
+        await self.confirm_absence(topic)
         views, raft = self._engine.views(), self._engine.raft
         page = consumers_page(
             views,
@@ -486,17 +475,15 @@ class Broker:
         """Reads one page of the topic's delayed messages on this node."""
         return self._messages.delayed(topic, after, limit)
 
-    async def confirm_absence(self, topic: str) -> None:
-        """Keeps a node that is catching up, as on a new disk, from denying a topic. Raises: not_ready."""
-        if self._engine.raft.is_serving or self._engine.topic_config(topic) is not None:
-            return
-        if not await self._waits.fresh():
-            raise FalconQError("not_ready", "this node is catching up, and may not know the topic yet; ask another one")
+    @property
+    def unfit(self) -> Unfit | None:
+        """Why clients should use another node, or None if this one is fit (P30)."""
+        return self._engine.raft.unfit
 
-    def confirm_store(self) -> None:
-        """Keeps a node whose store is under repair from showing empty lists. Raises: not_ready."""
-        if self._engine.raft.is_repairing:
-            raise FalconQError("not_ready", "this node is repairing its store; ask another one")
+    async def confirm_absence(self, topic: str) -> None:
+        """Catches up with the leader if the topic is missing here. Raises: not_ready, no_leader, overloaded."""
+        if self._engine.topic_config(topic) is None:
+            await self._waits.confirm()
 
     async def confirm_read(self, deadline_ms: int) -> None:
         """Returns once this node shows everything acknowledged anywhere before the call (P17).

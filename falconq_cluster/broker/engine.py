@@ -7,13 +7,14 @@ Rules:
 - Everything runs on one thread, with callbacks only.
 - An outcome is reported in the loop iteration that applies its command, before the next entry is applied (P13).
 - Commands are created and sent in a later loop iteration, so that operations that arrive together share one.
-- A node that is cut off ends every wait that needs the leader, and refuses new ones (P10).
+- A node that is unfit ends every wait that needs the leader, and refuses new ones (P10, P30).
 - No method that consensus calls raises because of a submitter's defect.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from falconq_cluster.broker.homes import Homes
 from falconq_cluster.broker.jobs.workers import WorkerRegistry
@@ -53,7 +54,7 @@ from falconq_cluster.raft.frames import (
     ReadIndex,
     ReadIndexQuery,
 )
-from falconq_cluster.raft.ports import RaftView
+from falconq_cluster.raft.ports import RaftView, Unfit
 from falconq_cluster.raft.snapshots.freeze import Freeze
 from falconq_cluster.storage.store import Reader
 
@@ -127,7 +128,8 @@ class BrokerEngine:
         self.limiters = TopicLimiters(lambda: self._state()[0].state.topics, clock)
         self._listeners: dict[EventListener, frozenset[type[Event]]] = {}
         self.listen(self.upkeep.applied, UPKEEP_EVENTS)
-        self._is_running = self._is_turn_due = self._is_cut_off = False
+        self._is_running = self._is_turn_due = False
+        self._unfit: Unfit | None = None
         self._disks_low: list[str] | None = None
         """The members with low disks, cached until the next command is made. None means that it must be read again."""
         self._rewound_to = self._stuck_at = 0
@@ -184,7 +186,7 @@ class BrokerEngine:
     def listen(self, listener: EventListener, kinds: frozenset[type[Event]]) -> None:
         """Calls the listener with an entry's events if one is of these kinds, after its outcomes were reported.
 
-        It is called without events after an installed snapshot, and when this node is cut off. Every wait must then
+        It is called without events after an installed snapshot, and when this node becomes unfit. Every wait must then
         look again.
         """
         self._listeners[listener] = kinds
@@ -215,6 +217,10 @@ class BrokerEngine:
         for stop in (self._opening.stop, self.upkeep.stop, *waits, self.outbox.stop):
             stop()
 
+    def refusal(self) -> FalconQError | None:
+        """Returns the error for a request that needs the leader or would wait, if this node is unfit."""
+        return None if (unfit := self._raft.unfit) is None else self._limits.turned_away(unfit)
+
     def thaw(self) -> None:
         """Lets a frozen node's time pass. Call this before a request that may write reads the time."""
         if self.freeze.is_frozen:
@@ -236,8 +242,8 @@ class BrokerEngine:
         """
         if self._leaderless.is_too_long:
             raise self._limits.no_leader("there is no leader with a quorum; nothing was applied")
-        if self._is_cut_off and self._raft.is_serving:
-            raise self._limits.cut_off()
+        if self._unfit is not None:
+            raise self._limits.turned_away(self._unfit)
         if self._disks_low is None:
             if not self._is_running or not self._raft.is_serving:
                 raise FalconQError("not_ready", "this node is starting, catching up or stopping; ask another one")
@@ -409,17 +415,18 @@ class BrokerEngine:
         self.upkeep.consider()
         self._leaderless.observe(self._raft.leader)
         self._turn_soon()
-        was_cut_off, self._is_cut_off = self._is_cut_off, self._raft.is_cut_off
-        if self._is_cut_off and not was_cut_off:
-            self._end_waits()
+        before, self._unfit = self._unfit, self._raft.unfit
+        if self._unfit is not None and before is None:
+            self._end_waits(self._unfit)
 
-    def _end_waits(self) -> None:
+    def _end_waits(self, unfit: Unfit) -> None:
         """Responds to all that wait for the leader. Their clients retry elsewhere, so no command is sent again."""
         if self.outbox.outstanding_count:
-            self.outbox.abandon_epoch("this node reaches no majority of the members")
+            self.outbox.abandon_epoch(f"this node can no longer serve ({unfit.reason})")
             self._opening.begin()
-        self.outbox.refuse_waiting(self._limits.cut_off)
-        self.linearizable.refuse_all(self._limits.cut_off)
+        refusal = partial(self._limits.turned_away, unfit)
+        self.outbox.refuse_waiting(refusal)
+        self.linearizable.refuse_all(refusal)
         self.freshness.stop()
         self.index_waits.stop()
         self._wake_listeners()

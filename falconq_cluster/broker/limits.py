@@ -27,6 +27,7 @@ from falconq_cluster.machine.commands.codec import OPERATION_BYTES_MAX, Result
 from falconq_cluster.machine.commands.deliver import Leased, Range, SettleItem, SettleKind
 from falconq_cluster.machine.commands.schedules import RunOutcome
 from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.raft.ports import Unfit
 
 _DEFAULTS = Settings.model_construct()
 DISK_RETRY_MS = 5000
@@ -105,9 +106,11 @@ class BrokerLimits:
         """The refusal of a request that found no leader."""
         return FalconQError("no_leader", text, details={"retryAfterMs": self.election_timeout_max_ms})
 
-    def cut_off(self) -> FalconQError:
-        """The refusal of a request by a node that is cut off."""
-        return self.no_leader("this node reaches no majority of the members; nothing was done, so try another node")
+    def turned_away(self, unfit: Unfit) -> FalconQError:
+        """The refusal of a request by a node that is unfit."""
+        if unfit.is_cut_off:
+            return self.no_leader("this node reaches no majority of the members; nothing was done, so try another node")
+        return FalconQError("not_ready", f"this node can't serve, and did nothing, so try another one; {unfit.reason}")
 
 
 def disk_low(members: list[str]) -> FalconQError:

@@ -204,7 +204,7 @@ class Messages:
         except FalconQError as error:
             if error.code.code not in STALE:
                 raise
-        await self._service.fresh()
+        await self._service.confirm()
         return await ask()
 
     async def _find(self, topic: str, message: MessageId, deadline_ms: int) -> MessagePosition:

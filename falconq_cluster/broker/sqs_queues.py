@@ -132,8 +132,8 @@ class QueueService(AsyncEngine):
         """
         if not self.state.imports.id_shift:
             return False  # Fast path: no other log has served a topic of this shard.
-        if self._is_ahead(topic, receipt) and not await self.fresh():
-            raise FalconQError("not_ready", "this node has no contact with a leader; nothing was done, so retry")
+        if self._is_ahead(topic, receipt):
+            await self.confirm()
         if self._is_ahead(topic, receipt):
             return True
         views = self._engine.views()

@@ -138,7 +138,15 @@ class Settings(FromAllSources):
         600, ge=51, description="Longest wait without a leader before an election. Each wait is random."
     )
     sync_stall_ms: int = Field(
-        800, ge=100, description="A disk sync that takes longer makes a node not ready, and a leader step down."
+        800,
+        ge=100,
+        description="A node stops serving and leading if one disk sync takes this long, or if its syncs or stalls keep "
+        "taking three eighths of it, while the other members are much faster.",
+    )
+    lag_ms_max: int = Field(
+        2000,
+        ge=100,
+        description="A follower stops serving while it applies entries this much later than the other members.",
     )
     journal_segment_bytes: int = Field(16 * MIB, ge=64 * KIB, description="Size of one journal file.")
     journal_cache_bytes: int = Field(
@@ -262,7 +270,10 @@ class Settings(FromAllSources):
     )
     index_waits_max: int = Field(10_000, ge=1, description="Requests that wait for an index (429 beyond it).")
     fresh_wait_ms: int = Field(
-        1000, ge=0, description="How long an empty response waits for the leader to confirm that it is current."
+        1000,
+        ge=0,
+        description="How long a request waits to catch up with the leader before it uses what the node has. An empty "
+        "or negative response waits at least no_leader_wait_ms, and then becomes a 503.",
     )
     expiry_allowance_ms: int = Field(
         250, ge=0, description="Time that an operation stays valid after its client's deadline, because clocks differ."

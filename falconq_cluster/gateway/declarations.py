@@ -192,6 +192,8 @@ class HttpOperation:
     """Error codes beyond those that `all_problems` adds."""
     is_probe: bool = False
     """Whether the node serves it even when overloaded."""
+    is_diagnostic: bool = False
+    """Whether an unfit node serves it, because it shows or mends the members. Routes without a token always are."""
     has_large_responses: bool = False
     """Whether it is refused while unread responses use up `unread_bytes_max`."""
     publishes: bool = False
@@ -227,6 +229,7 @@ class HttpOperation:
         object.__setattr__(self, "own_headers", frozenset(own))
         if self.scope in (Scope.SHARD, Scope.ALL) and SHARD not in self.parameters:
             object.__setattr__(self, "parameters", (*self.parameters, SHARD))
+        object.__setattr__(self, "is_diagnostic", self.is_diagnostic or self.is_probe or self.role == Role.EVERYBODY)
         object.__setattr__(self, "changes", "unknown_outcome" in self.problems)
 
     @property

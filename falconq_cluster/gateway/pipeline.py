@@ -1,6 +1,6 @@
 """The one way from a parsed request to its response, for every listener and protocol.
 
-    limits -> identify -> origin -> authorise -> choose the shard -> handle or relay
+    fitness and limits -> identify -> origin -> authorise -> choose the shard -> handle or relay
 
 A listener only parses a request, calls `serve`, records the response and writes it. The steps know a request by its
 source and by the traits that its operation declares. A single publish of the lane passes the same checks in
@@ -15,16 +15,18 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from http import HTTPStatus
 
 from falconq_cluster.broker.api.publish import Published, PublishResult
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Usage
-from falconq_cluster.errors import FalconQError, detached
+from falconq_cluster.errors import ERROR_CODES, FalconQError, detached
 from falconq_cluster.gateway.http.access import Access
 from falconq_cluster.gateway.http.connections import ClientConnection, Source
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.origins import Origins
+from falconq_cluster.gateway.http.pauses import PauseGuard
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus
@@ -37,6 +39,9 @@ from falconq_cluster.telemetry import Metrics
 
 _RENDERERS = {BASIC_PUBLISH.id: published_response, PUBLISH.id: created_response}
 """The function that builds the response, for each operation that `begin_publish` takes."""
+_ABSENCES = frozenset(code for code, row in ERROR_CODES.items() if row.status == HTTPStatus.NOT_FOUND) - {
+    "route_not_found"
+}
 
 
 class Pipeline:
@@ -52,7 +57,9 @@ class Pipeline:
         origins: Origins,
         metrics: Metrics,
         limits: GatewayLimits,
+        pauses: PauseGuard,
     ) -> None:
+        self._service, self._pauses = service, pauses
         self._responses, self._node, self._metrics = service.responses, node, metrics
         self._work = service.work
         self._access, self._relay, self._origins, self._limits = access, relay, origins, limits
@@ -102,7 +109,9 @@ class Pipeline:
                 await self._access.authorize(request)
             return await self._relay.serve(request)
         except FalconQError as error:
-            response, pause_ms = request.failure(error, self.refusal(error)), request.pause_ms(error)
+            # Only a node that is fit can know that something does not exist.
+            shown = (self._service.refusal() if error.code.code in _ABSENCES else None) or error
+            response, pause_ms = request.failure(shown, self.refusal(shown)), request.pause_ms(shown)
             detached(error)  # Many errors are values before they are raised, so a frame still refers to them.
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             return self._defect(request, error)
@@ -163,6 +172,12 @@ class Pipeline:
         if self.has_operators_address and connection.source is Source.CLIENT and operation.is_for_operators:
             text = f"{request.route.pattern} is for operators: send the request to the node's admin_address"
             raise FalconQError("route_not_found", text)
+        if (late_after_ns := self._pauses.late_after_ns) is not None and request.started_ns > late_after_ns:
+            self._pauses.check()
+        if connection.is_stale:
+            raise FalconQError("not_ready", "the node was paused for longer than request_timeout_ms; nothing was done")
+        if (unfit := self._service.unfit) is not None and not (unfit.serves_reads or operation.is_diagnostic):
+            raise self._service.turned_away(unfit)
         if connection.is_spare and not operation.is_probe:
             text = f"the node has {limits.connections_max} connections, and serves only health probes beyond that"
             raise FalconQError("too_many_connections", f"{text}; close some, or use another node")
@@ -175,6 +190,14 @@ class Pipeline:
                 text = "the client has closed its sending side; keep the connection open while a request takes messages"
                 raise FalconQError("bad_request", text)
             self._responses.check()
+
+    def closes(self, request: Request | None, response: Response) -> bool:
+        """Whether the connection ends after this response, so that a client behind a balancer reaches another node."""
+        if self.is_draining:
+            return True
+        if request is None or request.hop is not None:
+            return False
+        return "Connection" in response.headers or not (self._service.unfit is None or request.operation.is_diagnostic)
 
     def refusal(self, error: FalconQError) -> Response:
         """Returns the native response to an error, and counts it if a quota caused it."""

@@ -56,8 +56,11 @@ class TokenService(Protocol):
     def now_ms(self) -> int:
         """The cluster's clock, by which tokens expire."""
 
-    async def fresh(self) -> bool:
-        """True once this node knows all tokens that exist now; False if it could not find out in time."""
+    async def confirm(self) -> None:
+        """Returns once this node knows all tokens that exist now. Raises: not_ready, no_leader, overloaded."""
+
+    async def refresh_briefly(self) -> bool:
+        """Tries the same for a moment, and returns whether it could."""
 
     async def create_token(self, request: TokenRequest) -> tuple[Token, int]:
         """The new token, and the log index from which on it is valid. Raises: already_exists, overloaded."""

@@ -36,6 +36,7 @@ from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection, LaneRequest
 from falconq_cluster.gateway.http.listener import HANDSHAKE_SECONDS, ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
+from falconq_cluster.gateway.http.pauses import PauseGuard
 from falconq_cluster.gateway.http.request_budget import SMALL_BYTES, RequestBudget
 from falconq_cluster.gateway.http.routing import Request, Router
 from falconq_cluster.gateway.http.sender import Sender
@@ -102,6 +103,7 @@ class Gateway:
             slow_ms=limits.slow_request_ms,
             tracing=tracing,
         )
+        self._pauses = PauseGuard(clock, limits.request_timeout_ms, self._drop_connections)
         self._pipeline = Pipeline(
             service=service,
             node=node,
@@ -110,6 +112,7 @@ class Gateway:
             origins=self._origins,
             metrics=metrics,
             limits=limits,
+            pauses=self._pauses,
         )
         self._sender = Sender(
             budget=service.responses,
@@ -205,7 +208,16 @@ class Gateway:
         listener = ClientListener(make_protocol, tls, handshake_seconds)
         await listener.open(address.host, address.port)
         self._listeners.append(listener)
+        self._pauses.check()
         return Address(address.host, listener.port)
+
+    def _drop_connections(self) -> int:
+        """Closes all connections without reading them, and returns their number."""
+        connections = [] if self._server is None else self._server.connections
+        for connection in connections:
+            cast(ClientConnection, connection).is_stale = True
+            connection.force_close()
+        return len(connections) + sum(listener.drop_waiting() for listener in self._listeners)
 
     def _shared_server(self) -> BoundedServer:
         """Returns the server that all addresses share, and creates it on first use."""
@@ -254,6 +266,7 @@ class Gateway:
         await self._server.shutdown(timeout=0.2)
         for listener in self._listeners:
             await listener.wait_closed()
+        self._pauses.stop()
         self._listeners, self._server = [], None
 
     async def _let_clients_leave(self, within_ms: int) -> None:
@@ -286,7 +299,8 @@ class Gateway:
         if response.stream is not None:
             held = pipeline.in_progress(connection, usage)
             return WireStream(parsed, response, head, self._sender, held, self._work)
-        return WireResponse(parsed, response, head, self._sender, closes=pipeline.is_draining or connection.is_spare)
+        closes = connection.is_spare or pipeline.closes(None if isinstance(request, Response) else request, response)
+        return WireResponse(parsed, response, head, self._sender, closes=closes)
 
     def _routed(self, parsed: web.BaseRequest, connection: ClientConnection, started_ns: int) -> Request | Response:
         """Returns the request for the pipeline, or the response to a preflight or to a path without a route."""
@@ -354,25 +368,27 @@ class Gateway:
         self._pipeline.leave(connection)
         if (transport := connection.transport) is not None and response is not None:
             self._recorder.record(request, response, FAST)
-            transport.write(b"".join(self._encoded(request, response)))
-            connection.responded(closes=self._pipeline.is_draining)
+            closes = self._pipeline.closes(request, response)
+            transport.write(b"".join(self._encoded(request, response, closes=closes)))
+            connection.responded(closes=closes)
 
     async def _respond(self, connection: LaneConnection, request: Request) -> None:
         try:
             request = self._in_its_protocol(request)
             response = await paced(self._work, request.kind, self._response_to(request, FAST))
-            parts = self._encoded(request, response)
+            closes = self._pipeline.closes(request, response)
+            parts = self._encoded(request, response, closes=closes)
             del request, response  # Only the bytes may stay in memory while the client reads.
             await self._sender.write(connection, *parts)
         except ConnectionError:
             return  # The client is gone.
         finally:
             self._pipeline.leave(connection)
-        connection.responded(closes=self._pipeline.is_draining)
+        connection.responded(closes=closes or self._pipeline.is_draining)
 
-    def _encoded(self, request: Request, response: Response) -> tuple[bytes, ...]:
+    def _encoded(self, request: Request, response: Response, *, closes: bool) -> tuple[bytes, ...]:
         lines = self._head(response, request.connection, request.all_headers)
-        return encode_response(response, lines + "Connection: close\r\n" if self._pipeline.is_draining else lines)
+        return encode_response(response, lines + "Connection: close\r\n" if closes else lines)
 
     def _respond_to_unparsed(self, request: web.BaseRequest, status: int, reason: str) -> web.StreamResponse:
         """Responds to bytes that are not a valid request, and closes the connection because its framing is lost."""
@@ -395,7 +411,8 @@ class Gateway:
             if shards.local.has_shards:
                 head += shards.naming_lines()
         for name, value in response.headers.items():
-            head += f"{name}: {value}\r\n"
+            if name != "Connection" or connection.hop is not None:  # Whoever closes the connection writes this one.
+                head += f"{name}: {value}\r\n"
         if connection.hop is not None:
             return shards.hop_line(connection.hop.placement) + head
         if asked is None or not self._pages.cors_origins:

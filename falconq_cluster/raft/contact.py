@@ -84,14 +84,18 @@ class Contact:
         self._doubts_leader = True
         self._ask()
 
-    def beat(self, late_ms: int, *, is_resting: bool) -> None:
-        """Called at each heartbeat. A loop that is always late still counts every second one."""
-        times, now_ms = self._core.times, self._core.clock.monotonic_ms()
+    def beat(self, late_ms: int, *, is_resting: bool) -> bool:
+        """Takes a heartbeat, and returns whether it counts. If all are late, every second one still does."""
+        now_ms = self._core.clock.monotonic_ms()
         passed_ms, self._beat_ms = now_ms - self._beat_ms - max(late_ms - LATE_MS, 0), now_ms
         self._was_late = late_ms > LATE_MS and not self._was_late
-        if self._was_late:
-            return
-        self.awake_ms = now_ms
+        if not self._was_late:
+            self.awake_ms = now_ms
+            self._judge(passed_ms, is_resting=is_resting)
+        return not self._was_late
+
+    def _judge(self, passed_ms: int, *, is_resting: bool) -> None:
+        times, now_ms = self._core.times, self.awake_ms
         # A leader at rest asks for answers about once in the shortest timeout.
         if self._has_contact(times.election_timeout_min_ms + times.heartbeat_ms if is_resting else times.ask_after_ms):
             self.is_cut_off, self._asked_ms = False, None

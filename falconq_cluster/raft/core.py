@@ -20,6 +20,7 @@ from falconq_cluster.raft.log_time import LogTime
 from falconq_cluster.raft.mailbox import Mailbox
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks
 from falconq_cluster.raft.membership.membership import Membership
+from falconq_cluster.raft.pace import Pace
 from falconq_cluster.raft.ports import EventLog, Network, Upcalls
 from falconq_cluster.raft.progress import Progress
 
@@ -41,6 +42,7 @@ class RaftTimes:
     leader_fallback_ms: int = 1000
     cut_off_wait_ms: int = 350
     sync_stall_ms: int = 800
+    lag_ms_max: int = 2000
     flush_entries: int = 50_000
     """The store is flushed when this many entries were applied since the last flush."""
     journal_bytes_max: int = 256 * 1024 * 1024
@@ -64,6 +66,11 @@ class RaftTimes:
     def ask_after_ms(self) -> int:
         """The silence after which a node asks whether it is cut off. The verdict is then as early as an election."""
         return self.election_timeout_min_ms - self.heartbeat_ms
+
+    @property
+    def slow_margin_ms(self) -> int:
+        """A node is slow if it repeatedly takes this much longer than twice the time of the others (P7)."""
+        return self.sync_stall_ms * 3 // 8
 
 
 @dataclass(slots=True)
@@ -107,12 +114,14 @@ class Core:
     mailbox: Mailbox = field(default_factory=Mailbox)
     library: RaftLibrary = field(init=False)
     disk_health: DiskHealth = field(init=False)
+    pace: Pace = field(init=False)
     progress: Progress = field(init=False)
     upcalls: Upcalls = field(init=False)
     """The broker; set before the first step."""
 
     def __post_init__(self) -> None:
         self.disk_health = DiskHealth(stall_ms=self.times.sync_stall_ms, now_ms=self.clock.monotonic_ms)
+        self.pace = Pace(self)
         self.progress = Progress(self.clock.monotonic_ns)
 
     @property

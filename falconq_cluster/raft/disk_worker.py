@@ -14,6 +14,7 @@ import contextvars
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -21,6 +22,8 @@ import msgspec
 FAST_SYNC_MS = 100
 HUNG_STALLS = 6
 """A sync of this many times `stall_ms` hangs. A follower with a disk that is only slow still makes a majority."""
+SLOW_SYNCS = 3
+"""This many slow syncs in a row show that a disk is slow, even if none of them stalls."""
 STEADY_SYNCS = 5
 """This many syncs in a row without a stall clear the suspicion of a disk that is never fast."""
 
@@ -97,6 +100,7 @@ class DiskHealth:
         """A sync stalled, and since then none has been fast and fewer than STEADY_SYNCS have ended."""
         self._steady_count = 0
         self.last_sync_ms = 0
+        self._last_syncs_ms = deque([0], maxlen=SLOW_SYNCS)
 
     def sync_started(self, steps: Sequence[Callable[[], None]]) -> list[Callable[[], None]]:
         """Start timing a sync. Of the returned steps, the last one also notes, in its thread, when the disk finished.
@@ -115,6 +119,7 @@ class DiskHealth:
     def sync_finished(self) -> int:
         """End a successful sync and return its duration; it may raise or clear the suspicion of the disk."""
         took_ms = self.last_sync_ms = self.waited_ms()
+        self._last_syncs_ms.append(took_ms)
         self._started_ms = None
         self._steady_count += 1
         if took_ms >= self._stall_ms:
@@ -129,6 +134,14 @@ class DiskHealth:
             self.is_suspect = True
             return True
         return False
+
+    def pace_ms(self) -> int:
+        """Returns how long a sync takes now, going by the last one and the running one."""
+        return max(self.last_sync_ms, self.waited_ms())
+
+    def proven_ms(self) -> int:
+        """Returns the same, but leaves out a few slow syncs unless one of them has stalled."""
+        return self.pace_ms() if self.is_stalled() or self.is_suspect else min(self._last_syncs_ms)
 
     def is_hung(self) -> bool:
         """Whether the running sync has lasted so long that no commit should wait for it."""

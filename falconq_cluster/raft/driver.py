@@ -4,7 +4,7 @@ Rules:
 - No step runs during a sync: what arrives meanwhile shares the next step and the next sync.
 - During a slow sync, entries of earlier syncs are still committed and applied, but no others (P2).
 - Promises leave after the sync that covers them.
-- Keepalives continue during a sync, but not when it stalls (P7).
+- Keepalives continue during a sync (P7).
 - An unexpected exception in a step or callback stops the process before it can diverge (L12).
 """
 
@@ -21,6 +21,7 @@ from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.reaction import DivergenceReaction
 from falconq_cluster.raft.elections.handover import Handover
 from falconq_cluster.raft.elections.voting import Voting
+from falconq_cluster.raft.fitness import Fitness
 from falconq_cluster.raft.leadership.heartbeats import BeatTimer, Heartbeats
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.leadership.read_index import Told
@@ -65,6 +66,7 @@ class RaftDriver:
         self.replication = Replication(core)
         self.voting = Voting(core)
         self.contact = Contact(core)
+        self.fitness = Fitness(core, self.replication, self.contact)
         self.installing = SnapshotInstall(
             core,
             background=background,
@@ -154,6 +156,7 @@ class RaftDriver:
 
         def connected() -> None:
             self.core.heard_hello(peer, hello)
+            self.core.pace.forget(peer)
             self.contact.answered(peer)
             self.core.admission.check_self()
             self.replication.peer_connected(peer)
@@ -169,6 +172,7 @@ class RaftDriver:
 
         def disconnected() -> None:
             self.core.membership.lost(peer)
+            self.core.pace.forget(peer)
             self.replication.peer_disconnected(peer)
             self.installing.peer_lost(peer)
             self._inbox = collections.deque(item for item in self._inbox if item[0] != peer)
@@ -231,6 +235,7 @@ class RaftDriver:
         handler = self._handlers.get(type(frame))
         if handler is None or type(frame) is f.HashReply:
             self.installing.frame_received(peer, frame)
+            self._tell_leadership()  # An installation may have begun or ended.
         if handler is not None:
             handler(peer, frame)
 
@@ -464,8 +469,10 @@ class RaftDriver:
         return library.leader if library.leads or not election.leader_is_silent(self.contact.awake_ms) else None
 
     def _tell_leadership(self, *, is_forced: bool = False) -> None:
-        heard = self.core.election.silences_count, self.core.log_time.is_known, self.contact.is_cut_off
-        seen = (self.core.library.term, self.live_leader, self.leading.may_take_commands, heard)
+        leader = self.live_leader
+        unfit = self.fitness.judge(leader, is_installing=self.installing.is_installing)
+        heard = self.core.election.silences_count, self.core.log_time.is_known
+        seen = (self.core.library.term, leader, self.leading.may_take_commands, unfit, heard)
         if seen != self._seen_leadership or is_forced:
             self._seen_leadership = seen
             self.core.upcalls.leadership_changed()
@@ -482,9 +489,12 @@ class RaftDriver:
         self.beat_timer.set(is_alert=self.contact.is_asking)
 
     def _do_beat(self) -> None:
-        was_cut_off = self.contact.is_cut_off
-        self.contact.beat(self.core.clock.monotonic_ms() - self.beat_timer.due_ms, is_resting=self.rest.is_throttled)
-        if self.contact.is_cut_off != was_cut_off:
+        core, now_ms = self.core, self.core.clock.monotonic_ms()
+        core.pace.time_beat(now_ms - self.beat_timer.due_ms)
+        if self.contact.beat(now_ms - self.beat_timer.due_ms, is_resting=self.rest.is_throttled):
+            core.pace.judge(self.replication.known_commit_index, follows_leader=self.live_leader in core.others)
+            self.fitness.is_hung = core.disk_health.is_hung()
+            self.handover.step_aside()
             self._observe_and_tell()  # No step runs during a sync.
         self.heartbeats.beat(is_syncing=self._is_busy)
         self.replication.offer_again()

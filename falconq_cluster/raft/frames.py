@@ -145,12 +145,23 @@ class Keepalive(Frame, frozen=True, tag=8):
     elapsed_ms: int = 0
     excess_ms: int | None = None
     """How far the reading of log time is above the wall clocks of a majority; None if the leader can't tell."""
+    others_pace_ms: int | None = None
+    others_lag_ms: int = 0
+    """What a majority reaches without the receiver (pace.py). The pace is None if there is no such majority."""
+    echo_ms: int = 0
+    """The `sent_ms` of the receiver's last reply, plus the time since that arrived. It is 0 without one."""
+    is_outrun: bool = False
+    """Whether entries are committed that the receiver has not acknowledged."""
 
 
 class KeepaliveReply(Frame, frozen=True, tag=9):
     term: int
     round: int
     wall_ms: int = 0
+    pace_ms: int = 0
+    lag_ms: int = 0
+    sent_ms: int = 0
+    """The sender's monotonic time."""
 
 
 class StaleTerm(Frame, frozen=True, tag=10):

@@ -8,6 +8,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from falconq_cluster.machine.machine import Applied
@@ -18,6 +19,17 @@ from falconq_cluster.raft.progress import EntryProgress
 
 REFUSED_BY_PEER = "the peer refused: "
 """How the reason of a failed connection begins when the other side refused this one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unfit:
+    """Why a node is of no use to clients (P30). It takes no writes, and lets no request wait."""
+
+    reason: str
+    serves_reads: bool = False
+    """Whether it still shows what it has. It never says that something is missing."""
+    is_cut_off: bool = False
+    """Whether the node itself is well, but follows no live leader and reaches no majority (P6)."""
 
 
 class EventLog(Protocol):
@@ -90,8 +102,8 @@ class RaftView(Protocol):
         """The leader's name, None when this node knows of none."""
 
     @property
-    def is_cut_off(self) -> bool:
-        """Whether this node follows no live leader and no majority answers it, so that waiting here is useless."""
+    def unfit(self) -> Unfit | None:
+        """Why clients should use another node, or None if this one is fit."""
 
     @property
     def term(self) -> int: ...
@@ -104,7 +116,7 @@ class RaftView(Protocol):
 
     @property
     def is_serving(self) -> bool:
-        """Whether this node may take writes: its disk is on record, it has caught up and is not stopping (P9)."""
+        """Whether this node is not stopping, and is fit or only cut off. It makes no commands otherwise (P9)."""
 
     @property
     def is_repairing(self) -> bool:
@@ -152,7 +164,7 @@ class Upcalls(Protocol):
         """An entry was applied on this node, in log order; the store already shows it and nothing later (P13)."""
 
     def leadership_changed(self) -> None:
-        """Leader, term, a connection or `is_cut_off` changed, or log time became known; read `RaftView`."""
+        """Leader, term, a connection or `unfit` changed, or log time became known; read `RaftView`."""
 
     def broker_frame(self, peer: str, frame: Frame) -> None:
         """`peer` sent a Forward, an Expected, a Propose, or a query for an index or its reply."""

@@ -12,6 +12,7 @@ from collections import defaultdict
 
 from falconq_cluster.errors import StopProcess
 from falconq_cluster.raft import guards
+from falconq_cluster.raft.commit_times import CommitTimes
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.frames import AppendEntries, AppendReply, SnapshotInstalled, SnapshotOffer, StaleTerm
 from falconq_cluster.raft.library import Message
@@ -33,8 +34,9 @@ class Replication:
         self._applied: dict[str, int] = {}
         """peer -> the last index that it said to have applied."""
         self._offered_ms: dict[str, int] = {}
-        self._marks: dict[str, tuple[int, int]] = {}
-        """peer -> (commit index to reach, when it was noted: the peer reached its previous mark then)."""
+        self._commits = CommitTimes()
+        """The commit indexes of this leader's term, as of each heartbeat."""
+        self._first_commit: int | None = None
         self._heard_ms: dict[str, int] = {}
         self._pending_commit = 0
         self._leader_commit = 0
@@ -245,10 +247,11 @@ class Replication:
         entry that puts the disk on record is committed without counting that disk (P4).
         """
         core = self._core
-        now, found = core.clock.monotonic_ms(), []
+        now_ms, found = core.clock.monotonic_ms(), []
+        first = core.library.commit_index if self._first_commit is None else self._first_commit
         for peer in core.membership.learners():
-            index, noted_ms = self._marks.get(peer, (core.library.commit_index, now))
-            if self._learner_match[peer] >= index and now - noted_ms <= core.times.leader_fallback_ms:
+            held = self._learner_match[peer]
+            if held >= first and self._commits.lag_ms(held, now_ms) <= core.times.leader_fallback_ms:
                 found.append(peer)
         return found
 
@@ -283,26 +286,22 @@ class Replication:
         return min((index for index in held if index), default=None)
 
     def behind_ms(self, peer: str) -> int:
-        """Milliseconds since the peer was last known to hold every committed entry; 0 when it does now."""
-        core = self._core
-        if peer not in self._marks or self.lag_of(peer) >= core.library.commit_index:
-            return 0
-        return core.clock.monotonic_ms() - self._marks[peer][1]
+        """For how long the oldest entry that the peer lacks has been committed; 0 if it lacks none."""
+        return self._commits.lag_ms(self.lag_of(peer), self._core.clock.monotonic_ms())
 
     def note_lag(self) -> None:
-        """Give each peer that has reached its mark a new one, the commit index; called at each heartbeat."""
+        """Note the commit index; called at each heartbeat."""
         core = self._core
-        now = core.clock.monotonic_ms()
         if core.library.last_applied < core.library.no_op_index:
             return  # A new leader does not know the commit index yet.
-        for peer in core.others:
-            if peer not in self._marks or self.lag_of(peer) >= self._marks[peer][0]:
-                self._marks[peer] = core.library.commit_index, now
+        self._commits.note(core.library.commit_index, core.clock.monotonic_ms())
+        if self._first_commit is None:
+            self._first_commit = core.library.commit_index
 
     def leadership_began(self) -> None:
         """Forget what the others held: a new leader has no replies yet."""
         self._learner_match.clear()
-        self._marks.clear()
+        self._commits, self._first_commit = CommitTimes(), None
 
     def leadership_ended(self) -> None:
         """Show the hidden peers to the library again: it campaigns only while it sees one."""

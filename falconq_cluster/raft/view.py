@@ -1,7 +1,7 @@
 """Consensus as the rest of the node sees it: the broker's `RaftView`, status and readiness.
 
 Rules:
-- A ready node is formed, on record and caught up, knows a leader, and does not wait for a stalled disk.
+- A ready node is fit (fitness.py), knows a leader and is not stopping. It would still be on record after a power loss.
 - Each reason against readiness says what to do.
 - Nothing here changes state, except for a leadership transfer.
 """
@@ -12,12 +12,11 @@ from collections.abc import Callable
 
 from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft.driver import RaftDriver
+from falconq_cluster.raft.fitness import STARTING
 from falconq_cluster.raft.log_time import STEP_MS_MIN
 from falconq_cluster.raft.membership.explanation import explain
+from falconq_cluster.raft.ports import Unfit
 from falconq_cluster.raft.progress import EntryProgress
-
-LAG_ENTRIES_MAX = 2000
-"""A node that lags by more entries is catching up, not serving."""
 
 
 class NodeView:
@@ -28,7 +27,6 @@ class NodeView:
         self._core = driver.core
         self.request_step, self.ask_read_index = driver.request_step, driver.ask_read_index
         self.send = driver.core.network.send
-        self._catch_up_index: int | None = None
         self.is_draining = False
         """Whether the node wants no new clients; it still serves its current ones."""
         self.is_stopping = False
@@ -53,8 +51,8 @@ class NodeView:
         return None if self._driver.is_stopped else self._driver.live_leader
 
     @property
-    def is_cut_off(self) -> bool:
-        return self._driver.contact.is_cut_off
+    def unfit(self) -> Unfit | None:
+        return self._driver.fitness.unfit
 
     @property
     def term(self) -> int:
@@ -70,26 +68,8 @@ class NodeView:
 
     @property
     def is_serving(self) -> bool:
-        """False for a learner, and while this node catches up or stops."""
-        return (
-            not self.is_stopping
-            and not self._driver.is_stopped
-            and self._core.membership.self_counts()
-            and self.is_caught_up
-        )
-
-    @property
-    def is_caught_up(self) -> bool:
-        """Whether this node has applied all entries committed when it first heard a leader, and nearly all since."""
-        core = self._core
-        known = self._driver.replication.known_commit_index
-        if not core.replica.machine.cluster_id or self._driver.installing.is_installing:
-            return False
-        if self._catch_up_index is None:
-            if not self._driver.replication.knows_commit:
-                return False
-            self._catch_up_index = known
-        return self.applied_index >= self._catch_up_index and known - self.applied_index <= LAG_ENTRIES_MAX
+        unfit = self._driver.fitness.unfit
+        return (unfit is None or unfit.is_cut_off) and not self.is_stopping and not self._driver.is_stopped
 
     @property
     def is_repairing(self) -> bool:
@@ -153,21 +133,14 @@ class NodeView:
         if self._driver.is_stopped or self.is_stopping or self.is_draining:
             return ["the node is stopping"]
         reasons = self._driver.installing.repair.explain() + explain(self._core.membership)
-        # A stall of this process also keeps it from learning that a sync has ended.
-        unseen_ms = self._core.clock.monotonic_ms() - self._driver.contact.awake_ms
-        if self._core.disk_health.waited_ms() - unseen_ms >= self._core.times.sync_stall_ms:
-            reasons.append("a write to the disk has not finished within sync_stall_ms: check the disk")
-        if not reasons and self.leader is None:
-            reasons.append("no leader is known: an election is under way, or too few members are connected")
-        if not reasons and self.is_cut_off:
-            reasons.append("no majority of the members answers this node: check them and the network")
-        if not reasons and self._driver.installing.is_installing:
-            reasons.append("a snapshot is being installed")
-        if not reasons and not self.is_record_durable:
-            reasons.append("the record of the members is being written to disk")
-        if not reasons and not self.is_caught_up:
-            reasons.append("the node is catching up with the leader's log")
-        return reasons
+        if reasons:
+            return reasons
+        unfit = self.unfit
+        if self.leader is None and (unfit is None or unfit.is_cut_off):
+            unfit = STARTING
+        if unfit is None and not self.is_record_durable:
+            return ["the record of the members is being written to disk"]
+        return [] if unfit is None else [unfit.reason]
 
     def state(self) -> str:
         """One word: leader, candidate, follower, learner, forming or stopped."""
@@ -194,7 +167,7 @@ class NodeView:
         return "follower" if core.membership.counts(member) else "learner"
 
     def lag_ms(self, member: str) -> int | None:
-        """Milliseconds since the member last held every committed entry; None when this node does not lead."""
+        """For how long the oldest entry that the member lacks has been committed; None unless this node leads."""
         if not self._core.library.leads:
             return None
         return 0 if member == self.node_id else self._driver.replication.behind_ms(member)

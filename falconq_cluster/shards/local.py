@@ -120,7 +120,7 @@ class LocalShard(AsyncEngine):
 
     async def catch_up(self) -> None:
         """Waits until this member has applied all of its shard's commits. Raises: not_ready, shard_unavailable."""
-        if not await self.fresh():
+        if not await self.refresh_briefly():
             raise FalconQError("not_ready", f"this member of {self.name} has no contact with a leader; retry")
         self.check_available()
 
@@ -205,8 +205,8 @@ class LocalShard(AsyncEngine):
         return is_done()
 
     async def until_or_cut_off(self, is_done: Callable[[], bool], deadline_ms: int) -> bool:
-        """Waits as `until` does, but for a request, whose client is better off at another node if this is cut off."""
-        await self.until(lambda: is_done() or self.raft.is_cut_off, deadline_ms)
+        """Waits as `until` does, but for a request, whose client is better off at another node if this one is unfit."""
+        await self.until(lambda: is_done() or self.raft.unfit is not None, deadline_ms)
         return is_done()
 
     async def reach(self, position: int, deadline_ms: int) -> bool:

@@ -51,7 +51,7 @@ class Placer(Homes):
         local = self._local
         if not self.is_due(topic, beside):
             return
-        await local.fresh()  # An operator may just have closed a shard.
+        await local.refresh_briefly()  # An operator may just have closed a shard.
         directory, layout = local.directory, local.directory.layout
         if layout is None or not self.is_due(topic, beside):
             return

@@ -88,7 +88,7 @@ class ReplacementWatcher:
     async def _step_down_if_replaced(self, witness: Pool) -> None:
         """Raises: FalconQError."""
         local = self._local
-        if not await local.fresh():
+        if not await local.refresh_briefly():
             return
         copy, has_directory = local.directory.copy, local.directory.layout is not None
         later = directory_of(await read_pages(witness, local.position))

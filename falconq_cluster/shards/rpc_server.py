@@ -193,7 +193,7 @@ class RpcServer:
             if await local.until(lambda: local.position > after, min(until_ms, now_ms + LEADER_CHECK_MS)):
                 return
             if now_ms + LEADER_CHECK_MS >= until_ms:
-                if await local.fresh():
+                if await local.refresh_briefly():
                     return
                 break
         raise FalconQError("not_ready", f"this member of {local.name} has no contact with a leader")

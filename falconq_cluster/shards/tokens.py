@@ -6,6 +6,7 @@ import asyncio
 
 from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.engine import BrokerEngine
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.directory import FIRST
 from falconq_cluster.shards.directory.copying import Page
 from falconq_cluster.shards.local import LocalShard
@@ -25,10 +26,16 @@ class ShardTokens(AccessTokens):
         self._answered = 0, False
         """The number of the last check that has ended, and its result."""
 
-    async def fresh(self) -> bool:
-        """Waits until this node knows all tokens that exist now, and returns whether it does."""
-        if not await super().fresh():
-            return False
+    async def confirm(self) -> None:
+        """Returns once this node knows all tokens that exist now. Raises: not_ready, no_leader, overloaded."""
+        await super().confirm()
+        if not await self._ask_first_shard():
+            raise FalconQError("not_ready", "this node does not know the token, but may be behind; try another node")
+
+    async def refresh_briefly(self) -> bool:
+        return await super().refresh_briefly() and await self._ask_first_shard()
+
+    async def _ask_first_shard(self) -> bool:
         if self._local.is_first or FIRST not in self._local.directory.shards:
             return True
         earlier_count = self._begun_count

@@ -163,19 +163,18 @@ class SqsEndpoint:
         """Returns if the access key id names a valid token. Raises: AwsError, not_ready."""
         if self._owner(claim) is not None:
             return
-        is_sure = await self._tokens.fresh()  # The token may have just been created through another node.
-        if self._owner(claim) is not None:
-            return
-        if not is_sure and claim.access_key_id not in self._tokens.tokens():
-            raise FalconQError("not_ready", "this node does not know the key, but may be behind; try another node")
-        raise _unknown_key()
+        # The token may have just been created through another node.
+        is_known = claim.access_key_id in self._tokens.tokens()
+        await (self._tokens.refresh_briefly() if is_known else self._tokens.confirm())
+        if self._owner(claim) is None:
+            raise _unknown_key()
 
     async def signer(self, claim: Claim, path: str, body: bytes) -> Caller:
         """Returns the caller whose key made the signature. Raises: AwsError."""
         body_digest = sha256(body).hexdigest()
         caller = self._signer(claim, path, body_digest)
         if caller is None:
-            await self._tokens.fresh()  # The token may have just been replaced through another node.
+            await self._tokens.refresh_briefly()  # The token may have just been replaced through another node.
             caller = self._signer(claim, path, body_digest)
         if caller is not None:
             return caller
@@ -193,8 +192,8 @@ class SqsEndpoint:
 
     async def holder(self, digest: bytes) -> Caller:
         """Returns the caller whose signature another node has verified. Raises: AwsError, not_ready."""
-        if self.access.caller_of(digest) is None and not await self._tokens.fresh():
-            raise FalconQError("not_ready", "this node does not know the key, but may be behind; try another node")
+        if self.access.caller_of(digest) is None:
+            await self._tokens.confirm()
         caller = self.access.caller_of(digest)
         if caller is None:
             raise AwsError(errors.UNKNOWN_KEY, "the queue's shard does not know the token of the access key id")

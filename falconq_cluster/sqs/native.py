@@ -54,7 +54,7 @@ class NativeQueues:
 
     async def queue(self, caller: Caller, topic: str) -> QueueInfo:
         if self._queues.views.queue(topic) is None:
-            await self._queues.fresh()
+            await self._queues.confirm()
         views = self._queues.views
         queue, summary = views.queue(topic), queue_summary(self._queues.state, topic)
         if queue is None or summary is None:
@@ -75,13 +75,13 @@ class NativeQueues:
         context = _Context(caller, queue_name(topic), topic, deadline_ms)
         check_queue_name(context.queue_name)
         while True:
-            is_sure = await self._queues.fresh()
+            await self._queues.confirm()
             queue = self._queues.views.queue(topic)
             defaults = settings.config_of(settings.default_attributes(is_fifo=is_fifo(topic)), {})
             old, version = (defaults, NO_QUEUE) if queue is None else (queue.row.config, queue.row.version)
             config = settings.changed(old, attributes, tags)
             if config.dead_letter_topic != old.dead_letter_topic:
-                await self._changes.check_target(context, config, is_sure=is_sure)
+                await self._changes.check_target(context, config)
             if await self._changes.store(context, version, config, given=attributes):
                 return replace(await self.queue(caller, topic), index=context.index, is_new=queue is None)
 

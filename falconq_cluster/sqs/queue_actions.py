@@ -7,9 +7,8 @@ from itertools import islice, takewhile
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.aws.errors import AwsError, invalid, missing
-from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.errors import quoted
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig
 from falconq_cluster.machine.state.sqs_queues import is_fifo, topic_of
@@ -19,7 +18,7 @@ from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import QUEUE_EXISTS
 from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
-from falconq_cluster.sqs.queue_changes import QueueChanges, in_force, latest_queue, unconfirmed_queue
+from falconq_cluster.sqs.queue_changes import QueueChanges, in_force, latest_queue
 
 PAGE_MAX = 1000
 AllShards = Callable[[str, str], Awaitable[list[str] | None]]
@@ -42,15 +41,14 @@ class QueueActions:
             raise invalid("a queue's name must end in .fifo exactly if its attribute FifoQueue is true")
         tags = settings.with_tags({}, request.tags or {})
         while True:
-            is_sure = await self._queues.fresh()
-            if (queue := self._queues.views.queue(context.topic)) is not None:
+            if (queue := await self._queues.latest(lambda: self._queues.views.queue(context.topic))) is not None:
                 _check_is_same(queue, given, tags)
                 break
             attributes = settings.with_attributes(settings.default_attributes(is_fifo=is_fifo(name)), given)
             if not context.caller.may(Role.MANAGE, context.topic):
-                raise forbidden(context.caller, Role.MANAGE, context.topic) if is_sure else unconfirmed_queue(name)
+                raise forbidden(context.caller, Role.MANAGE, context.topic)
             config = settings.config_of(attributes, tags)
-            await self._changes.check_target(context, config, is_sure=is_sure)
+            await self._changes.check_target(context, config)
             if await self._changes.store(context, NO_QUEUE, config, given=given):
                 break
         return {"QueueUrl": context.url_of(name)}
@@ -66,14 +64,13 @@ class QueueActions:
             row = (await latest_queue(self._queues, context.queue_name)).row
             try:
                 config = changed(row.config)
-            except AwsError as error:  # No version check protects a refusal from stale settings.
-                if not await self._queues.fresh():
-                    raise unconfirmed(error) from error
+            except AwsError:  # No version check protects a refusal from stale settings.
+                await self._queues.confirm()
                 if (await latest_queue(self._queues, context.queue_name)).row.version == row.version:
                     raise
                 continue
             if config.dead_letter_topic != row.config.dead_letter_topic:
-                await self._changes.check_target(context, config, is_sure=True)
+                await self._changes.check_target(context, config)
             if await self._changes.store(context, row.version, config, given=given):
                 return
 
@@ -91,8 +88,7 @@ class QueueActions:
 
     async def list_queues(self, context: RequestContext, request: requests.ListQueues) -> Result:
         prefix, after = request.queue_name_prefix or "", read_page_token(request.next_token or "")
-        if not await self._queues.fresh():
-            raise FalconQError("not_ready", "this node can't confirm that it knows all queues; retry")
+        await self._queues.confirm()
         merged = await self._all_shards(prefix, after)
         found = self._queues.views.names(after, least=prefix) if merged is None else merged
         names = takewhile(lambda name: name.startswith(prefix), found)

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from falconq_cluster.aws.errors import invalid_value
-from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.state.sqs_queues import queue_name, topic_of
+from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import queue_settings as settings
 from falconq_cluster.sqs.context import QueueContext
@@ -22,15 +20,10 @@ async def latest_queue(queues: QueueService, name: str, arn_parameter: str = "")
 
     Raises: `no_such_queue` if the queue does not exist, or not_ready if this node can't tell.
     """
-    is_sure = await queues.fresh()
-    queue = queues.views.queue(topic_of(name))
+    queue = await queues.latest(lambda: queues.views.queue(topic_of(name)))
     if queue is None:
-        raise no_such_queue(arn_parameter) if is_sure else unconfirmed_queue(name)
+        raise no_such_queue(arn_parameter)
     return queue
-
-
-def unconfirmed_queue(name: str) -> FalconQError:
-    return unconfirmed(FalconQError("topic_not_found", f"this node does not know the queue {quoted(name)}"))
 
 
 def in_force(queue: QueueView) -> settings.Attributes:
@@ -55,15 +48,12 @@ class QueueChanges:
         context.index = await self._queues.set_queue(context.topic, version, config, deadline_ms=context.deadline_ms)
         return context.index is not None
 
-    async def check_target(self, context: QueueContext, config: QueueConfig, *, is_sure: bool) -> None:
+    async def check_target(self, context: QueueContext, config: QueueConfig) -> None:
         """Raises: FalconQError unless the queue may have the dead-letter queue that its settings name."""
         if not config.dead_letter_topic:
             return
         check_may_move(context.caller, context.topic, config.dead_letter_topic)
-        name = queue_name(config.dead_letter_topic)
         target = await self._queues.target_attributes(context.topic, config.dead_letter_topic)
-        if target is None and name != context.queue_name and not is_sure:
-            raise unconfirmed_queue(name)
         if problem := settings.target_problem(context.queue_name, config, target):
             raise invalid_value(settings.REDRIVE, config.attributes[settings.REDRIVE], problem)
         self._queues.check_beside(context.topic, config.dead_letter_topic)

@@ -11,7 +11,7 @@
 - Polls that wait for room among the messages in flight try again one at a time: when their consumer has changed, and
   at intervals, because other consumers and topics use the same room.
 - Polls that a delivery rate keeps back wait for a timer, and propose nothing until then.
-- A node that is cut off refuses polls, because a client would come back to it after an empty response.
+- A node that is unfit refuses polls, because a client would come back to it after an empty response.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ from falconq_cluster.broker.delivery.results import dealt_out, joined
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Deadlines, ProposalResult, error_of
 from falconq_cluster.broker.quotas.rate_limits import refusal
-from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
@@ -148,7 +147,7 @@ class Dispatcher:
         if withdrawn:
             self._pull_is_over(poll.consumer)
 
-    def begin(self, poll: Poll, *, is_sure: bool = True) -> None:
+    def begin(self, poll: Poll) -> None:
         """Proposes the poll if there is something to deliver; otherwise refreshes this node's state, then waits."""
         if poll.done is None:
             return
@@ -165,7 +164,7 @@ class Dispatcher:
                 poll.awaits_topic = True  # A worker may come before the first message, which creates the topic.
                 self._wait(poll, is_first=False)
             else:
-                poll.finish(detached(error) if is_sure else unconfirmed(error))
+                poll.finish(detached(error))
             return
         self._pulling.add(poll.consumer)
         elapsed_ms = self._engine.raft.elapsed_ms()
@@ -192,9 +191,13 @@ class Dispatcher:
 
     def _make_fresh(self, poll: Poll) -> None:
         poll.is_fresh = True
-        self._engine.freshness.when_fresh(
-            lambda is_sure: self.work.run(POLLS, partial(self.begin, poll, is_sure=is_sure))
-        )
+        self._engine.freshness.confirm(partial(self.work.run, POLLS, self._confirmed, poll))
+
+    def _confirmed(self, poll: Poll, refusal: FalconQError | None) -> None:
+        if refusal is None:
+            self.begin(poll)
+        else:
+            poll.finish(refusal)
 
     # Waiting.
 
@@ -222,7 +225,7 @@ class Dispatcher:
 
     def _wait(self, poll: Poll, *, is_first: bool) -> None:
         """Queues the poll, in front of the others if it was already proposed and got nothing."""
-        if self._engine.raft.is_cut_off:
+        if self._engine.raft.unfit is not None:
             self._turn_away(poll)
             return
         is_over = poll.until_ms <= self._engine.clock.monotonic_ms()
@@ -300,12 +303,12 @@ class Dispatcher:
             poll.finish(found)
 
     def _turn_away(self, poll: Poll) -> None:
-        """Ends a poll of a node that is cut off."""
-        if poll.request.follows_ack:
+        """Ends a poll of a node that is unfit."""
+        if poll.request.follows_ack or (refusal := self._engine.refusal()) is None:
             self._finish_empty(poll)  # The acknowledgements were applied, and an error would hide their results.
         else:
             self._leave(poll)
-            poll.finish(self._engine.limits.cut_off())
+            poll.finish(refusal)
 
     def _refuse(self, poll: Poll, error: FalconQError) -> None:
         """Ends the poll with the error, unless it only lacks room and may wait for that."""
@@ -512,7 +515,7 @@ class Dispatcher:
             self.wake_soon({})
 
     def _changed(self, consumer: ConsumerName) -> None:
-        if not self._engine.raft.is_cut_off:
+        if self._engine.raft.unfit is None:
             self._wake(consumer)
             self._watch_returns(consumer)
             return

@@ -60,7 +60,9 @@ class Settler:
             if is_fresh:
                 done(detached(error))
             else:  # The topic may be new.
-                engine.freshness.when_fresh(lambda _is_sure: self.settle(request, done, is_fresh=True))
+                engine.freshness.confirm(
+                    lambda refusal: self.settle(request, done, is_fresh=True) if refusal is None else done(refusal)
+                )
             return
         try:
             version = views.version

@@ -184,7 +184,7 @@ class Stream:
                 return StreamEnd(reason)
             if error.code.code == "wrong_shard":
                 return StreamEnd(RESUME)  # The topic has moved, and the client's next request follows it.
-            if self._engine.raft.is_cut_off:
+            if self._engine.raft.unfit is not None:
                 return StreamEnd(DRAINING)
             if IN_FLIGHT in error.details and self._resume_ms is not None:
                 return StreamEnd(RESUME)  # Resuming acknowledges, which makes room within the quota.

@@ -30,7 +30,7 @@ class JobLists:
 
     async def check_exists(self, topic: str, consumer: str) -> None:
         if not self._engine.views().consumer_exists(topic, consumer):
-            await self._waits.fresh()
+            await self._waits.confirm()
             known_consumer(self._engine.views(), topic, consumer)
 
     async def page(self, request: JobsRequest) -> JobPage:

@@ -96,7 +96,7 @@ class Lookups:
         return self._engine.raft.log_time_ms() - EXPIRY_MARGIN_MS
 
     def _may_wait(self, request: LookupRequest, wait: JobWait | None) -> bool:
-        is_over = self._engine.raft.is_cut_off or (wait is not None and wait.is_over)
+        is_over = self._engine.raft.unfit is not None or (wait is not None and wait.is_over)
         return request.wait_ms > 0 and not self.is_cut_short(request) and not is_over
 
     def is_cut_short(self, request: LookupRequest) -> bool:

@@ -14,7 +14,6 @@ from falconq_cluster.broker.api.publish import PublishBatch, Published, Publishe
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, error_of
 from falconq_cluster.broker.publish.planner import Plan, Planned, Planner
-from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.append import (
     Appended,
@@ -100,7 +99,8 @@ class Submission:
 
     def _start_when_fresh(self, indexes: Sequence[int]) -> None:
         """A missing topic may have been created through another node a moment ago, with priorities of its own."""
-        self._engine.freshness.when_fresh(self._planner.gate.join(self._batch.topic, partial(self._start, indexes)))
+        start = self._planner.gate.join(self._batch.topic, partial(self._start, indexes))
+        self._engine.freshness.try_briefly(lambda refusal: start(refusal is None))
 
     def _start(self, indexes: Sequence[int], is_fresh: bool | None = None) -> None:  # noqa: FBT001
         """`is_fresh` says whether the leader confirmed this node's state, and is None before that was requested."""
@@ -114,7 +114,10 @@ class Submission:
             return
         try:
             if topic is None and plan.errors and not is_fresh:
-                raise unconfirmed(next(iter(plan.errors.values())))
+                text = (
+                    f"this node may be behind; try another one. As far as it knows, {next(iter(plan.errors.values()))}"
+                )
+                raise FalconQError("not_ready", text)
             if batch.has_binary:
                 require_version(BINARY_VERSION, engine.views().version, engine.raft.awaited_upgrades)
             count = plan.operation_count

@@ -119,7 +119,7 @@ class _KeyQuota(_SummedQuota):
                 done(release)
             else:
                 # The first attempt of a retried publish may have gone through another node a moment ago.
-                self._engine.freshness.when_fresh(lambda _: self._find_new(topic, list(new), set(), decide))
+                self._engine.freshness.try_briefly(lambda _: self._find_new(topic, list(new), set(), decide))
 
         self._engine.clock.call_later(0, partial(self._find_new, topic, list(names), set(), try_locally))
 
@@ -175,7 +175,7 @@ class _InFlightQuota(_SummedQuota):
     async def refresh(self, count: int) -> None:
         self._recount()
         if self._room < min(count, self._most):
-            await self._waits.fresh()
+            await self._waits.refresh_briefly()
 
     def reserve(self, topic: str, consumer: str, *, count: int, level_min: int) -> int:
         views = self._recount(topic)

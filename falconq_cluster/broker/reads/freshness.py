@@ -2,7 +2,7 @@
 
 One query to the leader is outstanding at a time. It serves every request that arrived before it was sent, and later
 requests share the next one. The reply does not prove that its sender still leads; linearizable.py does that (P17).
-Every wait has a deadline, and a node that is cut off does not wait.
+Every wait has a deadline, and a node that is unfit does not wait.
 """
 
 from __future__ import annotations
@@ -14,9 +14,12 @@ from functools import partial
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.waiters import Deadlines, Pending
 from falconq_cluster.clock import Clock, Timer
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.raft.frames import FreshIndex, FreshIndexQuery
 from falconq_cluster.raft.ports import RaftView
+
+RESEND_MS = 250
+"""A query is sent again after this time, because a leader drops it while it takes no commands."""
 
 
 class IndexWait(Pending[bool]):
@@ -50,7 +53,7 @@ class IndexWaits:
 
         Returns None if there is nothing to wait for; `done` was called then. Raises: overloaded.
         """
-        if index <= self._raft.applied_index or self._raft.is_cut_off:
+        if index <= self._raft.applied_index or self._raft.unfit is not None:
             done(index <= self._raft.applied_index)
             return None
         if self._live >= self._limits.index_waits_max:
@@ -95,6 +98,10 @@ class IndexWaits:
             heapq.heapify(self._waiting)
 
 
+Confirmed = Callable[[FalconQError | None], None]
+"""It gets None once this node is current, and otherwise the error with which the request must end."""
+
+
 class Freshness:
     """Asks the leader for its commit index, once for all concurrent requests."""
 
@@ -107,17 +114,27 @@ class Freshness:
         self._metrics = metrics
         self._waits = waits
         self._round = 0
-        self._asking: list[tuple[int, Callable[[bool], None]]] = []
-        self._next: list[tuple[int, Callable[[bool], None]]] = []
+        self._asking: list[tuple[int, Confirmed]] = []
+        self._next: list[tuple[int, Confirmed]] = []
         self._timer: Timer | None = None
 
-    def when_fresh(self, done: Callable[[bool], None]) -> None:
-        """Calls `done(True)` once this node has applied all that is committed now; with False if it can't in time."""
-        if self._raft.is_cut_off:
-            self._clock.call_later(0, partial(done, False))  # A caller that tries again must not hold the loop.
+    def confirm(self, done: Confirmed) -> None:
+        """Calls `done` once this node has applied all that is committed now, which a negative response needs.
+
+        It waits as long as a write would wait for a leader, because the alternative is an error.
+        """
+        self._begin(max(self._limits.fresh_wait_ms, self._limits.no_leader_wait_ms), done)
+
+    def try_briefly(self, done: Confirmed) -> None:
+        """Does the same within `fresh_wait_ms`, for a request that can also go on with what this node has."""
+        self._begin(self._limits.fresh_wait_ms, done)
+
+    def _begin(self, wait_ms: int, done: Confirmed) -> None:
+        if self._raft.unfit is not None:
+            # A caller that tries again must not hold the loop.
+            self._clock.call_later(0, partial(done, self._refusal()))
             return
-        give_up_ms = self._clock.monotonic_ms() + self._limits.fresh_wait_ms
-        self._next.append((give_up_ms, done))
+        self._next.append((self._clock.monotonic_ms() + wait_ms, done))
         self._ask()
 
     def query_received(self, peer: str, query: FreshIndexQuery) -> None:
@@ -144,12 +161,12 @@ class Freshness:
         self._ask()
 
     def stop(self) -> None:
-        """Stops asking; waiting requests go on with this node's state as it is."""
+        """Stops asking, and refuses the waiting requests."""
         self._cancel_timer()
         waiting = self._asking + self._next
         self._asking, self._next = [], []
         for _, done in waiting:
-            done(False)
+            done(self._refusal())
 
     def _ask(self) -> None:
         if self._asking or not self._next:
@@ -162,36 +179,43 @@ class Freshness:
         self._asking, self._next = self._next, []
         self._round += 1
         self._metrics.fresh_round_count += 1
-        delay_ms = max(0, self._asking[0][0] - self._clock.monotonic_ms())
-        self._timer = self._clock.call_later(delay_ms, self._give_up)
+        self._send_query()
+
+    def _send_query(self) -> None:
+        self._timer = self._clock.call_later(min(max(self._limits.fresh_wait_ms, 1), RESEND_MS), self._ask_again)
         leader = self._raft.leader
         if leader is not None and leader != self._raft.node_id:
             self._raft.send(leader, FreshIndexQuery(self._round))
 
-    def _give_up(self) -> None:
-        """Lets requests past their deadline continue without a reply, and queries again for the others."""
+    def _ask_again(self) -> None:
+        """Refuses the requests that are past their deadline. The round stays, so a slow reply to it still counts."""
         self._timer = None
         now_ms = self._clock.monotonic_ms()
-        asking, self._asking = self._asking, []
-        over = [done for give_up_ms, done in asking if give_up_ms <= now_ms]
-        self._next = [entry for entry in asking if entry[0] > now_ms] + self._next
-        self._ask()
+        over = [done for give_up_ms, done in (*self._asking, *self._next) if give_up_ms <= now_ms]
+        self._asking = [entry for entry in self._asking if entry[0] > now_ms]
+        self._next = [entry for entry in self._next if entry[0] > now_ms]
+        if self._asking:
+            self._send_query()
+        else:
+            self._ask()
         for done in over:
-            done(False)
+            done(self._refusal())
 
-    def _wait(self, index: int, give_up_ms: int, done: Callable[[bool], None]) -> None:
+    def _wait(self, index: int, give_up_ms: int, done: Confirmed) -> None:
+        if index <= self._raft.applied_index:
+            done(None)
+            return
         try:
-            self._waits.wait(index, give_up_ms, done)
-        except FalconQError:
-            # There are too many waits, and a response that may be stale is better than none.
-            done(False)
+            self._waits.wait(index, give_up_ms, lambda is_reached: done(None if is_reached else self._refusal()))
+        except FalconQError as error:
+            done(detached(error))
+
+    def _refusal(self) -> FalconQError:
+        if (unfit := self._raft.unfit) is not None:
+            return self._limits.turned_away(unfit)
+        return FalconQError("not_ready", "no leader has confirmed that this node is up to date; try another node")
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-
-def unconfirmed(error: FalconQError) -> FalconQError:
-    """Replaces a refusal that may come from stale state with an error that clients retry."""
-    return FalconQError("not_ready", f"this node may be behind; try another one. As far as it knows, {error}")

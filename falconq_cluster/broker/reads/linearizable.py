@@ -74,8 +74,8 @@ class LinearizableReads:
         deadline_ms = min(deadline_ms, self._clock.monotonic_ms() + self._limits.no_leader_wait_ms)
         read = Read(self, deadline_ms, done)
         self._metrics.linearizable_count += 1
-        if self._raft.is_cut_off:
-            read.finish(self._limits.cut_off())
+        if (unfit := self._raft.unfit) is not None:
+            read.finish(self._limits.turned_away(unfit))
             return read
         self._deadlines.add(read, deadline_ms)
         self._next[read] = None

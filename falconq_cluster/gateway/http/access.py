@@ -147,9 +147,8 @@ class Access:
             self._count_usage(caller)
             self._remember(value, caller)
             return caller
-        is_sure = await self._tokens.fresh()  # The token may have just been created through another node.
-        if not is_sure and not self.is_known(digest_of(secret)):
-            raise FalconQError("not_ready", "this node does not know the token, but may be behind; try another node")
+        # The token may have just been created through another node.
+        await (self._tokens.refresh_briefly() if self.is_known(digest_of(secret)) else self._tokens.confirm())
         return self.caller(headers)
 
     def is_known(self, digest: bytes) -> bool:

@@ -115,6 +115,7 @@ class ClientConnection(RequestHandler):
         "hop",
         "is_half_closed",
         "is_spare",
+        "is_stale",
         "needs_open_client",
         "owner",
         "source",
@@ -129,6 +130,8 @@ class ClientConnection(RequestHandler):
         self.source = Source.CLIENT
         self.is_spare = False
         """Whether the connection is beyond the limit."""
+        self.is_stale = False
+        """Whether it was closed after a long pause of the process, so that a request which was read must not begin."""
         self.is_half_closed = False
         """Whether the client has closed its sending side."""
         self.needs_open_client = False

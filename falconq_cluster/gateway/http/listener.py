@@ -11,6 +11,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 
 import structlog
 
@@ -95,6 +96,18 @@ class ClientListener:
         """Returns once every accepted connection has its protocol or is closed."""
         if self._handshakes:
             await asyncio.wait(set(self._handshakes))
+
+    def drop_waiting(self) -> int:
+        """Closes the connections that are not accepted or not set up yet, and returns their number."""
+        count = len(self._handshakes)
+        for task in self._handshakes:
+            task.cancel()
+        for listening in self._sockets:
+            with suppress(OSError):
+                for _ in range(BACKLOG + 1):
+                    listening.accept()[0].close()
+                    count += 1
+        return count
 
     def _close_sockets(self) -> None:
         while self._sockets:

@@ -149,7 +149,7 @@ class ShardedPull:
         if failure is None:
             return True
         is_passing = _status_of(failure) in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
-        return is_passing and not _is_misplaced(failure) and not self._local.raft.is_cut_off
+        return is_passing and not _is_misplaced(failure) and self._local.raft.unfit is None
 
     async def _watch(self, wait_ms: int) -> set[Consumer]:
         """Returns the consumers that may have messages. With a wait, it returns as soon as one shard has a result."""

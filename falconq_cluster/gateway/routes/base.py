@@ -7,7 +7,7 @@ refused. Parameters are validated before anything waits, and the read itself hap
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sized
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -71,8 +71,6 @@ class Routes(ABC):
             check_token(request)
         elif request.topic:
             await self._service.confirm_absence(request.topic)
-        else:
-            self._service.confirm_store()
         if request.operation.has_large_responses:
             self._service.responses.check()
 
@@ -83,6 +81,11 @@ class Routes(ABC):
         async with self._gate.passed(units_of_read(count), deadline_ms=request.deadline_ms):
             self._service.responses.check()  # The reads that went before this one may have used up the budget.
             yield
+
+    def _check_page(self, page: Sized) -> None:
+        """An unfit node may show what it has, but must not say that there is nothing. Raises: not_ready, no_leader."""
+        if not page and (refusal := self._service.refusal()) is not None:
+            raise refusal
 
     async def _wait_min_index(self, request: Request) -> None:
         """Waits until the node has applied `FalconQ-Min-Index`. Raises: bad_request, index_not_reached."""

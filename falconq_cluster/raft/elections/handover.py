@@ -3,6 +3,7 @@
 Rules:
 - Only a connected member that counts and holds the whole log is offered leadership.
 - The leader takes no commands until the transfer succeeds or times out.
+- A slow leader can't wait for either. It makes its offer to the fastest member, and steps down at once (P7).
 - An offer that is not taken changes nothing, except that a leader under repair steps down (P27).
 - Success means that the requested member leads, not that it was asked.
 """
@@ -22,6 +23,8 @@ TRANSFER_MS = 1500
 POLL_MS = 5
 MAKE_WAY_PAUSE_MS = 2 * TRANSFER_MS
 """A leader that is to be removed serves this long after a transfer that failed, before it tries again."""
+STEP_ASIDE_PAUSE_MS = 60_000
+"""A leader that is slow but does not stall steps aside only once in this time, in case leading is what slows it."""
 
 Told = Callable[[bool], None]
 
@@ -44,6 +47,7 @@ class Handover:
         self._is_stopped = is_stopped
         self._made_way_ms: dict[str, int] = {}
         """peer -> when `make_way` last chose it."""
+        self._may_step_aside_ms = 0
 
     def begin(self, done: Told, *, to: str | None = None) -> None:
         """Transfer leadership to a follower that holds the whole log, taking no commands until `done(moved)`.
@@ -74,6 +78,25 @@ class Handover:
             core.clock.call_later(POLL_MS, poll)
 
         poll()
+
+    def step_aside(self) -> None:
+        """Ends the leadership of a node that a majority outruns, or whose disk hangs."""
+        core, pace = self._core, self._core.pace
+        if not core.library.leads:
+            return
+        now_ms = core.clock.monotonic_ms()
+        if core.disk_health.is_hung() or (pace.has_slow_disk and core.disk_health.is_suspect):
+            reason = "its disk stalls"
+        elif pace.is_slow and now_ms >= self._may_step_aside_ms:
+            reason = "its disk is slow" if pace.has_slow_disk else "its process keeps stalling"
+            self._may_step_aside_ms = now_ms + STEP_ASIDE_PAUSE_MS
+        else:
+            return
+        if pace.is_slow and (peer := pace.fastest_follower()) is not None:
+            core.log("leadership_offered", peer=peer, term=core.library.term)
+            self._voting.send_timeout_now(peer)
+        core.log("leader_stepped_down", reason=reason, term=core.library.term)
+        core.library.step_down()
 
     def make_way(self) -> None:
         """A leader under repair hands over. So does one that is to be removed, to a member that then removes it.

@@ -50,6 +50,8 @@ class Election:
         """Whether the last round was given up for another node's."""
         self._campaigns_count = 0
         """Campaigns since the last leader."""
+        self.passed_count = 0
+        """Timeouts since the last leader at which this node did not ask for votes."""
         self.deadline_ms = 0
         self._timeout_ms = 0
         self._was_late = False
@@ -64,11 +66,16 @@ class Election:
         self._timeout_ms = self._times.timeout_min_ms + int(self._rng.random() * span)
         self._set_deadline(self._now_ms() + self._timeout_ms)
 
+    def let_pass(self) -> None:
+        """The timeout has passed, but this node does not ask for votes."""
+        self.passed_count += 1
+        self.postpone()
+
     def leader_heard(self) -> None:
         """The leader of the current term sent a frame, which ends an open pre-vote round."""
         self.silences_count += self.leader_is_silent(self._now_ms())
         self._leader_heard_ms = self._now_ms()
-        self._campaigns_count = 0
+        self._campaigns_count = self.passed_count = 0
         self._asks_term, self._has_given_way = 0, False
         # No new draw: it would be a system call for each frame.
         self._set_deadline(self._leader_heard_ms + self._timeout_ms)
@@ -150,4 +157,4 @@ class Election:
 
     def won(self) -> None:
         """This node leads."""
-        self._campaigns_count = 0
+        self._campaigns_count = self.passed_count = 0

@@ -6,17 +6,23 @@ Rules:
 - No node votes while it hears a live leader, unless that leader transfers leadership.
 - Votes of members that do not count are ignored, and each voter counts once per term (S12).
 - A node under repair campaigns only to pass its entries on to an intact member that lacks them (P27).
+- A slow node lets the others campaign first, and leaves an election the time that its syncs need (P7).
 """
 
 from __future__ import annotations
 
 from falconq_cluster.raft.core import Core
+from falconq_cluster.raft.disk_worker import HUNG_STALLS
 from falconq_cluster.raft.frames import PreVote, PreVoteReply, RequestVote, StaleTerm, TimeoutNow, Vote
 from falconq_cluster.raft.guards import VoteTally
 from falconq_cluster.raft.library import Message
 
 NEEDED_TIMEOUTS = 4
 """A node under repair may campaign for this many election timeouts after it has refused a pre-vote."""
+SLOW_TIMEOUTS = 3
+"""A slow node lets this many timeouts pass without a leader before it campaigns."""
+ELECTION_SYNCS = 5
+"""Candidate and voter each finish a running sync and then sync their vote. One more is a margin."""
 
 
 class Voting:
@@ -29,6 +35,10 @@ class Voting:
         """The leader that offered its place during this step, and its term."""
         self._campaigns_for_transfer = False
         self._needed_until_ms = 0
+        self._election_ms: int | None = None
+        """When this node last campaigned, voted or granted a pre-vote."""
+        self._has_yielded = False
+        """Whether a pre-vote has made it wait since it last asked. A node behind a one-way link asks for ever."""
 
     # Asking.
 
@@ -49,14 +59,26 @@ class Voting:
         core = self._core
         if core.library.leads or not core.election.is_due():
             return
-        if is_installing or core.disk_health.is_suspect or not self._may_campaign():
-            core.election.postpone()
+        if is_installing or self._holds_back() or not self._may_campaign():
+            core.election.let_pass()
             return
+        self._has_yielded = False
         term = core.library.term + 1
         round_number = core.election.ask(term=term)
         if self._granted(core.node_id, round_number, term):
             return
         core.send_to_others(PreVote(term, core.journal.last_index, core.journal.last_term, round_number))
+
+    def _holds_back(self) -> bool:
+        """Whether this node is slow, and a faster one or an election that is under way should get more time."""
+        core, disk = self._core, self._core.disk_health
+        if not (disk.is_suspect or core.pace.is_slow) or len(core.membership.voters) == 1:
+            return False
+        if core.election.passed_count < SLOW_TIMEOUTS:
+            return True
+        sync_ms = min(disk.pace_ms(), HUNG_STALLS * core.times.sync_stall_ms)
+        since_ms = core.clock.monotonic_ms() - ELECTION_SYNCS * sync_ms
+        return self._election_ms is not None and self._election_ms > since_ms
 
     def pre_vote_reply_received(self, peer: str, frame: PreVoteReply) -> None:
         """Count a granted pre-vote, or adopt the higher term of a refusal."""
@@ -77,6 +99,7 @@ class Voting:
         if count < core.membership.grants_needed() or not self._may_campaign():
             return False
         core.election.round_is_over()
+        self._election_ms = core.clock.monotonic_ms()
         core.counters.campaigns += 1
         core.log("campaign_started", term=term, last_index=core.journal.last_index)
         core.library.campaign()
@@ -116,6 +139,8 @@ class Voting:
             and self._is_up_to_date(frame.last_index, frame.last_term)
         )
         self._note_lagging_candidate(peer, frame)
+        if granted and not self._has_yielded:
+            self._election_ms, self._has_yielded = core.clock.monotonic_ms(), True
         if granted and peer < core.node_id:
             core.election.give_way()
         term = frame.term if granted else core.library.term
@@ -146,6 +171,7 @@ class Voting:
         """Send the library's vote once it is on disk."""
         core = self._core
         core.election.postpone()
+        self._election_ms, self._has_yielded = core.clock.monotonic_ms(), False
         log_time = core.log_time
         core.promise(peer, Vote(message["term"], log_time.now_ms(), log_time.counted_ms(), log_time.term))
 
@@ -183,13 +209,13 @@ class Voting:
         offer, self._offer = self._offer, None
         if offer is None or offer != (core.library.leader, core.library.term):
             return
-        if core.disk_health.is_suspect or not self._may_campaign():
+        if core.pace.is_slow or not self._may_campaign():
             return
-        self._campaigns_for_transfer = True
+        self._campaigns_for_transfer, self._election_ms = True, core.clock.monotonic_ms()
         core.log("leadership_transferred", leader=core.library.leader, to=core.node_id, term=core.library.term + 1)
         core.library.campaign()
         core.request_step()
 
     def send_timeout_now(self, peer: str) -> None:
-        """Offer leadership to a follower that holds the whole log."""
+        """Offer leadership to a follower."""
         self._core.network.send(peer, TimeoutNow(self._core.library.term))

@@ -2,8 +2,7 @@
 
 Rules:
 - Heartbeats never wait for a step or a sync.
-- A leader whose sync stalls steps down at once.
-- A suspect disk is tested again even when nothing has to be written.
+- A suspect or slow disk is tested again even when nothing has to be written.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections.abc import Callable
 
 from falconq_cluster.clock import Timer, until_tick_ms
 from falconq_cluster.raft.core import Core
-from falconq_cluster.raft.frames import NO_ROUND, Keepalive, KeepaliveReply, StaleTerm, Status
+from falconq_cluster.raft.frames import NO_ROUND, Keepalive, StaleTerm, Status
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.leadership.rest import LeaderRest
 from falconq_cluster.raft.membership.membership import FORMING_STATUS_MS
@@ -40,7 +39,7 @@ class BeatTimer:
         return (
             not core.library.leads
             and core.election.hears_live_leader()
-            and not (core.membership.is_forming or core.disk_health.is_suspect)
+            and not (core.membership.is_forming or core.pace.is_alert)
         )
 
     @property
@@ -92,21 +91,17 @@ class Heartbeats:
 
     def beat(self, *, is_syncing: bool) -> None:
         """Called at each beat of `BeatTimer`."""
-        core = self._core
-        if core.disk_health.is_stalled() and core.library.leads:
-            core.log("leader_stepped_down", reason="its disk stalls", term=core.library.term)
-            core.library.step_down()
-            self._observe()
         self._rest.beat()
         self._leading.beat(wants_replies=self._rest.wants_replies)
         self._send_status()
-        if not is_syncing:
-            self._probe_disk()
+        self._probe_disk(is_syncing=is_syncing)
 
-    def _probe_disk(self) -> None:
+    def _probe_disk(self, *, is_syncing: bool) -> None:
         core = self._core
         now = core.clock.monotonic_ms()
-        if core.disk_health.is_suspect and now - self._probed_ms >= DISK_PROBE_MS:
+        if is_syncing:
+            self._probed_ms = now
+        elif (core.disk_health.is_suspect or core.pace.has_slow_disk) and now - self._probed_ms >= DISK_PROBE_MS:
             self._probed_ms = now
             core.journal.touch()
 
@@ -141,7 +136,7 @@ class Heartbeats:
             now = core.clock.monotonic_ms()
             if now - self._replied_ms >= core.times.election_timeout_min_ms and not core.disk_health.is_hung():
                 self._replied_ms = now
-                core.network.send(peer, KeepaliveReply(core.library.term, NO_ROUND))  # It confirms no read.
+                core.network.send(peer, core.pace.reply(core.library.term, NO_ROUND))  # It confirms no read.
 
     def keepalive_received(self, peer: str, frame: Keepalive) -> None:
         """Follow a live leader and answer at once, even while this node's disk stalls, but not once it hangs (P7)."""
@@ -154,8 +149,9 @@ class Heartbeats:
             library.follow(peer)
         if frame.term == library.term and library.leader == peer:
             core.election.leader_heard()
+            core.pace.keepalive_received(frame)
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
             core.log_time.excess_ms, core.log_time.led_ms = frame.excess_ms, frame.elapsed_ms
             self._observe()  # Requests may wait for a leader or its time, and a resting one causes no step.
         if frame.round != NO_ROUND and not core.disk_health.is_hung():
-            core.network.send(peer, KeepaliveReply(frame.term, frame.round, core.clock.wall_ms()))
+            core.network.send(peer, core.pace.reply(frame.term, frame.round, core.clock.wall_ms()))

@@ -231,16 +231,19 @@ class LeaderDuties:
     # Keepalives.
 
     def beat(self, *, wants_replies: bool = True) -> None:
-        """Send keepalives, unless this leader's disk stalls."""
+        """Send keepalives."""
         core = self._core
-        if not core.library.leads or core.disk_health.is_stalled():
+        if not core.library.leads:
             return
         self._replication.note_lag()
         self._follow_wall_clocks()
         log_time_ms, elapsed_ms = core.log_time.lead_ms(), core.log_time.elapsed_ms()
         core.log_time.led_ms = elapsed_ms
         number = self.confirming.begin_round() if wants_replies else NO_ROUND
-        core.send_to_others(Keepalive(core.library.term, number, log_time_ms, elapsed_ms, core.log_time.excess_ms))
+        shared = core.library.term, number, log_time_ms, elapsed_ms, core.log_time.excess_ms
+        for peer in filter(core.network.is_connected, core.others):
+            is_outrun = self._replication.lag_of(peer) < core.library.commit_index
+            core.network.send(peer, Keepalive(*shared, *core.pace.news_for(peer), is_outrun))
         self.confirming.settle()
         if self._divergence.is_disputed:
             core.send_to_others(HashQuery(self._divergence.disputed_index))
@@ -270,6 +273,7 @@ class LeaderDuties:
         if core.library.leads and frame.term == core.library.term and core.membership.counts(peer):
             core.library.mark_alive(peer)
             self._walls.heard(peer, frame.wall_ms)
+            core.pace.reply_received(peer, frame)
             self.confirming.reply_received(peer, frame.round)
             self.confirming.settle()
             self.begin_wanted_round()

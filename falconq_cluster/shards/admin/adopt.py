@@ -58,8 +58,7 @@ class Adoption:
         local = self._local
         if not local.is_first or not local.member.shard_address:
             raise refused("send this request to a member of the restored shard-0 that has a shard_address")
-        if not await local.fresh():
-            raise FalconQError("not_ready", "this node has no contact with the leader of shard 0; retry")
+        await local.confirm()
         if local.state.shard_number == FIRST:
             local.check_available()
             return

@@ -108,7 +108,7 @@ class Importer:
     async def moves(self, _call: GetMoves) -> Moves:
         """Only the leader knows the sizes and the errors."""
         local, moves = self._local, []
-        is_leader = local.raft.is_leader and await local.fresh()
+        is_leader = local.raft.is_leader and await local.refresh_briefly()
         for families in self._groups():
             known = self._attempts.get(families) or _Attempts(0)
             phase: Phase = "paused" if self._fences(families) else "copying" if families == self._current else "waiting"

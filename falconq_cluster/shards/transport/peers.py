@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar, cast
 
-from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.directory import FIRST, Shard, ShardState
 from falconq_cluster.shards.directory.changes import refused
@@ -75,8 +74,9 @@ class Peers:
         """Raises: shard_not_found, or not_ready while this node is catching up."""
         shard = self._local.directory.shard_named(name)
         if shard is None:
-            error = FalconQError("shard_not_found", f"there is no shard {name!r}; GET /v1/shards lists them")
-            raise error if self._local.raft.is_serving else unconfirmed(error)
+            if not self._local.raft.is_serving:
+                raise FalconQError("not_ready", f"this node may not know the shard {name!r} yet; try another one")
+            raise FalconQError("shard_not_found", f"there is no shard {name!r}; GET /v1/shards lists them")
         return shard
 
     def active(self, name: str) -> Shard:

@@ -220,6 +220,9 @@ class ProcessClock:
     def monotonic_ns(self) -> int:
         return int(self.monotonic_us() * 1000)
 
+    def cpu_ms(self) -> int:
+        return 0
+
     def wall_ms(self) -> int:
         return (int(self.monotonic_us()) + self.wall_offset_us) // US_PER_MS
 

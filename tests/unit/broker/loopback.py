@@ -44,7 +44,7 @@ class Member:
         self.node_id = name
         self.limits = limits
         self.is_serving = True
-        self.is_cut_off = False
+        self.unfit = None
         self.may_lead = True
         """False while something forbids the leader new commands, as a hand-over or a digest under dispute does."""
         self.wants_step = False

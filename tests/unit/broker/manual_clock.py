@@ -30,6 +30,9 @@ class ManualClock:
     def monotonic_ns(self) -> int:
         return self.now_ms * 1_000_000
 
+    def cpu_ms(self) -> int:
+        return 0
+
     def wall_ms(self) -> int:
         return START_MS + self.now_ms
 

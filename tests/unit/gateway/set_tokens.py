@@ -18,7 +18,7 @@ class SetTokens:
     def __init__(self) -> None:
         self._tokens: dict[str, Token] = {}
         self.late: list[Token] = []
-        """Created through another node: known here after the next `fresh`."""
+        """Created through another node: known here after the next refresh."""
         self.time_ms = NOW_MS
         self.fresh_count = 0
         self.is_cut_off = False
@@ -29,7 +29,11 @@ class SetTokens:
     def now_ms(self) -> int:
         return self.time_ms
 
-    async def fresh(self) -> bool:
+    async def confirm(self) -> None:
+        if not await self.refresh_briefly():
+            raise FalconQError("not_ready", "no leader has confirmed that this node is up to date; try another node")
+
+    async def refresh_briefly(self) -> bool:
         self.fresh_count += 1
         if self.is_cut_off:
             return False

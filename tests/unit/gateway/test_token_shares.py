@@ -280,11 +280,11 @@ async def test_a_node_that_lags_catches_up_before_it_refuses(tenants: Tenants, m
 
     def catch_up(done: Any) -> None:
         monkeypatch.undo()
-        freshness.when_fresh(done)
+        freshness.try_briefly(done)
 
     def lag() -> None:
         monkeypatch.setattr(tenants.cluster["n2"], "apply", lambda: 0)
-        monkeypatch.setattr(freshness, "when_fresh", catch_up)
+        monkeypatch.setattr(freshness, "try_briefly", catch_up)
 
     await tenants.fill("shop.0")
     held = leases(await tenants.pull("shop.0"))

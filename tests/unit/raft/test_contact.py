@@ -34,7 +34,7 @@ def create_topics(cluster: QuietCluster) -> int:
 
 
 def is_cut_off(cluster: QuietCluster, host: Host) -> bool:
-    return cluster.node(host.name).node.raft.is_cut_off
+    return cluster.node(host.name).node.driver.contact.is_cut_off
 
 
 @pytest.mark.parametrize("nodes", [THREE, FIVE], ids=["three", "five"])

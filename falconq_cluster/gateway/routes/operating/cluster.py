@@ -165,6 +165,7 @@ class LeaderBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 MOVE = HttpOperation(
     id="moveLeader",
+    is_diagnostic=True,
     scope=Scope.SHARD,
     summary="Move leadership to another member",
     tag="Operations",
@@ -196,6 +197,7 @@ RESET_CLOCK = HttpOperation(
 )
 CHECK = HttpOperation(
     id="checkData",
+    is_diagnostic=True,
     scope=Scope.SHARD,
     summary="Start a check of the members' stored data",
     tag="Operations",

@@ -385,7 +385,7 @@ class ShardRoutes(Routes):
         asked, sees = GetFamilies(family_dots=self._family_dots()), request.caller.sees
         sizes = await self._shards.peers.call(shard, asked, list[FamilySize])
         if request.parameters.choice(EMPTY) == "true":
-            await self._local.fresh()
+            await self._local.refresh_briefly()
             homes, held = self._local.directory.homes.values(), {size.family for size in sizes}
             number = self._shards.peers.named(name).number if self._local.has_shards else FIRST
             sizes = sizes + [FamilySize(h.family, 0, 0, 0) for h in homes if h.shard == number and h.family not in held]

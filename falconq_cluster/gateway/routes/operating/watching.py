@@ -52,6 +52,7 @@ class EventsAnswer(msgspec.Struct, frozen=True):
 
 EVENTS = HttpOperation(
     id="listClusterEvents",
+    is_diagnostic=True,
     scope=Scope.SHARD,
     summary="List the cluster's events",
     tag="Operations",
@@ -157,6 +158,8 @@ class WatchRoutes(Routes):
             yield b""
             yield RETRY
             while not self._is_draining() and (token is None or now_ms() < until_ms):
+                if (unfit := self._service.unfit) is not None and not unfit.serves_reads:
+                    break
                 if shown != (shown := self._overviews.edition()):
                     yield await next_part()
                 await asyncio.sleep((LOOK_MS - now_ms() % LOOK_MS + 1) / 1000)
