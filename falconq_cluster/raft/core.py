@@ -69,7 +69,7 @@ class RaftTimes:
 
     @property
     def slow_margin_ms(self) -> int:
-        """A node is slow if it repeatedly takes this much longer than twice the time of the others (P7)."""
+        """A sync or a stall of this length is slow, and a slow node takes this much more than twice the others (P7)."""
         return self.sync_stall_ms * 3 // 8
 
 
@@ -120,7 +120,9 @@ class Core:
     """The broker; set before the first step."""
 
     def __post_init__(self) -> None:
-        self.disk_health = DiskHealth(stall_ms=self.times.sync_stall_ms, now_ms=self.clock.monotonic_ms)
+        self.disk_health = DiskHealth(
+            slow_ms=self.times.slow_margin_ms, stall_ms=self.times.sync_stall_ms, now_ms=self.clock.monotonic_ms
+        )
         self.pace = Pace(self)
         self.progress = Progress(self.clock.monotonic_ns)
 

@@ -14,18 +14,12 @@ import contextvars
 import queue
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 
 import msgspec
 
-FAST_SYNC_MS = 100
 HUNG_STALLS = 6
 """A sync of this many times `stall_ms` hangs. A follower with a disk that is only slow still makes a majority."""
-SLOW_SYNCS = 3
-"""This many slow syncs in a row show that a disk is slow, even if none of them stalls."""
-STEADY_SYNCS = 5
-"""This many syncs in a row without a stall clear the suspicion of a disk that is never fast."""
 
 
 class _Job(msgspec.Struct, frozen=True):
@@ -90,17 +84,15 @@ class ThreadDiskWorker:
 class DiskHealth:
     """Times syncs, and the switch to a snapshot's store: a disk that stalls must not hold up the cluster (P7)."""
 
-    def __init__(self, *, stall_ms: int, now_ms: Callable[[], int]) -> None:
-        self._stall_ms = stall_ms
+    def __init__(self, *, slow_ms: int, stall_ms: int, now_ms: Callable[[], int]) -> None:
+        self._slow_ms, self._stall_ms = slow_ms, stall_ms
         self._now_ms = now_ms
         self._started_ms: int | None = None
         self._ended_ms: int | None = None
         """When the disk finished the sync; the loop may learn of it much later."""
-        self.is_suspect = False
-        """A sync stalled, and since then none has been fast and fewer than STEADY_SYNCS have ended."""
-        self._steady_count = 0
+        self._streak_ms = 0
+        """The sum of the latest syncs, as far as each of them was slow."""
         self.last_sync_ms = 0
-        self._last_syncs_ms = deque([0], maxlen=SLOW_SYNCS)
 
     def sync_started(self, steps: Sequence[Callable[[], None]]) -> list[Callable[[], None]]:
         """Start timing a sync. Of the returned steps, the last one also notes, in its thread, when the disk finished.
@@ -119,29 +111,23 @@ class DiskHealth:
     def sync_finished(self) -> int:
         """End a successful sync and return its duration; it may raise or clear the suspicion of the disk."""
         took_ms = self.last_sync_ms = self.waited_ms()
-        self._last_syncs_ms.append(took_ms)
         self._started_ms = None
-        self._steady_count += 1
-        if took_ms >= self._stall_ms:
-            self.is_suspect, self._steady_count = True, 0
-        elif took_ms < FAST_SYNC_MS or self._steady_count >= STEADY_SYNCS:
-            self.is_suspect = False
+        self._streak_ms = self._streak_ms + took_ms if took_ms >= self._slow_ms else 0
         return took_ms
 
+    @property
+    def is_suspect(self) -> bool:
+        """Whether one sync, or several slow ones in a row, have lasted `stall_ms`. One that is not slow ends that."""
+        waited_ms = self.waited_ms()
+        return self._streak_ms + (waited_ms if waited_ms >= self._slow_ms else 0) >= self._stall_ms
+
     def is_stalled(self) -> bool:
-        """Whether the running sync has lasted too long; from then on the disk is suspect."""
-        if self.waited_ms() >= self._stall_ms:
-            self.is_suspect = True
-            return True
-        return False
+        """Whether the last sync or the running one has lasted `stall_ms` by itself."""
+        return self.pace_ms() >= self._stall_ms
 
     def pace_ms(self) -> int:
         """Returns how long a sync takes now, going by the last one and the running one."""
         return max(self.last_sync_ms, self.waited_ms())
-
-    def proven_ms(self) -> int:
-        """Returns the same, but leaves out a few slow syncs unless one of them has stalled."""
-        return self.pace_ms() if self.is_stalled() or self.is_suspect else min(self._last_syncs_ms)
 
     def is_hung(self) -> bool:
         """Whether the running sync has lasted so long that no commit should wait for it."""

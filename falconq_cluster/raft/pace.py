@@ -15,7 +15,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from falconq_cluster.raft.commit_times import CommitTimes
-from falconq_cluster.raft.disk_worker import FAST_SYNC_MS
 from falconq_cluster.raft.frames import Keepalive, KeepaliveReply
 
 if TYPE_CHECKING:
@@ -64,8 +63,8 @@ class Pace:
     @property
     def is_alert(self) -> bool:
         """Whether a verdict may be about to change, so that heartbeats must not rest."""
-        disk = self._core.disk_health
-        return self.is_slow or self._stalled_ms > 0 or disk.is_suspect or disk.waited_ms() >= FAST_SYNC_MS
+        core = self._core
+        return self.is_slow or self._stalled_ms > 0 or core.disk_health.waited_ms() >= core.times.heartbeat_ms
 
     @property
     def pace_ms(self) -> int:
@@ -92,12 +91,12 @@ class Pace:
         if core.library.leads:
             self._others = self._majority_without(core.node_id)
         self._commits.note(known_commit_index, core.clock.monotonic_ms())
-        disk_ms, others = core.disk_health.proven_ms(), self._others
+        disk, others = core.disk_health, self._others
         if others is None:
             self.has_slow_disk = self.is_starved = self.is_lagging = False
             return
         limit_ms = core.times.slow_margin_ms + 2 * others.pace_ms
-        self.has_slow_disk = disk_ms >= limit_ms
+        self.has_slow_disk = disk.is_suspect and disk.pace_ms() >= limit_ms
         self.is_starved = self._stalls_repeat and TURNS_PER_WRITE * self._stall_ms >= limit_ms
         # A node returns only at half the lag, so that its clients don't come and go.
         limit_ms = core.times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(others)

@@ -20,6 +20,7 @@ from tests.sim.clients.admins import TopicAdmin
 from tests.sim.clients.batches import DelayedBatches
 from tests.sim.clients.busy_queue import BusyQueue
 from tests.sim.clients.deduplication import RetryingPublishers, WindowChanges
+from tests.sim.clients.failover import Failover
 from tests.sim.clients.jobs import Jobs
 from tests.sim.clients.keyed_batches import KeyedBatches
 from tests.sim.clients.ordered import OrderedConsumers, StreamConsumers
@@ -148,6 +149,7 @@ KINDS: dict[str, Kind] = {
     "keyed_batches": Kind(0.15, "batches with a key are retried whole and in part", KeyedBatches),
     "forwarding": Kind(0.2, "workers acknowledge and publish in one operation", Pipelines),
     "outcomes": Kind(0.25, "callers ask for the outcomes of jobs that are retried, given up and redriven", Jobs),
+    "sick_member": Kind(0.5, "after healing, clients beside a sick member may wait only briefly", Failover),
     "limits": Kind(1.0, "a pipeline is filled to its limits, and all its jobs must end under them", FullPipeline),
     "producers": Kind(0.2, "bursts of publishes are coalesced, retried and cancelled", Producers),
     "long_polls": Kind(0.2, "pulls wait, share operations and are cancelled", Pollers),

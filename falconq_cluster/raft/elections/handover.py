@@ -85,7 +85,7 @@ class Handover:
         if not core.library.leads:
             return
         now_ms = core.clock.monotonic_ms()
-        if core.disk_health.is_hung() or (pace.has_slow_disk and core.disk_health.is_suspect):
+        if core.disk_health.is_hung() or (pace.has_slow_disk and core.disk_health.is_stalled()):
             reason = "its disk stalls"
         elif pace.is_slow and now_ms >= self._may_step_aside_ms:
             reason = "its disk is slow" if pace.has_slow_disk else "its process keeps stalling"

@@ -72,11 +72,13 @@ class Voting:
     def _holds_back(self) -> bool:
         """Whether this node is slow, and a faster one or an election that is under way should get more time."""
         core, disk = self._core, self._core.disk_health
-        if not (disk.is_suspect or core.pace.is_slow) or len(core.membership.voters) == 1:
+        if len(core.membership.voters) == 1:
             return False
-        if core.election.passed_count < SLOW_TIMEOUTS:
+        if (disk.is_suspect or core.pace.is_slow) and core.election.passed_count < SLOW_TIMEOUTS:
             return True
         sync_ms = min(disk.pace_ms(), HUNG_STALLS * core.times.sync_stall_ms)
+        if sync_ms < core.times.slow_margin_ms:
+            return False
         since_ms = core.clock.monotonic_ms() - ELECTION_SYNCS * sync_ms
         return self._election_ms is not None and self._election_ms > since_ms
 

@@ -2,7 +2,7 @@
 
 Rules:
 - Heartbeats never wait for a step or a sync.
-- A suspect or slow disk is tested again even when nothing has to be written.
+- A disk that has stalled, or is slower than the others, is tested again even when nothing has to be written.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class Heartbeats:
         now = core.clock.monotonic_ms()
         if is_syncing:
             self._probed_ms = now
-        elif (core.disk_health.is_suspect or core.pace.has_slow_disk) and now - self._probed_ms >= DISK_PROBE_MS:
+        elif (core.disk_health.is_stalled() or core.pace.has_slow_disk) and now - self._probed_ms >= DISK_PROBE_MS:
             self._probed_ms = now
             core.journal.touch()
 

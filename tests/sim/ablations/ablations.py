@@ -228,8 +228,9 @@ ABLATIONS: dict[str, Ablation] = {
         0,
         "a_candidate_whose_term_nobody_else_saw",
     ),
-    "P7": Ablation(
-        "a disk that stalled once is suspect for ever", elections.suspects_for_ever, 0, "all_disks_hang_once"
+    "P7": Ablation("a cluster whose disks are all slow stops", elections.judges_disks_alone, 0, "all_disks_are_slow"),
+    "P30": Ablation(
+        "a node with a stuck disk keeps its waiting workers", elections.keeps_its_clients, 5, kinds=("sick_member",)
     ),
     "dedupe": Ablation(
         "a retried append is not deduplicated", machine.skips_deduplication, 8, kinds=("deduplication",)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from falconq_cluster.raft.disk_worker import DiskHealth
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.elections.timer import Election
 from falconq_cluster.raft.elections.voting import Voting
+from falconq_cluster.raft.fitness import HUNG_DISK, SLOW_DISK, Fitness
 from falconq_cluster.raft.frames import StaleTerm
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.leadership.leader import LeaderDuties
@@ -15,6 +16,8 @@ from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.leadership.wall_clocks import WallClocks
 from falconq_cluster.raft.log_time import LogTime
 from falconq_cluster.raft.membership.membership import Membership
+from falconq_cluster.raft.pace import Pace
+from falconq_cluster.raft.ports import Unfit
 from falconq_cluster.raft.view import NodeView
 from tests.sim.ablations.patches import Patches
 
@@ -44,16 +47,27 @@ def ignores_higher_terms() -> Patches:
     return [(Voting, "stale_term_received", unguarded)]
 
 
-def suspects_for_ever() -> Patches:
-    finished = DiskHealth.sync_finished
+def judges_disks_alone() -> Patches:
+    """As if the other members were always fast, and a slow node never campaigned."""
+    judge = Pace.judge
 
-    def unguarded(self: DiskHealth) -> int:
-        was_suspect = self.is_suspect
-        took_ms = finished(self)
-        self.is_suspect = self.is_suspect or was_suspect
-        return took_ms
+    def unguarded(self: Pace, known_commit_index: int, *, follows_leader: bool) -> None:
+        judge(self, known_commit_index, follows_leader=follows_leader)
+        self.has_slow_disk = self._core.disk_health.is_suspect
 
-    return [(DiskHealth, "sync_finished", unguarded)]
+    return [(Pace, "judge", unguarded), (Voting, "_holds_back", lambda self: self._core.pace.is_slow)]
+
+
+def keeps_its_clients() -> Patches:
+    """Only the probe knows of a stuck disk, and a pull that could not be confirmed waits all the same."""
+    judge = Fitness.judge
+
+    def unguarded(self: Fitness, leader: str | None, *, is_installing: bool) -> Unfit | None:
+        if judge(self, leader, is_installing=is_installing) in (SLOW_DISK, HUNG_DISK):
+            self.unfit = None
+        return self.unfit
+
+    return [(Fitness, "judge", unguarded), (Dispatcher, "_confirmed", lambda self, poll, _refusal: self.begin(poll))]
 
 
 def leaves_log_time_behind() -> Patches:

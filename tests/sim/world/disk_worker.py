@@ -46,7 +46,8 @@ class SimDiskWorker:
         if number == len(steps):
             self._world.at(self._world.random.randrange(100), lambda: self._finish(done, None), self._process)
             return
-        self._world.at(self._duration_us(), lambda: self._run(steps, number, done), self._process)
+        duration_us = self._duration_us() + (0 if number else self._speed.job_us)
+        self._world.at(duration_us, lambda: self._run(steps, number, done), self._process)
 
     def _run(self, steps: Steps, number: int, done: Done) -> None:
         if self._speed.hung_until_us > self._world.now_us:

@@ -6,6 +6,9 @@ import asyncio
 
 import pytest
 
+from falconq_cluster.broker.api.message import MessageId
+from falconq_cluster.broker.api.settlements import SettleRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
@@ -23,8 +26,22 @@ def test_a_pull_is_refused_for_good_only_if_a_leader_confirms_the_state(leader: 
     cluster = settled("n1", "n2", leader="n1", limits=LIMITS)
     cluster.elect(leader)
     worker = Worker(Dispatcher(cluster["n2"].engine))
-    cluster.advance(LIMITS.fresh_wait_ms + 100)
+    cluster.advance(LIMITS.no_leader_wait_ms + 300)
     assert worker.code == code
+
+
+@CASES
+async def test_a_settlement_a_cancellation_and_a_read_miss_a_topic_only_if_a_leader_confirms_it(leader, code) -> None:
+    rig = Rig("n1", "n2", limits=LIMITS)
+    rig.cluster.elect(leader)
+    broker = Broker(rig.cluster["n2"].engine, asyncio.get_running_loop())
+
+    async def settle():
+        await broker.settle(SettleRequest(topic="t", consumer="c", actions=[], deadline_ms=10**9))
+
+    cancel = broker.cancel_message("t", MessageId(1, 0), deadline_ms=10**9)
+    for call in (settle(), cancel, broker.topic("t"), broker.consumer("t", "c"), broker.schedules.get("t", "s")):
+        assert await rig.refused(call, advance_ms=LIMITS.no_leader_wait_ms + 300) == code
 
 
 @CASES

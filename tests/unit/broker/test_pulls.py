@@ -85,16 +85,19 @@ def test_questions_to_the_leader_are_shared_and_one_is_on_its_way_at_a_time():
     assert rig.cluster["n2"].engine.metrics.fresh_round_count - before == 2
 
 
-def test_without_an_answer_from_a_leader_an_empty_answer_comes_from_the_local_state():
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_an_empty_response_waits_for_the_leaders_confirmation_and_is_refused_without_it(is_answered):
     rig = Rig("n1", "n2")
     rig.publish('"a"')
     rig.consumed("n2")
     rig.cluster.cut.add(frozenset(("n1", "n2")))
     consumer = rig.consume("n2")
-    rig.cluster.advance(900)
+    rig.cluster.advance(4700)
     assert not consumer.answers
-    rig.cluster.advance(200)
-    assert consumer.got == []
+    if is_answered:
+        rig.cluster.cut.clear()
+    rig.cluster.advance(500)
+    assert consumer.got == [] if is_answered else consumer.code == "not_ready"
 
 
 def test_a_question_lost_with_its_leader_is_asked_of_the_next_one():

@@ -23,5 +23,4 @@ def test_a_stop_leaves_no_consume_without_an_answer():
     asking = rig.consume("n2")
     pulling = rig.consume("n2", attempt="x")
     rig.cluster["n2"].engine.stop()
-    assert asking.got == []
-    assert pulling.code == "not_ready"
+    assert asking.code == pulling.code == "not_ready"

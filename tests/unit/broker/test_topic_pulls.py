@@ -133,7 +133,7 @@ def test_a_node_that_may_be_behind_does_not_deny_a_topic():
     rig = Rig(limits=limits)
     rig.cluster.elect(None)
     worker = Worker(rig, "n2", ["a", "b"], 1, 0, is_fair=False)
-    rig.cluster.advance(limits.fresh_wait_ms + 100)
+    rig.cluster.advance(limits.no_leader_wait_ms + 300)
     (answer,) = worker.answers
     assert isinstance(answer, FalconQError)
     assert answer.code.code == "not_ready"

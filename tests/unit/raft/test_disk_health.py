@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.raft.disk_worker import FAST_SYNC_MS, STEADY_SYNCS, DiskHealth
+from falconq_cluster.raft.disk_worker import DiskHealth
+
+SLOW_MS = 300
 
 
 class Hand:
@@ -12,7 +14,7 @@ class Hand:
 
     def __init__(self) -> None:
         self.now_ms = 1000
-        self.health = DiskHealth(stall_ms=800, now_ms=lambda: self.now_ms)
+        self.health = DiskHealth(slow_ms=SLOW_MS, stall_ms=800, now_ms=lambda: self.now_ms)
 
     def sync(self, ms: int) -> int:
         """A sync whose end is noticed only when the loop hears of it."""
@@ -26,27 +28,31 @@ def hand() -> Hand:
     return Hand()
 
 
-def test_a_sync_that_lasts_too_long_makes_the_disk_suspect_until_one_is_fast(hand: Hand):
+def test_a_sync_that_lasts_too_long_makes_the_disk_suspect_until_one_is_not_slow(hand: Hand):
     hand.health.sync_started([lambda: None])
     hand.now_ms += 799
     assert not hand.health.is_stalled()
+    assert not hand.health.is_suspect
     hand.now_ms += 1
     assert hand.health.is_stalled()
+    assert hand.health.is_suspect
     assert hand.health.sync_finished() == 800
+    hand.sync(SLOW_MS)
     assert not hand.health.is_stalled()
     assert hand.health.is_suspect
-    hand.sync(FAST_SYNC_MS)
-    assert hand.health.is_suspect
-    hand.sync(FAST_SYNC_MS - 1)
+    hand.sync(SLOW_MS - 1)
     assert not hand.health.is_suspect
 
 
-def test_a_disk_that_is_never_fast_is_trusted_after_some_syncs_in_a_row_without_a_stall(hand: Hand):
-    for ms in [800, *[799] * (STEADY_SYNCS - 1)] * 2:
+def test_slow_syncs_make_the_disk_suspect_only_if_they_come_in_a_row(hand: Hand):
+    for ms in [799, SLOW_MS - 1] * 3 + [700]:
         hand.sync(ms)
-        assert hand.health.is_suspect
-    hand.sync(799)
+        assert not hand.health.is_suspect
+    hand.health.sync_started([lambda: None])
+    hand.now_ms += SLOW_MS - 1
     assert not hand.health.is_suspect
+    hand.now_ms += 1
+    assert hand.health.is_suspect
 
 
 def test_a_stall_that_nobody_looked_at_is_seen_when_the_sync_ends(hand: Hand):
@@ -55,14 +61,14 @@ def test_a_stall_that_nobody_looked_at_is_seen_when_the_sync_ends(hand: Hand):
 
 
 def test_a_disk_is_not_blamed_for_a_loop_that_hears_late_that_it_was_done(hand: Hand):
-    hand.health.is_suspect = True
+    hand.sync(800)
     for _ in range(3):
         (step,) = hand.health.sync_started([lambda: None])
-        hand.now_ms += FAST_SYNC_MS - 1
+        hand.now_ms += SLOW_MS - 1
         step()
         hand.now_ms += 5000
         assert not hand.health.is_stalled()
-        assert hand.health.sync_finished() == FAST_SYNC_MS - 1
+        assert hand.health.sync_finished() == SLOW_MS - 1
         assert not hand.health.is_suspect
 
 

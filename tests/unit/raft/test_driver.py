@@ -9,7 +9,7 @@ import pytest
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
-from falconq_cluster.raft.disk_worker import DiskHealth
+from falconq_cluster.raft.disk_worker import HUNG_STALLS, DiskHealth
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.elections.timer import Election
 from falconq_cluster.raft.journal.journal import Journal
@@ -282,15 +282,18 @@ def test_frames_of_a_lost_connection_that_wait_are_dropped(bench: Bench):
 
 
 def test_keepalives_go_on_while_a_sync_runs_and_stop_when_it_stalls(bench: Bench):
-    bench.lead()
+    term = bench.lead()
     bench.disk.is_held = True
     publish(bench, "x")
     bench.take(f.Keepalive)
     bench.advance(750)
     assert len(bench.take(f.Keepalive, "n2")) >= 14
+    bench.receive("n2", f.KeepaliveReply(term, 1, pace_ms=20))
+    bench.receive("n3", f.KeepaliveReply(term, 1, pace_ms=10))
     bench.advance(100)
     bench.take(f.Keepalive)
     assert not bench.library.leads
+    assert (bench.take(f.TimeoutNow, "n2"), bench.take(f.TimeoutNow, "n3")) == ([], [f.TimeoutNow(term)])
     bench.advance(1000)
     assert not bench.take(f.Keepalive)
     assert bench.events("leader_stepped_down")
@@ -302,7 +305,8 @@ def stalled_leader(bench: Bench) -> bool:
     publish(bench, "x")
     for _ in range(20):
         bench.advance(100)
-        bench.receive("n2", f.KeepaliveReply(term, 1))
+        for peer in ("n2", "n3"):
+            bench.receive(peer, f.KeepaliveReply(term, 1))
     return bench.library.leads
 
 
@@ -313,7 +317,7 @@ def test_a_leader_whose_disk_hangs_under_a_live_network_steps_down(bench: Bench)
 
 @pytest.mark.rule("P7")
 def test_without_the_watch_over_the_disk_a_leader_that_can_commit_nothing_stays(bench: Bench, monkeypatch: Reopen):
-    monkeypatch.setattr(DiskHealth, "is_stalled", lambda _health: False)
+    monkeypatch.setattr(DiskHealth, "waited_ms", lambda _health: 0)
     assert stalled_leader(bench)
 
 
@@ -340,6 +344,8 @@ def test_a_single_node_whose_disk_stalled_leads_again_once_the_disk_is_fast(make
     bench.disk.is_held = True
     publish(bench, "x")
     bench.advance(1000)
+    assert bench.library.leads, "no other node could do better"
+    bench.advance(HUNG_STALLS * bench.times.sync_stall_ms)
     assert not bench.library.leads
     bench.disk.is_held = False
     bench.advance(2000)
@@ -351,6 +357,7 @@ def test_a_single_node_whose_disk_stalled_leads_again_once_the_disk_is_fast(make
 def test_a_node_whose_disk_stalled_is_not_handed_leadership(bench: Bench):
     bench.disk.is_held = True
     bench.append(entries(3, 3, 2), term=2)
+    bench.receive("n2", f.Keepalive(2, 1, 70_000, others_pace_ms=5))
     bench.advance(900)
     assert bench.driver.core.disk_health.is_stalled()
     bench.receive("n2", f.TimeoutNow(2))
@@ -364,7 +371,7 @@ def test_a_followers_slow_disk_delays_no_answer_to_the_leaders_keepalives(bench:
     bench.disk.is_held = True
     bench.append(entries(3, 3, 2), term=2)
     bench.receive("n2", f.Keepalive(2, 7, 70_000))
-    assert bench.take(f.KeepaliveReply, "n2") == [f.KeepaliveReply(2, 7, bench.clock.wall_ms())]
+    assert [(each.term, each.round) for each in bench.take(f.KeepaliveReply, "n2")] == [(2, 7)]
     assert not bench.take(f.AppendReply)
 
 

@@ -79,7 +79,7 @@ def test_a_follower_that_hangs_while_it_switches_stores_stops_answering_its_lead
     bench.disk.is_held = False
     bench.settle()
     bench.receive("n2", f.Keepalive(3, 3, 0, 0))
-    assert bench.take(f.KeepaliveReply) == [f.KeepaliveReply(3, 3, bench.clock.wall_ms())]
+    assert [(each.term, each.round) for each in bench.take(f.KeepaliveReply)] == [(3, 3)]
     assert bench.applied_index == SNAPSHOT[0]
 
 

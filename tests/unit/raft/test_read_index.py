@@ -148,4 +148,5 @@ def test_a_lost_round_is_made_good_by_the_next_heartbeat(bench: Bench):
 @pytest.mark.parametrize("peer", ["n2", "n3"])
 def test_a_follower_answers_the_round_that_it_heard(bench: Bench, peer: str):
     bench.receive(peer, f.Keepalive(7, 41, 0))
-    assert bench.take(f.KeepaliveReply, peer) == [f.KeepaliveReply(7, 41, bench.clock.wall_ms())]
+    reply = f.KeepaliveReply(7, 41, bench.clock.wall_ms(), sent_ms=bench.clock.monotonic_ms())
+    assert bench.take(f.KeepaliveReply, peer) == [reply]

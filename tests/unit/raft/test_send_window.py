@@ -6,6 +6,7 @@ import pytest
 
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
+from falconq_cluster.raft.fitness import CATCHING_UP
 from falconq_cluster.raft.transport.connection import TransportLimits
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.conftest import MakeBench
@@ -81,6 +82,14 @@ def test_a_follower_is_not_caught_up_after_the_first_frame_of_a_backlog(bench: B
     first = BASE[0] + 1
     bench.append(entries(first, first + 2, 2), term=2, commit=first + 5)
     assert bench.applied_index == first + 2
-    assert not bench.node.raft.is_caught_up
+    assert bench.node.raft.unfit is CATCHING_UP
     bench.append(entries(first + 3, first + 5, 2), term=2, previous=(first + 2, 2), commit=first + 5)
-    assert bench.node.raft.is_caught_up
+    assert bench.node.raft.unfit is None
+
+
+def test_a_follower_is_not_caught_up_before_its_new_leader_has_committed_anything(bench: Bench):
+    first = BASE[0] + 1
+    bench.append(entries(first, first + 2, 2), term=3, commit=first)
+    assert bench.node.raft.unfit is CATCHING_UP, "the other two entries may have been acknowledged"
+    bench.append(entries(first + 3, first + 3, 3), term=3, previous=(first + 2, 2), commit=first + 3)
+    assert bench.node.raft.unfit is None

@@ -33,7 +33,7 @@ def test_only_the_bytes_of_its_leader_keep_a_follower_from_campaigning(bench: Be
 def test_a_follower_tells_its_leader_that_it_lives_while_a_frame_arrives_and_confirms_no_read(bench: Bench):
     bench.append([], term=2, leader="n2")
     trickle(bench, "n2", 3 * bench.times.election_timeout_min_ms)
-    assert bench.take(f.KeepaliveReply, "n2") == [f.KeepaliveReply(2, f.NO_ROUND)] * 3
+    assert [(each.term, each.round) for each in bench.take(f.KeepaliveReply, "n2")] == [(2, f.NO_ROUND)] * 3
 
 
 def test_a_pull_waits_for_a_chunk_whose_bytes_arrive(bench: Bench):

@@ -1,10 +1,12 @@
 /* Stands between a node and its disk: preloaded, it can hang every sync, or kill the process at one of them.
  *
- * SYNC_SHIM_HANG=FILE     fsync and fdatasync wait as long as FILE exists, and then go on.
+ * SYNC_SHIM_HANG=FILE     fsync and fdatasync wait as long as FILE exists, and then go on. If FILE holds a number,
+ *                         each of them waits for that many milliseconds instead.
  * SYNC_SHIM_KILL_AT=N     the process gets SIGKILL in place of its N-th durable step (fsync, fdatasync, rename).
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <fcntl.h>
 #include <signal.h>
 #include <stdatomic.h>
 #include <stdlib.h>
@@ -19,7 +21,13 @@ static void step(void) {
 
 static void hang(void) {
     const char *file = getenv("SYNC_SHIM_HANG");
-    while (file != NULL && access(file, F_OK) == 0) usleep(2000);
+    char text[16] = "";
+    int fd = file == NULL ? -1 : open(file, O_RDONLY);
+    if (fd < 0) return;
+    ssize_t size = read(fd, text, sizeof text - 1);
+    close(fd);
+    if (size > 0) usleep(atoi(text) * 1000);
+    else while (access(file, F_OK) == 0) usleep(2000);
 }
 
 int fdatasync(int fd) {

@@ -1,0 +1,193 @@
+"""A node that runs but is of no use sends its clients away, and a cluster that is slow everywhere goes on (P30, P31).
+
+`make partitions` measures how long clients wait. These tests check what they are told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from contextlib import suppress
+
+import pytest
+
+from falconq_cluster.client import AsyncClient
+from tests.cluster.support.sqs import open_endpoints, sqs_url
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+
+pytestmark = pytest.mark.rule("P30")
+
+TOPIC = "/v1/topics/t"
+CONSUMER = f"{TOPIC}/consumers/c"
+
+
+async def started(make_cluster, **settings):
+    cluster = make_cluster(**settings)
+    open_endpoints(cluster)
+    cluster.start()
+    await cluster.wait_ready()
+    return cluster
+
+
+async def publish(cluster, node, message=1, **options):
+    return await cluster.http.call("POST", f"{node.url}{TOPIC}/messages", json={"message": message, **options})
+
+
+async def publish_until(cluster, node, what, is_true):
+    async def probe():
+        await publish(cluster, node, delayMs=3_600_000)
+        return await is_true()
+
+    await until(what, probe)
+
+
+def is_turned_away(answer):
+    return (answer.status, answer.body["code"], answer.headers.get("Connection")) == (503, "not_ready", "close")
+
+
+async def assert_refuses_everything(cluster, node, lease="0" * 32):
+    requests = [
+        ("POST", f"{TOPIC}/messages", {"message": 1}),
+        ("POST", f"{CONSUMER}/pull", {}),
+        ("POST", "/v1/pull", {"topics": ["t"], "consumer": "c"}),
+        ("POST", f"{CONSUMER}/ack", {"ack": [lease]}),
+        ("DELETE", f"{TOPIC}/messages/5.0", None),
+        ("POST", "/v1/cluster/members", {"id": "n4", "address": "127.0.0.1:1", "replaces": "n3"}),
+        *(("GET", path, None) for path in (TOPIC, "/v1/topics", "/v1/cluster/overview", "/v1/cluster/consumers")),
+    ]
+    for method, path, body in requests:
+        assert is_turned_away(await cluster.http.call(method, node.url + path, json=body)), path
+    headers = {"X-Amz-Target": "AmazonSQS.ListQueues", "Content-Type": "application/x-amz-json-1.0"}
+    async with cluster.http._session.post(sqs_url(node), data="{}", headers=headers) as response:
+        assert (response.status, response.headers["Connection"]) == (503, "close")
+    statuses = [
+        (await cluster.http.get(node, path)).status for path in ("/readyz", "/livez", "/v1/cluster", "/metrics")
+    ]
+    assert statuses == [503, 200, 200, 200]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_node_with_a_stuck_disk_ends_its_waits_and_refuses_every_route(make_cluster, sync_shim, role):
+    cluster = await started(make_cluster, preload=sync_shim)
+    await publish(cluster, await cluster.leader(), delayMs=3_600_000)
+    sick = await cluster.leader() if role == "leader" else (await cluster.followers())[0]
+    other = next(node for node in cluster.running if node is not sick)
+    pull = asyncio.create_task(cluster.http.call("POST", f"{sick.url}{CONSUMER}/pull", json={"waitMs": 25_000}))
+
+    async def is_waiting():
+        return await cluster.metric(sick, "falconq_long_polls") == 1
+
+    await until("the pull waits", is_waiting)
+    sick.hang_file.touch()
+    try:
+        async with AsyncClient(other.url, timeout_s=DEADLINE_SECONDS) as client:
+            await client.publish("t", "job")
+        assert is_turned_away(await pull)
+        await assert_refuses_everything(cluster, sick)
+        assert "check the disk" in str((await cluster.readiness(sick)).body)
+        async with AsyncClient([sick.url, other.url], timeout_s=DEADLINE_SECONDS) as client:
+            assert [each.message for each in await client.pull("t", "c", wait_ms=10_000)] == ["job"]
+    finally:
+        sick.hang_file.unlink()
+    await cluster.wait_ready()
+
+
+async def test_a_member_under_repair_denies_no_topic_and_its_workers_settle_elsewhere(make_cluster):
+    cluster = await started(make_cluster, is_proxied=True)
+    sick, other = await cluster.followers()
+    async with AsyncClient(other.url, timeout_s=DEADLINE_SECONDS) as client:
+        job = await client.publish("t", "job", keep_outcome_ms=600_000)
+        [held] = await client.pull("t", "c", lease_ms=600_000, wait_ms=10_000)
+    await cluster.converge()
+    assert await asyncio.to_thread(sick.terminate) == 0
+    max(sick.store.glob("*.ldb"), key=lambda path: path.stat().st_size).unlink()
+    cluster.proxies.isolate(sick.name)  # Its copy then takes as long as the test needs.
+    sick.start()
+
+    async def is_repairing():
+        answer = await cluster.http.ask(sick, "/readyz")
+        return answer is not None and "damaged" in str(answer.body)
+
+    await until("it repairs its store", is_repairing)
+    await assert_refuses_everything(cluster, sick, held.lease.id)
+    for _ in range(4):  # A new client may begin at either address.
+        async with AsyncClient([sick.url, other.url], timeout_s=DEADLINE_SECONDS) as client:
+            assert (await client.settle("t", "c", ack=[held.lease.id])).ok == 1
+            assert (await client.wait("t", job.id)).status == "acked"
+    cluster.proxies.heal()
+    await cluster.wait_ready()
+
+
+async def test_a_node_without_a_majority_shows_what_it_has_but_denies_nothing(cluster, http):
+    node, *others = cluster.running
+    await publish(cluster, node)
+    await cluster.converge()
+    for other in others:
+        other.kill()
+
+    async def is_cut_off():
+        return (await publish(cluster, node)).status == 503
+
+    await until("it is cut off", is_cut_off)
+    shown = await http.get(node, TOPIC)
+    assert (shown.status, shown.headers["Connection"]) == (200, "close")
+    for path in ("/v1/topics/new", f"{TOPIC}/consumers", CONSUMER, f"{TOPIC}/schedules/s", "/topics/new/partitions"):
+        assert (await http.get(node, path)).body["code"] == "no_leader", path
+
+
+@pytest.mark.rule("P7")
+async def test_a_leader_with_a_slow_disk_hands_over_and_then_sends_its_clients_away(make_cluster, sync_shim):
+    cluster = await started(make_cluster, preload=sync_shim)
+    slow, (other, _) = await cluster.leader(), await cluster.followers()
+    slow.hang_file.write_text("700")
+
+    async def has_stepped_aside():
+        return await cluster.leader() is not slow and not await cluster.is_ready(slow)
+
+    await publish_until(cluster, other, "the leader has stepped aside", has_stepped_aside)
+    assert is_turned_away(await publish(cluster, slow))
+    slow.hang_file.unlink()
+    await cluster.wait_ready()
+
+
+@pytest.mark.rule("P7")
+@pytest.mark.parametrize("count", [1, 3])
+async def test_nodes_whose_syncs_all_take_a_second_keep_their_leader(make_cluster, sync_shim, count):
+    cluster = await started(make_cluster, preload=sync_shim, count=count)
+    leader = await cluster.leader()
+    assert (await publish(cluster, leader)).status == 201
+    term = (await cluster.view(leader))["term"]
+    for node in cluster.running:
+        node.hang_file.write_text("1000")
+    assert [(await publish(cluster, node)).status for node in cluster.running * (3 // count)] == [201] * 3
+    assert (await cluster.view(leader))["term"] == term
+
+
+@pytest.mark.rule("P31")
+async def test_a_node_that_wakes_from_a_long_pause_carries_out_no_request_that_has_waited(make_cluster, http):
+    cluster = await started(make_cluster, count=1, request_timeout_ms=2000)
+    [node] = cluster.running
+
+    def request(topic):
+        body = json.dumps({"message": 1})
+        head = f"POST /v1/topics/{topic}/messages HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n"
+        return f"{head}Content-Type: application/json\r\n\r\n{body}".encode()
+
+    address = "127.0.0.1", node.http_port
+    with socket.create_connection(address, DEADLINE_SECONDS) as kept:
+        kept.sendall(request("before"))
+        assert b" 201 " in kept.recv(4096)
+        node.pause()
+        kept.sendall(request("on-a-kept-connection"))
+        with socket.create_connection(address, DEADLINE_SECONDS) as new:
+            new.sendall(request("on-a-new-connection"))
+            await asyncio.sleep(2.5)
+            node.resume()
+            for each in (kept, new):
+                with suppress(ConnectionResetError):
+                    assert each.recv(4096) == b""
+    async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as client:
+        await client.publish("after", 1)
+    assert (await http.get(node, "/topics")).body["topics"] == ["after", "before"]
+    assert "stale_connections_closed" in node.log.read_text()

@@ -1,0 +1,148 @@
+"""A sick member costs its clients a second, and a cluster that is slow everywhere only slows down (P7, P30)."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from functools import partial
+from random import Random
+
+import pytest
+
+from tests.sim.clients.failover import WAIT_MS_MAX, Failover
+from tests.sim.faults.sickness import SICKNESSES, slow_syncs, stick_disk, throttle
+from tests.sim.world.time import US_PER_MS
+from tests.unit.raft.quiet_cluster import QuietCluster
+
+pytestmark = pytest.mark.rule("P30")
+
+THREE, FIVE = ("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")
+
+
+@contextmanager
+def formed(**changes):
+    with QuietCluster.formed(**changes) as cluster:
+        yield cluster, Failover(cluster.run_.cluster, cluster.run_.clients, Random(1))
+
+
+def raft_of(host):
+    return host.node.node.raft
+
+
+def everywhere(cluster, sickness):
+    cures = [sickness(cluster.run_.cluster, host) for host in cluster.hosts.values()]
+    return lambda: [cure() for cure in cures]
+
+
+@pytest.mark.parametrize("nodes", [THREE, FIVE], ids=["three", "five"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("sickness", SICKNESSES)
+def test_a_sick_member_sends_its_clients_away_and_is_soon_ready_after_its_cure(sickness, role, nodes):
+    with formed(nodes=nodes) as (cluster, failover):
+        sick = cluster.leader if role == "leader" else cluster.followers[0]
+        term, seen = raft_of(sick).term, []
+
+        def infect():
+            cure = SICKNESSES[sickness](cluster.run_.cluster, sick)
+            for at_ms in range(3000, 6000, 100):
+                cluster.world.at(at_ms * US_PER_MS, lambda: seen.append(bool(raft_of(sick).readiness())))
+            return cure
+
+        clients = failover.work_beside(sick, infect, 6000)
+        waits_ms = {each.name: each.longest_us // US_PER_MS for each in clients}
+        assert max(waits_ms.values()) <= WAIT_MS_MAX, waits_ms
+        assert all(each.host is not sick for each in clients)
+        assert set(seen) == {True}, "it was ready in between"
+        assert raft_of(cluster.leader).term == term + (role == "leader")
+        cluster.until(lambda: not raft_of(sick).readiness(), within_ms=3000)
+
+
+@pytest.mark.parametrize("nodes", [("n1",), THREE], ids=["one", "three"])
+@pytest.mark.parametrize(
+    "sickness",
+    [partial(slow_syncs, 700), partial(slow_syncs, 1000), partial(slow_syncs, 2000), partial(throttle, 20, 200)],
+    ids=["syncs of 700 ms", "syncs of 1 s", "syncs of 2 s", "throttled"],
+)
+def test_a_cluster_that_is_slow_everywhere_keeps_its_leader_and_refuses_nothing(sickness, nodes):
+    with formed(nodes=nodes) as (cluster, failover):
+        term = raft_of(cluster.leader).term
+        clients = failover.work_beside(cluster.leader, partial(everywhere, cluster, sickness), 30_000)
+        assert [each.error_count for each in clients] == [0, 0, 0]
+        assert min(each.served_count for each in clients) >= 3
+        assert raft_of(cluster.leader).term == term
+
+
+@pytest.mark.parametrize("sync_ms", [700, 1000, 2000])
+@pytest.mark.parametrize("after_ms", [3000, 3400, 4700])
+def test_members_whose_disks_are_all_slow_elect_a_new_leader(sync_ms, after_ms):
+    with formed(nodes=FIVE) as (cluster, _):
+        everywhere(cluster, partial(slow_syncs, sync_ms))
+        cluster.run_.clients.publish(cluster.leader, lambda _: None, deadline_ms=10_000)
+        cluster.run(after_ms)
+        cluster.run_.cluster.crash(cluster.leader, restart=False)
+        live = cluster.run_.cluster.live_hosts()
+        cluster.until(lambda: any(raft_of(host).is_leader for host in live), within_ms=2000 + 8 * sync_ms)
+
+
+def test_a_slow_member_that_the_majority_needs_keeps_serving():
+    with formed() as (cluster, failover):
+        slow, gone = cluster.followers
+        cluster.run_.cluster.crash(gone, restart=False)
+        cluster.hosts.pop(gone.name)
+        cluster.run(1500)
+        clients = failover.work_beside(slow, partial(slow_syncs, 1000, cluster.run_.cluster, slow), 10_000)
+        assert [each.error_count for each in clients] == [0, 0, 0]
+
+
+def test_round_trips_of_half_a_second_cause_no_error():
+    with formed() as (cluster, failover):
+
+        def infect():
+            for source in cluster.hosts:
+                for target in cluster.hosts.keys() - {source}:
+                    cluster.network.link(source, target).latency_us = 250 * US_PER_MS
+            return lambda: None
+
+        clients = failover.work_beside(cluster.followers[0], infect, 15_000)
+        assert [each.error_count for each in clients] == [0, 0, 0]
+
+
+def test_one_slow_sync_and_a_short_pause_send_no_client_away():
+    with formed() as (cluster, failover):
+        host = cluster.followers[0]
+
+        def infect():
+            cluster.world.at(500 * US_PER_MS, slow_syncs(700, cluster.run_.cluster, host))
+            cluster.world.at(3000 * US_PER_MS, partial(cluster.run_.cluster.pause, host, 700 * US_PER_MS))
+            return lambda: None
+
+        assert [each.error_count for each in failover.work_beside(host, infect, 6000)] == [0, 0, 0]
+
+
+def test_a_node_whose_disk_hangs_refuses_even_if_no_other_can_do_better():
+    with formed(nodes=("n1",)) as (cluster, _):
+        host = cluster.leader
+        cure = stick_disk(cluster.run_.cluster, host)
+        cluster.run_.clients.publish(host, lambda _: None, deadline_ms=10_000)
+        cluster.run(5000)
+        assert raft_of(host).readiness() == ["a write to the disk does not finish: check the disk"]
+        cure()
+        cluster.until(lambda: not raft_of(host).readiness(), within_ms=1500)
+
+
+def test_a_follower_behind_a_slow_link_measures_its_lag_in_time_and_so_does_the_leader():
+    with formed(message_bytes_max=4000) as (cluster, _):
+        leader, (slow, other) = cluster.leader, cluster.followers
+        link = cluster.network.link(leader.name, slow.name)
+        link.bytes_per_s, lags_ms, reasons = 10_000, [], []
+        for _ in range(12):
+            for _ in range(10):
+                cluster.run_.clients.publish(leader, lambda _: None, deadline_ms=10_000)
+                cluster.run(50)
+            lags_ms.append(raft_of(leader).lag_ms(slow.name))
+            reasons.append(raft_of(slow).readiness())
+        assert lags_ms == sorted(lags_ms)
+        assert lags_ms[-1] > 3000
+        assert reasons[0] == raft_of(other).readiness() == []
+        assert all("lag_ms_max" in reason for [reason] in reasons[7:])
+        link.bytes_per_s = 10**8
+        cluster.until(lambda: not raft_of(slow).readiness(), within_ms=30_000)
