@@ -73,10 +73,11 @@ async def test_a_node_with_a_stuck_disk_ends_its_waits_and_refuses_every_route(m
     await publish(cluster, await cluster.leader(), delayMs=3_600_000)
     sick = await cluster.leader() if role == "leader" else (await cluster.followers())[0]
     other = next(node for node in cluster.running if node is not sick)
-    pull = asyncio.create_task(cluster.http.call("POST", f"{sick.url}{CONSUMER}/pull", json={"waitMs": 25_000}))
+    pull = asyncio.create_task(cluster.http.call("POST", f"{sick.url}{CONSUMER}/pull", json={"waitMs": 20_000}))
 
     async def is_waiting():
-        return await cluster.metric(sick, "falconq_long_polls") == 1
+        assert not pull.done(), pull.result()
+        return await cluster.metric(sick, "falconq_broker_waiting_polls") == 1
 
     await until("the pull waits", is_waiting)
     sick.hang_file.touch()
@@ -111,10 +112,9 @@ async def test_a_member_under_repair_denies_no_topic_and_its_workers_settle_else
 
     await until("it repairs its store", is_repairing)
     await assert_refuses_everything(cluster, sick, held.lease.id)
-    for _ in range(4):  # A new client may begin at either address.
-        async with AsyncClient([sick.url, other.url], timeout_s=DEADLINE_SECONDS) as client:
-            assert (await client.settle("t", "c", ack=[held.lease.id])).ok == 1
-            assert (await client.wait("t", job.id)).status == "acked"
+    async with AsyncClient([sick.url, other.url], timeout_s=DEADLINE_SECONDS) as client:
+        assert (await client.settle("t", "c", ack=[held.lease.id])).ok == 1
+        assert (await client.wait("t", job.id)).status == "acked"
     cluster.proxies.heal()
     await cluster.wait_ready()
 

@@ -67,7 +67,7 @@ def test_a_disk_is_not_blamed_for_a_loop_that_hears_late_that_it_was_done(hand: 
         hand.now_ms += SLOW_MS - 1
         step()
         hand.now_ms += 5000
-        assert not hand.health.is_stalled()
+        assert hand.health.waited_ms() == SLOW_MS - 1
         assert hand.health.sync_finished() == SLOW_MS - 1
         assert not hand.health.is_suspect
 
