@@ -22,7 +22,7 @@ $(TESTED)/bin/python -m pytest --suite $(SUITE) -n $(JOBS) --maxprocesses 8 $(AR
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-all quick prove prove-fixed fuzz chaos pipeline partitions power-loss soak stress bench bench-compare lint format site audit clean
+.PHONY: help run test test-all quick prove prove-fixed fuzz chaos pipeline partitions controls power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: tutorial manual-programs first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
 .PHONY: reference typescript-types django-tasks
@@ -157,7 +157,11 @@ chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a loc
 	for group in mesh/c mesh/i mesh/n mesh/p mesh/s mesh/t disk/; do \
 	  $(BIN)/python -m chaos run chaos/$$group*.yaml --seconds $(or $(SECONDS),120) --clients \
 	    --target "build/chaos/$$(echo $$group | tr -d /)" $(ARGS) || exit 1; done
-	$(MAKE) partitions MEMBERS=5
+	$(BIN)/python -m chaos run chaos/mesh/partition-*.yaml --seconds 6 --clients --members 5 --target build/chaos/five-members $(ARGS)
+
+# ROWS chooses files by their names, or by patterns: make partitions ROWS="disk-stuck sync-*" ROLES=leader
+ROW_FILES = $(foreach row,$(or $(ROWS),*),chaos/$(1)/$(row).yaml)
+AT_ROLES = $(addprefix --role ,$(or $(ROLES),leader follower))
 
 pipeline: $(VENV)/.installed ## A pipeline of real workers must drain at every limit, also under faults; needs root
 	$(BIN)/python -m chaos run --pipeline all --target build/chaos/pipeline $(ARGS)
@@ -165,11 +169,17 @@ pipeline: $(VENV)/.installed ## A pipeline of real workers must drain at every l
 	  --seconds 15 --pipeline token-bytes --target build/chaos/pipeline-faults $(ARGS)
 	$(BIN)/python -m chaos run --pipeline disk-low --scale 8 --target build/chaos/pipeline-disks $(ARGS)
 	$(BIN)/python -m chaos run --pipeline disk-full --stall 135 --target build/chaos/pipeline-outage $(ARGS)
+	$(BIN)/python -m chaos run $(call ROW_FILES,gray) chaos/disk/repair.yaml $(AT_ROLES) \
+	  --times 1 --pipeline token-bytes --target build/chaos/pipeline-gray $(ARGS)
 
-partitions: $(VENV)/.installed ## What each partition costs the Python and the TypeScript client, with MEMBERS (default "3 5"); needs root
-	for members in $(or $(MEMBERS),3 5); do \
-	  $(BIN)/python -m chaos run chaos/mesh/partition-*.yaml --seconds $(or $(SECONDS),6) --clients --members $$members \
+partitions: $(VENV)/.installed ## What a paused, slow or cut-off node costs publishers and workers; ROWS and ROLES choose the faults; needs root
+	for members in $(or $(MEMBERS),3); do \
+	  $(BIN)/python -m chaos run $(call ROW_FILES,gray) $(AT_ROLES) --failover $(if $(SECONDS),--seconds $(SECONDS)) --members $$members \
 	    --target build/chaos/partitions-$$members $(ARGS) || exit 1; done
+
+controls: $(VENV)/.installed ## Overload, slow disks and long round trips, in turns on this tree and on REV (default: release 0.5.0); needs root
+	$(BIN)/python -m chaos run $(call ROW_FILES,controls) --against $(or $(REV),f79abf6e) $(if $(SECONDS),--seconds $(SECONDS)) \
+	  --target build/chaos/controls $(ARGS)
 
 power-loss: $(VENV)/.installed ## All nodes lose power at once TIMES times (default 100), unsynced data is dropped; needs root
 	$(BIN)/python -m chaos run chaos/disk/power-loss.yaml --times $(or $(TIMES),100) --target build/chaos/power-loss $(ARGS)

@@ -34,6 +34,7 @@ CredentialsOption = Annotated[
     ),
 ]
 ALL = "all"
+SECONDS = 30.0
 FAULTS_MIN_HELP = "The verdict is void with fewer faults."
 PatienceOption = Annotated[
     float, typer.Option(help="Seconds that the cluster has to recover, and a pipeline to make progress.")
@@ -44,11 +45,27 @@ SeedOption = Annotated[int | None, typer.Option(help="Seed of all random choices
 @app.command()
 def run(
     files: Annotated[list[Path] | None, typer.Argument(help="Experiments, which run in turn on one cluster.")] = None,
-    seconds: Annotated[float, typer.Option(help="Duration of each experiment.")] = 30.0,
+    seconds: Annotated[
+        float | None,
+        typer.Option(help="Duration of each experiment. The default is 30, or its own with --failover or --against."),
+    ] = None,
     times: Annotated[int | None, typer.Option(help="Repeat each experiment this often, ignoring --seconds.")] = None,
     *,
     members: Annotated[int, typer.Option(min=3, max=7, help="Size of the cluster.")] = 3,
     clients: Annotated[bool, typer.Option(help="Also measure the Python and the TypeScript client.")] = False,
+    role: Annotated[
+        list[str] | None, typer.Option(help="Aim each fault at one leader or follower. Repeat the option for both.")
+    ] = None,
+    failover: Annotated[
+        bool, typer.Option(help="Measure the pauses of publishers and workers that begin at the faulty node.")
+    ] = False,
+    pause_max: Annotated[
+        float, typer.Option(help="Seconds that --failover allows a pause. Behind the balancer, it allows twice that.")
+    ] = 1.5,
+    against: Annotated[
+        str | None,
+        typer.Option(metavar="REVISION", help="Compare elections, errors and rate with those of this git revision."),
+    ] = None,
     pipeline: Annotated[
         list[str] | None,
         typer.Option(
@@ -66,26 +83,52 @@ def run(
     target: Annotated[Path, typer.Option(help="Directory for the history and the report.")] = Path("build/chaos/last"),
 ) -> None:
     """Run experiments on a local cluster, and judge what its clients saw."""
+    from chaos.clients.meters import NoTypeScriptError  # noqa: PLC0415
+    from chaos.comparison import run as comparisons  # noqa: PLC0415
+    from chaos.experiment import ROLES, load_all  # noqa: PLC0415
+    from chaos.failover import run as failovers  # noqa: PLC0415
     from chaos.pipeline import run as pipelines  # noqa: PLC0415 (The judge's image lacks its dependencies.)
     from chaos.run import run as run_files  # noqa: PLC0415
 
+    if sum(map(bool, (clients, pipeline, failover, against))) > 1:
+        raise typer.BadParameter("choose one of --clients, --pipeline, --failover and --against: each has its own load")
+    if not files and not pipeline:
+        raise typer.BadParameter("name an experiment's file, or a case with --pipeline")
+    if set(role or ()) - set(ROLES):
+        raise typer.BadParameter(f"--role is {' or '.join(ROLES)}")
+    try:
+        experiments = load_all(files or [], list(dict.fromkeys(role or ())))
+        for experiment in experiments if failover or against else ():
+            experiment.only_fault(seconds)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+    if against:
+        turns = comparisons.Options(
+            against, seconds, times or comparisons.TURNS, members, patience, _seed(seed), target
+        )
+        raise typer.Exit(0 if comparisons.run(experiments, turns, console) else 1)
+    if failover:
+        limits = failovers.Options(seconds, times or 1, members, pause_max, patience, _seed(seed), target)
+        try:
+            is_valid = failovers.run(experiments, limits, console)
+        except NoTypeScriptError as error:
+            console.print(f"void: {error}")
+            raise typer.Exit(1) from error
+        raise typer.Exit(0 if is_valid else 1)
+    seconds = SECONDS if seconds is None else seconds
     if pipeline:
         names = list(CASES) if ALL in pipeline else list(dict.fromkeys(pipeline))
         if unknown := [name for name in names if name not in CASES]:
             raise typer.BadParameter(f"{unknown[0]!r} is not a case of --pipeline; choose from {', '.join(CASES)}")
-        if clients:
-            raise typer.BadParameter("--clients measures the ordinary load, so it can't be combined with --pipeline")
         options = pipelines.Options(seconds, times, members, scale, stall, patience, _seed(seed), target)
         try:
-            verdicts = pipelines.run(names, files or [], options, console)
-        except pipelines.NoTypeScriptError as error:
+            verdicts = pipelines.run(names, experiments, options, console)
+        except NoTypeScriptError as error:
             console.print(f"void: {error}")
             raise typer.Exit(1) from error
         raise typer.Exit(0 if all(verdict.kind == "valid" for verdict in verdicts) else 1)
-    if not files:
-        raise typer.BadParameter("name an experiment's file, or a case with --pipeline")
     verdict = run_files(
-        files,
+        experiments,
         seconds=seconds,
         times=times,
         members=members,

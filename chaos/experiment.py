@@ -1,13 +1,14 @@
 """Reads a Chaos Mesh file into a timeline of faults.
 
 A Schedule becomes a fault that repeats. A Workflow is flattened, with a `Ready` step wherever it waits for the cluster.
+A file's annotations, which begin with `chaos.falconq.io/`, describe the load that it needs.
 A file with anything that the local runner can't inject is refused as a whole.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,11 @@ KINDS = {
 }
 DISK_KIND = "DiskChaos"
 """The kind of the files in `chaos/disk`, which Chaos Mesh does not have."""
-DISK_ACTIONS = ("power-loss", "wipe", "full", "flip")
+DISK_ACTIONS = ("power-loss", "wipe", "full", "flip", "repair")
+PROCESS_KIND = "ProcessChaos"
+"""Chaos Mesh lacks this kind too. Its only action is `pause`."""
+ROLES = ("leader", "follower")
+ANNOTATION = "chaos.falconq.io/"
 KILLS = ("pod-kill", "container-kill")
 
 
@@ -63,6 +68,38 @@ class Experiment:
     path: Path
     steps: tuple[Fault | Ready, ...]
     seconds: float
+    annotations: dict[str, str] = field(default_factory=dict)
+    """The file's annotations, without their prefix."""
+    role: str | None = None
+    """The role at which the run has aimed the experiment, in place of the file's own."""
+
+    @property
+    def is_relayed(self) -> bool:
+        """Whether the clients use the members of another shard, which relay their requests."""
+        return self.annotations.get("clients") == "relayed"
+
+    @property
+    def effect_seconds(self) -> float:
+        """The least time for which the fault must delay a publish. If it does not, it has had no effect."""
+        return duration(self.annotations.get("effect", "200ms"))
+
+    @property
+    def arguments(self) -> str:
+        """The words that name it to `python -m chaos run`."""
+        return f"{self.path} --role {self.role}" if self.role else str(self.path)
+
+    def only_fault(self, seconds: float | None) -> Fault:
+        """Returns its fault, which lasts for `seconds` if they are given. Raises: ValueError if it has several."""
+        fault, *others = (step for step in self.steps if isinstance(step, Fault))
+        if others:
+            raise ValueError(f"{self.path} has several faults, but this kind of run measures one at a time")
+        return replace(fault, seconds=seconds or fault.seconds or ONE_SHOT_SECONDS)
+
+    def aimed_at(self, role: str) -> Experiment:
+        """Returns the experiment in which each fault hits one node of this role."""
+        aim = {"mode": "one", "selector": {"labelSelectors": {ROLE: role}}}
+        steps = (replace(step, spec=step.spec | aim) if isinstance(step, Fault) else step for step in self.steps)
+        return replace(self, name=f"{self.name}-{role}", steps=tuple(steps), role=role)
 
     @property
     def disk_actions(self) -> set[str]:
@@ -106,7 +143,9 @@ def load(path: Path) -> Experiment:
                 raise ValueError(f"{spec['action']!r} is not an action of {DISK_KIND}")
             fault = _fault(kind, spec, 0.0, None)
             steps, seconds = [Ready(0.0), fault], max(fault.seconds, ONE_SHOT_SECONDS)
-        elif kind in KINDS.values():
+        elif kind == PROCESS_KIND and spec["action"] != "pause":
+            raise ValueError(f"{spec['action']!r} is not an action of {PROCESS_KIND}")
+        elif kind in (*KINDS.values(), PROCESS_KIND):
             fault = _fault(kind, spec, 0.0, None)
             steps, seconds = [fault], fault.seconds or ONE_SHOT_SECONDS
             # This fault ends by wiping its node, which is safe only while the others are healthy.
@@ -116,7 +155,21 @@ def load(path: Path) -> Experiment:
             raise ValueError(f"the local runner does not support {kind}")
     except (KeyError, ValueError) as error:
         raise ValueError(f"{path}: {error}") from error
-    return Experiment(path.stem, path, tuple(steps), seconds)
+    written = document.get("metadata", {}).get("annotations", {})
+    annotations = {name.removeprefix(ANNOTATION): text for name, text in written.items() if name.startswith(ANNOTATION)}
+    return Experiment(path.stem, path, tuple(steps), seconds, annotations)
+
+
+def load_all(paths: Sequence[Path], roles: Sequence[str]) -> list[Experiment]:
+    """Reads the experiments, and aims each at each of the roles, if any are given.
+
+    A relayed experiment keeps its own role: a relay sends nothing to a follower while it knows the leader.
+    """
+    return [
+        aimed
+        for experiment in map(load, paths)
+        for aimed in (map(experiment.aimed_at, roles) if roles and not experiment.is_relayed else [experiment])
+    ]
 
 
 def _fault(kind: str, spec: dict[str, Any], at: float, deadline: str | None) -> Fault:
@@ -144,10 +197,10 @@ def _check_selection(spec: dict[str, Any]) -> None:
 
 def _scheduled(spec: dict[str, Any]) -> tuple[list[Fault | Ready], float]:
     every = spec["schedule"].removeprefix("@every ")
-    field = next(name for name, kind in KINDS.items() if kind == spec["type"])
+    key = next(name for name, kind in KINDS.items() if kind == spec["type"])
     period = duration(every)
     steps: list[Fault | Ready] = [
-        _fault(spec["type"], spec[field], number * period, None) for number in range(SCHEDULED_COUNT)
+        _fault(spec["type"], spec[key], number * period, None) for number in range(SCHEDULED_COUNT)
     ]
     return steps, period * SCHEDULED_COUNT
 
@@ -168,10 +221,10 @@ def _flatten(templates: dict[str, Any], name: str, at: float) -> tuple[list[Faul
         return sorted(steps, key=lambda step: step.at), taken
     if kind == "Suspend":
         return [], duration(template["deadline"])
-    field = kind[0].lower() + kind[1:] if kind != "IOChaos" else "ioChaos"
-    if field not in KINDS:
+    key = kind[0].lower() + kind[1:] if kind != "IOChaos" else "ioChaos"
+    if key not in KINDS:
         raise ValueError(f"the local runner does not support {kind}")
-    fault = _fault(KINDS[field], template[field], at, template["deadline"])
+    fault = _fault(KINDS[key], template[key], at, template["deadline"])
     return [fault], duration(template["deadline"])
 
 

@@ -12,15 +12,18 @@ RECOVERY_NS = 5 * NANOSECONDS
 """A fault's effects outlast it. So the waits of this time after its end count too, until the next fault begins."""
 
 
-def pauses(history: History, fault: Fault) -> dict[str, float]:
-    """Returns the seconds of each meter that was publishing during the fault, in the order in which they started."""
+def pauses(history: History, fault: Fault, *, since: int = 0) -> dict[str, float]:
+    """Returns the seconds of each meter that was publishing during the fault, in the order in which they started.
+
+    The time before `since` does not count.
+    """
     following = (other.start for other in history.faults if other.start >= fault.end and other is not fault)
     last = min([fault.end + RECOVERY_NS, *following])
     found = {}
     for meter, waits in history.waits.items():
         first = bisect_left(waits, fault.start, key=lambda wait: wait.end)
         met = takewhile(lambda wait: wait.start < last, map(waits.__getitem__, range(first, len(waits))))
-        if lengths := [wait.end - wait.start for wait in met]:
+        if lengths := [max(0, wait.end - max(wait.start, since)) for wait in met]:
             found[meter] = max(lengths) / NANOSECONDS
     return found
 

@@ -19,12 +19,12 @@ from chaos.clients.meters import NO_TYPESCRIPT, TYPESCRIPT, Meters, library_comm
 from chaos.clients.workloads import Clients
 from chaos.cluster.namespaces import Sandbox
 from chaos.cluster.resources import Sample, pictures, write_samples
-from chaos.experiment import Experiment, load
+from chaos.experiment import Experiment
 from chaos.judge.coverage import Requirements
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import Verdict, judge_history
 from chaos.judge.operations import fold
-from chaos.local import START_SECONDS, LocalCluster, faults_required, show_verdict
+from chaos.local import START_SECONDS, LocalCluster, entered_sandbox, faults_required, show_verdict
 from chaos.pauses import describe_pauses
 from chaos.report import write_report
 
@@ -55,7 +55,7 @@ class Run(LocalCluster):
         """Runs each experiment for `seconds`, or `times` times if that is given, and returns the verdict."""
         experiments = self.experiments
         with HistoryWriter(self.target / "history.jsonl") as writer:
-            clients = Clients(self.urls, writer, self.seed)
+            clients = Clients(self.urls, writer, self.seed, services=self.relay_urls)
             queue, meters = Queue(clients, self.seed), Meters(clients)
             samples: list[Sample] = []
             try:
@@ -64,7 +64,7 @@ class Run(LocalCluster):
                     clients.start(publishers=6, keyed=4, batches=2, consumers=2, readers=2)
                     queue.start(publishers=2, workers=3)
                     for name, command in self.libraries.items():
-                        await meters.start_library(name, command, list(self.urls.values()))
+                        await meters.start_library(name, command, list(self.client_urls.values()))
                     meters.start_addresses(self.nodes)
                     try:
                         # A fault that comes before the first acknowledgement has nothing to lose.
@@ -82,7 +82,9 @@ class Run(LocalCluster):
                 await meters.close()
         history = fold(read_history(self.target / "history.jsonl"))
         verdict = judge_history(history, _requirements(experiments, seconds, times))
-        files = " ".join(str(experiment.path) for experiment in experiments)
+        words = [str(experiment.path) for experiment in experiments]
+        words += [f"--role {experiment.role}" for experiment in experiments if experiment.role]
+        files = " ".join(dict.fromkeys(words))
         length = f"--seconds {seconds:g}" if times is None else f"--times {times}"
         again = f"python -m chaos run {files} {length} --members {len(self.nodes)} --seed {self.seed}"
         again += " --clients" if self.libraries else ""
@@ -115,7 +117,7 @@ def _requirements(experiments: Sequence[Experiment], seconds: float, times: int 
 
 
 def run(
-    files: Sequence[Path],
+    experiments: Sequence[Experiment],
     *,
     seconds: float,
     times: int | None,
@@ -127,18 +129,13 @@ def run(
     console: Console,
 ) -> Verdict:
     """Runs the experiments, writes the history and the report into `target`, and returns the verdict. Needs root."""
-    experiments = [load(path) for path in files]
     target.mkdir(parents=True, exist_ok=True)
-    sandbox = Sandbox([f"n{number + 1}" for number in range(members)])
-    try:
-        sandbox.enter()
+    with entered_sandbox(experiments, members) as sandbox:
         one = Run(sandbox, experiments, target, seed, console, patience)
         if has_libraries:
             one.libraries = library_commands(sandbox.directory)
             if TYPESCRIPT not in one.libraries:
                 console.print(NO_TYPESCRIPT)
         verdict = asyncio.run(one.run(seconds, times))
-    finally:
-        sandbox.close()
     show_verdict(verdict, seed, target, console)
     return verdict

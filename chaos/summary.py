@@ -61,3 +61,10 @@ def _within(history: History, ends: list[int]) -> int:
         place = max(place, bisect_right(ends, fault.end))
         count += max(0, place - first)
     return count
+
+
+def markdown(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Yields the lines of a table with aligned columns. The first row is its heading."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for cells in (rows[0], ["-" * width for width in widths], *rows[1:]):
+        yield f"| {' | '.join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True))} |"

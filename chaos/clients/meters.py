@@ -28,6 +28,10 @@ ROOT = HERE.parents[1]
 NO_TYPESCRIPT = "The TypeScript client is left out. It needs Node.js, and 'npm install' in clients/typescript."
 
 
+class NoTypeScriptError(Exception):
+    """A run needs the TypeScript client, which can't be built or run here."""
+
+
 def library_commands(directory: Path) -> dict[str, list[str]]:
     """Returns the command of each client library that can run here. TypeScript is compiled into the directory."""
     commands = {PYTHON: [sys.executable, "-m", "chaos.clients.python_client"]}

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 PREFIX = "falconq-chaos-"
@@ -27,9 +28,9 @@ SMALL_DISK_BYTES = 512 << 20
 NAMESPACES = Path("/run/netns")
 
 
-def command(*words: str, is_checked: bool = True) -> str:
+def command(*words: str, is_checked: bool = True, given: str | None = None) -> str:
     """Runs a command and returns its output. Raises: RuntimeError if it fails and `is_checked` is set."""
-    done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=30)
+    done = subprocess.run(words, input=given, capture_output=True, text=True, check=False, timeout=30)
     if is_checked and done.returncode != 0:
         raise RuntimeError(f"{' '.join(words)}: {done.stderr.strip()}")
     return done.stdout
@@ -38,12 +39,14 @@ def command(*words: str, is_checked: bool = True) -> str:
 class Sandbox:
     """The network namespaces of the nodes, of the clients, and of the switch between them."""
 
-    def __init__(self, nodes: list[str]) -> None:
+    def __init__(self, nodes: list[str], relays: Sequence[str] = ()) -> None:
+        """`relays` are the members of a second shard, which has no topics."""
         clean_all()
         self.directory = Path(tempfile.mkdtemp(prefix=PREFIX))
         self.run = self.directory.name.removeprefix(PREFIX)
         self.nodes = nodes
-        self.addresses = {name: f"{SUBNET}.{number + 1}" for number, name in enumerate([*nodes, CLIENT])}
+        self.relays = relays
+        self.addresses = {name: f"{SUBNET}.{number + 1}" for number, name in enumerate([*nodes, *relays, CLIENT])}
         (self.directory / OWNER).write_text(str(os.getpid()))
         self._guard, self._pipe = _start_guardian(self.directory)
         self._make()
@@ -55,9 +58,9 @@ class Sandbox:
         path = CGROUP / f"fqc-{self.run}-{name}"
         return path if path.is_dir() else None
 
-    def inside(self, name: str, *words: str) -> str:
-        """Runs a command in a node's namespace."""
-        return command("ip", "netns", "exec", self.namespace(name), *words)
+    def inside(self, name: str, *words: str, given: str | None = None) -> str:
+        """Runs a command in a node's namespace. `given` is its standard input."""
+        return command("ip", "netns", "exec", self.namespace(name), *words, given=given)
 
     def mount_small_disk(self, directory: Path, size_bytes: int) -> None:
         """Mounts a file system that is small enough to be filled."""

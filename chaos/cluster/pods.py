@@ -17,13 +17,16 @@ from pathlib import Path
 
 from chaos.cluster.namespaces import Sandbox
 
-HTTP, RAFT = 8080, 7000
+HTTP, RAFT, SHARD = 8080, 7000, 7001
 SECRET = "not-a-secret-outside-of-a-run"  # noqa: S105
 RESTART_SECONDS, RESTART_SECONDS_MAX = 1.0, 10.0
 STABLE_SECONDS = 10.0
 STOP_SECONDS = 10.0
 CLOCK_POSITION = 48
 """The position of the clock's offset in the control file, after the disk's six numbers."""
+HITS_POSITION = 56
+METHODS = {"READ": 1, "WRITE": 2, "FSYNC": 4}
+ONLY_STORE = 8
 ROOT = Path(__file__).parents[2]
 
 
@@ -53,12 +56,18 @@ class Pod:
         self.disk.mkdir(exist_ok=True)
         self.set_disk()
         self.set_clock(0)
+        self._control("<q", HITS_POSITION, 0)
 
     def set_disk(
         self, methods: int = 0, percent: int = 0, delay_us: int = 0, errno: int = 0, mistakes: int = 0, length: int = 0
     ) -> None:
         """Sets the disk's faults, as `chaos/shims/disk.c` describes them. Without arguments, it ends them."""
         self._control("<6q", 0, methods, percent, delay_us, errno, mistakes, length)
+
+    @property
+    def disk_hit_count(self) -> int:
+        """The number of calls that the disk's faults have hit."""
+        return int(struct.unpack_from("<q", self.control.read_bytes(), HITS_POSITION)[0])
 
     def set_clock(self, seconds: float) -> None:
         """Sets how far the node's wall clock is ahead."""
@@ -149,6 +158,11 @@ def _path() -> str:
     """Returns the nodes' PYTHONPATH. Tests put a deliberately broken build in front with CHAOS_NODE_PATH."""
     changed = os.environ.get("CHAOS_NODE_PATH")
     return f"{changed}:{ROOT}" if changed else str(ROOT)
+
+
+def environment_of(source: Path) -> dict[str, str]:
+    """Returns the variables of a process that runs the product from this directory, and not from the current one."""
+    return {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
 
 
 def build_shim(directory: Path, name: str) -> Path:

@@ -1,4 +1,4 @@
-"""The disk faults of `chaos/disk/*.yaml`, which Chaos Mesh lacks: power loss, a wiped or full disk, a flipped bit.
+"""The disk faults of `chaos/disk/*.yaml`, which Chaos Mesh lacks, such as a power loss or a flipped bit.
 
 A power loss drops only what was not synced. A node whose disk lost more than that is wiped before it rejoins, as an
 operator would do. The cluster is healthy before such a fault, because it does not promise to survive two at once.
@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import Callable
+import shutil
+import time
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from chaos.cluster.pods import Pod
+from chaos.cluster.pods import HTTP, METHODS, ONLY_STORE, Pod
+from chaos.faults.effects import End, NotInForceError
 from chaos.faults.power_loss import lose_power
 
-End = Callable[[], None]
+REPAIR_START_SECONDS = 60.0
+HOUR_US = 3_600_000_000
 FLIPPED_PARTS = ("journal", "store")
 SPARED = ("LOG", "LOCK")
 """The node never reads files with these names."""
@@ -27,7 +31,13 @@ class Disks:
         self._rng = rng
         self.dropped_bytes = 0
         """The number of written bytes that power losses have dropped."""
-        self._begins = {"power-loss": self._lose_power, "wipe": self._wipe, "full": self._fill, "flip": self._flip}
+        self._begins = {
+            "power-loss": self._lose_power,
+            "wipe": self._wipe,
+            "full": self._fill,
+            "flip": self._flip,
+            "repair": self._repair,
+        }
 
     def begin(self, action: str, pods: list[Pod]) -> End:
         """Begins the fault and returns the function that ends it. Raises: KeyError for an unknown action."""
@@ -82,6 +92,36 @@ class Disks:
             _start(pods)
 
         return end
+
+    def _repair(self, pods: list[Pod]) -> End:
+        """Deletes a node's store, and keeps the copy that replaces it from being synced until the fault ends."""
+        (pod,) = pods
+        _stop(pods)
+        shutil.rmtree(pod.data / "store")
+        pod.set_disk(METHODS["FSYNC"] | ONLY_STORE, 100, HOUR_US)
+        _start(pods)
+        deadline = time.monotonic() + REPAIR_START_SECONDS
+        while not _is_repairing(pod) and time.monotonic() < deadline:
+            time.sleep(0.1)
+
+        def end() -> None:
+            was_repairing = _is_repairing(pod)
+            pod.set_disk()
+            if not was_repairing:
+                raise NotInForceError("its node was not under repair")
+
+        return end
+
+
+def _is_repairing(pod: Pod) -> bool:
+    connection = HTTPConnection(pod.sandbox.addresses[pod.name], HTTP, timeout=10)
+    try:
+        connection.request("GET", "/readyz")
+        return b"store is damaged" in connection.getresponse().read()
+    except (OSError, HTTPException):
+        return False
+    finally:
+        connection.close()
 
 
 def _stop(pods: list[Pod]) -> None:

@@ -1,7 +1,7 @@
 """Injects the Chaos Mesh faults of an experiment into local processes. `chaos/faults/disks.py` has the disk faults.
 
 A fault's targets are chosen when it begins, with the run's seed. Beginning a fault returns the function that ends it,
-which works in any state of the nodes.
+which works in any state of the nodes. A fault whose spec has a `pulse` comes and goes.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import random
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -17,26 +18,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from chaos.cluster.namespaces import CLIENT, Sandbox
-from chaos.cluster.pods import Pod
+from chaos.cluster.namespaces import Sandbox
+from chaos.cluster.pods import METHODS, Pod
 from chaos.durations import duration
-from chaos.experiment import Fault, role_of
+from chaos.experiment import PROCESS_KIND, Fault, role_of
 from chaos.faults.disks import Disks
+from chaos.faults.effects import End, NotInForceError, pulsed
 from chaos.faults.network import DEVICE
 
-METHODS = {"READ": 1, "WRITE": 2, "FSYNC": 4}
 GRACE_SECONDS_MIN = 2
 """Even for a pod that is deleted with a grace period of 0, the kubelet sends SIGTERM and waits this long."""
-End = Callable[[], None]
 # Both programs are killed when the fault or the run ends (pdeathsig). The hour is only a fallback.
 BUSY = "while True: pass"
 HOLD = "import sys, time; kept = bytearray(b'x' * int(sys.argv[1])); time.sleep(3600)"
 RATE = re.compile(r"([0-9.]+)([kmgt]?)(bit|bps)")
 PREFIXES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
-
-
-class NotInForceError(Exception):
-    """Ending a fault has shown that it had no effect."""
 
 
 def nothing() -> None:
@@ -56,6 +52,7 @@ class Injector:
         self.disks = Disks(self._rng)
         self._begins: dict[str, Callable[[dict[str, Any], list[str]], End]] = {
             "PodChaos": self._pod,
+            PROCESS_KIND: self._pause,
             "NetworkChaos": self._network,
             "IOChaos": self._disk,
             "TimeChaos": self._time,
@@ -63,10 +60,13 @@ class Injector:
             "DiskChaos": lambda spec, names: self.disks.begin(spec["action"], [pods[name] for name in names]),
         }
 
-    def begin(self, fault: Fault) -> tuple[list[str], End]:
-        """Begins the fault, and returns its targets and the function that ends it."""
-        names = self._select(fault.spec)
-        return names, self._begins[fault.kind](fault.spec, names)
+    def begin(self, fault: Fault, names: list[str] | None = None) -> tuple[list[str], End]:
+        """Begins the fault, on these nodes or those that it selects. Returns them, and the function that ends it."""
+        names = names or self.select(fault.spec)
+        begin = partial(self._begins[fault.kind], fault.spec, names)
+        if pulse := fault.spec.get("pulse"):
+            return names, pulsed(begin, duration(pulse["active"]), duration(pulse["period"]))
+        return names, begin()
 
     @property
     def pods(self) -> list[Pod]:
@@ -80,7 +80,7 @@ class Injector:
             self._switch.kill()
             self._switch.wait(10)
 
-    def _select(self, spec: dict[str, Any]) -> list[str]:
+    def select(self, spec: dict[str, Any]) -> list[str]:
         role = role_of(spec)
         names = [name for name in self._pods if role is None or (name == self.leader) == (role == "leader")]
         return names if spec["mode"] == "all" else [self._rng.choice(names)]
@@ -100,12 +100,26 @@ class Injector:
 
         return end
 
+    def _pause(self, _spec: dict[str, Any], names: list[str]) -> End:
+        processes = [process for name in names if (process := self._pods[name].process) is not None]
+        for process in processes:
+            process.send_signal(signal.SIGSTOP)
+
+        def end() -> None:
+            were_stopped = all(map(_is_stopped, processes))
+            for process in processes:
+                process.send_signal(signal.SIGCONT)
+            if not were_stopped:
+                raise NotInForceError("its process was not stopped")
+
+        return end
+
     def _pairs(self, spec: dict[str, Any], names: list[str]) -> set[tuple[str, str]]:
         """Returns the sender and receiver of each affected direction."""
         if "target" in spec:
-            others = [name for name in self._select(spec["target"]) if name not in names or len(names) > 1]
+            others = [name for name in self.select(spec["target"]) if name not in names or len(names) > 1]
         else:
-            others = [*self._pods, CLIENT]
+            others = list(self._sandbox.addresses)
         to = {(name, other) for name in names for other in others if name != other}
         back = {(other, name) for name, other in to}
         return {"to": to, "from": back, "both": to | back}[spec.get("direction", "to")]
@@ -121,6 +135,8 @@ class Injector:
         ]
         self._rules |= {link: impaired for _, link in links}
         self._send_rules()
+        senders = {sender for sender, _ in pairs}
+        switched_count = self._switched_count(senders)
         for name, link in links:
             source, _, target = link.partition(">")
             self._sandbox.inside(name, "ip", "route", "replace", f"{target}/32", "dev", DEVICE, "src", source)
@@ -130,8 +146,14 @@ class Injector:
                 self._sandbox.inside(name, "ip", "route", "del", f"{link.partition('>')[2]}/32", "dev", DEVICE)
                 self._rules.pop(link, None)
             self._send_rules()
+            if self._switched_count(senders) == switched_count:
+                raise NotInForceError("no packet has passed through the switch")
 
         return end
+
+    def _switched_count(self, senders: set[str]) -> int:
+        counter = f"/sys/class/net/{DEVICE}/statistics/tx_packets"
+        return sum(int(self._sandbox.inside(sender, "cat", counter)) for sender in senders)
 
     def _partition(self, pairs: set[tuple[str, str]]) -> End:
         def change(verb: str, sender: str) -> None:
@@ -187,6 +209,7 @@ class Injector:
         errno = int(spec["errno"]) if spec["action"] == "fault" else 0
         mistake = spec.get("mistake") or {}
         pods = [self._pods[name] for name in names]
+        hit_count = sum(pod.disk_hit_count for pod in pods)
         for pod in pods:
             pod.set_disk(
                 methods, percent, delay_us, errno, mistake.get("maxOccurrences", 0), mistake.get("maxLength", 0)
@@ -198,6 +221,8 @@ class Injector:
                 if mistake:  # An operator would replace a disk that corrupts data.
                     pod.kill()
                     pod.wipe()
+            if delay_us and sum(pod.disk_hit_count for pod in pods) == hit_count:
+                raise NotInForceError("it has delayed no call")
 
         return end
 
@@ -234,6 +259,10 @@ class Injector:
                 process.wait(10)
 
         return end
+
+
+def _is_stopped(process: subprocess.Popen[bytes]) -> bool:
+    return process.poll() is None and "\nState:\tT" in Path(f"/proc/{process.pid}/status").read_text()
 
 
 def bytes_per_second(rate: str) -> float:

@@ -25,7 +25,7 @@ from tempfile import TemporaryDirectory
 
 from rich.console import Console
 
-from chaos.clients.meters import typescript_command
+from chaos.clients.meters import NoTypeScriptError, typescript_command
 from chaos.clients.workloads import Clients
 from chaos.cluster.namespaces import SMALL_DISK_BYTES, Sandbox
 from chaos.cluster.pods import ROOT
@@ -35,7 +35,7 @@ from chaos.experiment import DISK_KIND, Experiment, Fault, load
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import Verdict, judge_history
 from chaos.judge.operations import fold
-from chaos.local import START_SECONDS, LocalCluster, faults_required, in_background, show_verdict
+from chaos.local import START_SECONDS, LocalCluster, entered_sandbox, faults_required, in_background, show_verdict
 from chaos.pipeline.cases import CASES, CONCURRENCY, IN_FLIGHT, Case
 from chaos.pipeline.plans import STAGES
 from chaos.pipeline.publishers import Publishers
@@ -58,10 +58,6 @@ WORK_MS_PER_FAULT_SECOND = 10
 POLL_SECONDS = 0.25
 QUIET_WATCH_SECONDS = 2.0
 """Without faults, nothing needs to know the leader promptly, and the nodes are spared the requests."""
-
-
-class NoTypeScriptError(Exception):
-    """The TypeScript worker can't be built or run here."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +90,11 @@ class Trial:
     def has_faults(self) -> bool:
         """Whether it has an experiment or the kills, during which the publishers go on."""
         return self.experiment is not None or self.case.has_kills
+
+    @property
+    def cluster(self) -> object:
+        """Successive trials share a cluster if this is equal."""
+        return self.case.nodes, self.case.disk_room_bytes, self.experiment is not None and self.experiment.is_relayed
 
 
 class PipelineRun:
@@ -158,7 +159,7 @@ class PipelineRun:
     def _settings(self, stage: str, secret: str) -> dict[str, object]:
         timeout = TIMEOUT_SECONDS if self._trial.has_faults else min(TIMEOUT_SECONDS, self._options.stall * 3 / 4)
         return {
-            "urls": list(self._cluster.urls.values()),
+            "urls": list(self._cluster.client_urls.values()),
             "token": secret,
             "topic": self._queues.prefix + stage,
             "consumer": stage,
@@ -232,7 +233,7 @@ async def _run_trial(cluster: LocalCluster, trial: Trial, options: Options, type
     samples: list[Sample] = []
     begin = time.monotonic()
     with HistoryWriter(target / "history.jsonl") as writer:
-        clients = Clients(cluster.urls, writer, options.seed)
+        clients = Clients(cluster.urls, writer, options.seed, services=cluster.relay_urls)
         clients.open(Credentials(ADMIN_TOKEN))
         try:
             async with cluster.watched(clients, samples, WATCH_SECONDS if trial.has_faults else QUIET_WATCH_SECONDS):
@@ -261,7 +262,7 @@ def _command(trial: Trial, options: Options) -> str:
     words = f"--pipeline {trial.case_name} --scale {options.scale} --stall {options.stall:g}"
     if trial.experiment is not None:
         length = f"--seconds {options.seconds:g}" if options.times is None else f"--times {options.times}"
-        words = f"{trial.experiment.path} {length} {words}"
+        words = f"{trial.experiment.arguments} {length} {words}"
     return f"python -m chaos run {words} --members {options.members} --seed {options.seed}"
 
 
@@ -292,22 +293,19 @@ async def _run_on_one_cluster(
         return [await _run_trial(cluster, trial, options, typescript) for trial in trials]
 
 
-def run(names: Sequence[str], files: Sequence[Path], options: Options, console: Console) -> list[Verdict]:
+def run(names: Sequence[str], experiments: Sequence[Experiment], options: Options, console: Console) -> list[Verdict]:
     """Runs each case under each experiment, and returns the verdicts. Needs root. Raises: NoTypeScriptError.
 
     Each gets a directory below the target. The nodes' logs are in that of the first trial on their cluster.
     """
-    experiments: Sequence[Experiment | None] = [load(path) for path in files] or [None]
-    trials = [Trial(name, CASES[name](options.scale), experiment) for name in names for experiment in experiments]
+    faults: Sequence[Experiment | None] = experiments or [None]
+    trials = [Trial(name, CASES[name](options.scale), experiment) for name in names for experiment in faults]
     verdicts: list[Verdict] = []
     with TemporaryDirectory() as directory:
         if (typescript := typescript_command(Path(directory), TYPESCRIPT_PROGRAM)) is None:
             raise NoTypeScriptError("the TypeScript worker needs Node.js, and 'npm install' in clients/typescript")
-        for _, group in groupby(trials, key=lambda trial: (trial.case.nodes, trial.case.disk_room_bytes)):
-            sandbox = Sandbox([f"n{number + 1}" for number in range(options.members)])
-            try:
-                sandbox.enter()
-                verdicts += asyncio.run(_run_on_one_cluster(sandbox, list(group), options, typescript, console))
-            finally:
-                sandbox.close()
+        for _, group in groupby(trials, key=lambda trial: trial.cluster):
+            shared = list(group)
+            with entered_sandbox([each.experiment for each in shared if each.experiment], options.members) as sandbox:
+                verdicts += asyncio.run(_run_on_one_cluster(sandbox, shared, options, typescript, console))
     return verdicts

@@ -1,5 +1,6 @@
 /* Injects disk faults into a running process. A control file of 64-bit numbers sets them:
- *   0 methods (1 read, 2 write, 4 sync)   1 percent   2 delay in us   3 errno   4 mistakes left   5 mistake's length
+ *   0 methods (1 read, 2 write, 4 sync; 8 spares all files but the store's)   1 percent   2 delay in us   3 errno
+ *   4 mistakes left   5 mistake's length   6 belongs to clock.c   7 counts the calls that were hit
  * A mistake overwrites part of a write with zeros. DISK_SHIM_CONTROL names the file, and only files below DISK_SHIM_ROOT
  * are affected.
  */
@@ -16,7 +17,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-enum { READ = 1, WRITE = 2, SYNC = 4 };
+enum { READ = 1, WRITE = 2, SYNC = 4, ONLY_STORE = 8 };
 static volatile int64_t *control;
 static char root[PATH_MAX];
 
@@ -38,7 +39,8 @@ static int is_ours(int fd) {
     ssize_t length = readlink(link, path, sizeof path - 1);
     if (length < 0) return 0;
     path[length] = 0;
-    return strncmp(path, root, strlen(root)) == 0;
+    if (strncmp(path, root, strlen(root)) != 0) return 0;
+    return !(control[0] & ONLY_STORE) || strncmp(path + strlen(root), "/store/", strlen("/store/")) == 0;
 }
 
 static int is_hit(int fd, int method) {
@@ -52,6 +54,7 @@ static int is_hit(int fd, int method) {
 /* Waits in short steps, so that the end of the fault ends the wait. */
 static int inject(int fd, int method) {
     if (!is_hit(fd, method)) return 0;
+    __sync_fetch_and_add(&control[7], 1);
     for (int64_t left = control[2]; left > 0 && control[0]; left -= 5000) usleep(left < 5000 ? left : 5000);
     if (control[3] && control[0]) {
         errno = (int)control[3];

@@ -15,6 +15,8 @@ SOURCES = [*sorted((ROOT / "chaos").rglob("*.py")), ROOT / "k8s/deploy/kubectl.p
 LIBRARIES = {"aiohttp", "msgspec", "plyvel", "plyvel_next", "rich", "typer", "yaml"}
 PROGRAMS = {
     "chaos.clients.python_client": {"falconq_cluster.client"},
+    "chaos.comparison.publishers": {"falconq_cluster.client"},
+    "chaos.failover.python_clients": {"falconq_cluster.client"},
     "chaos.pipeline.python_worker": {"falconq_cluster.client"},
     "chaos.pipeline.celery_worker": {"celery", "celery.exceptions", "celery.signals"},
 }

@@ -1,0 +1,12 @@
+# A node loses its store, and the repair from the other members takes a minute.
+apiVersion: chaos.falconq.io/v1
+kind: DiskChaos
+metadata:
+  name: repair
+spec:
+  action: repair
+  mode: one
+  duration: 60s
+  selector:
+    labelSelectors:
+      falconq.io/role: leader

@@ -1,0 +1,18 @@
+# A node's links carry one megabit per second, while the cluster is offered three.
+apiVersion: chaos.falconq.io/v1
+kind: NetworkChaos
+metadata:
+  name: slow-link
+  annotations:
+    chaos.falconq.io/traffic: 3mbit
+spec:
+  action: bandwidth
+  direction: both
+  bandwidth:
+    rate: 1mbit
+    limit: 200000
+  mode: one
+  duration: 10s
+  selector:
+    labelSelectors:
+      falconq.io/role: leader

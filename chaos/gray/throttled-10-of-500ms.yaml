@@ -1,0 +1,15 @@
+# A node's process runs for 10 ms of each 500.
+apiVersion: chaos.falconq.io/v1
+kind: ProcessChaos
+metadata:
+  name: throttled-10-of-500ms
+spec:
+  action: pause
+  pulse:
+    active: 490ms
+    period: 500ms
+  mode: one
+  duration: 10s
+  selector:
+    labelSelectors:
+      falconq.io/role: leader
