@@ -1,4 +1,4 @@
-# A node loses its store, and the repair from the other members takes a minute.
+# A node loses the tables of its store, and the repair from the other members takes a minute.
 apiVersion: chaos.falconq.io/v1
 kind: DiskChaos
 metadata:

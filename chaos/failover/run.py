@@ -34,7 +34,7 @@ from chaos.local import DEFAULT_TIMEOUT, START_SECONDS, LocalCluster, entered_sa
 from chaos.report import write_report
 
 TRIES = 3
-"""A fault is tried again if an election has moved the users or changed the node's role before it could begin."""
+"""A run starts again if the users or the leader have moved before its fault. The last try goes on, but is void."""
 SETTLE_SECONDS = 1.0
 """The users run for this long before the fault, and after the cluster has recovered."""
 SPARE_SECONDS = 10.0
@@ -66,7 +66,9 @@ class Options:
 class FailoverRun(LocalCluster):
     """One fault, in a sandbox that already exists."""
 
-    def __init__(self, sandbox: Sandbox, experiment: Experiment, options: Options, console: Console) -> None:
+    def __init__(
+        self, sandbox: Sandbox, experiment: Experiment, options: Options, console: Console, *, is_last_try: bool
+    ) -> None:
         super().__init__(sandbox, [experiment], options.seed, console, options.patience, settings=DEFAULT_TIMEOUT)
         self._experiment = experiment
         self._options = options
@@ -74,6 +76,8 @@ class FailoverRun(LocalCluster):
         self._node = ""
         """The faulty node."""
         self._users: Users | None = None
+        self._is_last_try = is_last_try
+        self._reasons: list[str] = []
 
     async def run(self, name: str, typescript: list[str]) -> Row:
         """Writes the history and the report into a directory of this name. Raises: MisplacedError."""
@@ -93,7 +97,8 @@ class FailoverRun(LocalCluster):
                 await clients.close()
         history = fold(read_history(target / "history.jsonl"))
         verdict = judge_history(history, REQUIRED)
-        row = Row(name, repeat_count=self._users.repeat_count if self._users else 0, reasons=list(verdict.reasons))
+        row = Row(name, repeat_count=self._users.repeat_count if self._users else 0, reasons=self._reasons)
+        row.reasons += verdict.reasons
         row.problems += [f"{anomaly.code}: {anomaly.summary}" for anomaly in verdict.anomalies]
         drops = [t for t, node in self._balancer.drops if node == self._node]
         row.measure(history, self._experiment, self._node, drops, options.pause_max)
@@ -125,9 +130,11 @@ class FailoverRun(LocalCluster):
             await asyncio.sleep(SETTLE_SECONDS)
             used = [name for name in self.client_urls if await self._has_served_users(name)]
             if self.injector.leader != leader:
-                raise MisplacedError("the leader changed before the fault")
+                self._reasons.append("before the fault, the leader changed")
             if used != [first]:
-                raise MisplacedError(f"before the fault, the users were at {', '.join(used)} instead of only {first}")
+                self._reasons.append(f"before the fault, the users were at {', '.join(used)} instead of only {first}")
+            if self._reasons and not self._is_last_try:
+                raise MisplacedError(self._reasons[0])
             async with asyncio.TaskGroup() as tasks:
                 async with self.injected(experiment, experiment.name, fault, clients, faulty):
                     tasks.create_task(balancer.pin(None))
@@ -155,12 +162,13 @@ class FailoverRun(LocalCluster):
 
 def _run_row(experiment: Experiment, name: str, options: Options, typescript: list[str], console: Console) -> Row:
     reasons = []
-    for _ in range(TRIES):
+    for number in range(1, TRIES + 1):
         with entered_sandbox([experiment], options.members) as sandbox:
+            one = FailoverRun(sandbox, experiment, options, console, is_last_try=number == TRIES)
             try:
-                return asyncio.run(FailoverRun(sandbox, experiment, options, console).run(name, typescript))
+                return asyncio.run(one.run(name, typescript))
             except MisplacedError as error:
-                console.print(f"  {error}")
+                console.print(f"  {name} could not begin: {error}")
                 reasons = [str(error)]
     return Row(name, reasons=reasons)
 

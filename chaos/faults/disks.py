@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import random
-import shutil
 import time
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -17,7 +16,8 @@ from chaos.cluster.pods import HTTP, METHODS, ONLY_STORE, Pod
 from chaos.faults.effects import End, NotInForceError
 from chaos.faults.power_loss import lose_power
 
-REPAIR_START_SECONDS = 60.0
+START_SECONDS = 60.0
+UNDER_REPAIR = b"store is damaged"
 HOUR_US = 3_600_000_000
 FLIPPED_PARTS = ("journal", "store")
 SPARED = ("LOG", "LOCK")
@@ -94,18 +94,20 @@ class Disks:
         return end
 
     def _repair(self, pods: list[Pod]) -> End:
-        """Deletes a node's store, and keeps the copy that replaces it from being synced until the fault ends."""
+        """Deletes the tables of a node's store, and keeps the new copy from being synced until the fault ends."""
         (pod,) = pods
         _stop(pods)
-        shutil.rmtree(pod.data / "store")
+        _start(pods)  # A young store has no table until it is opened again.
+        _wait_for(pod, b"")
+        _stop(pods)
+        for table in list((pod.data / "store").glob("*/*.ldb")):
+            table.unlink()
         pod.set_disk(METHODS["FSYNC"] | ONLY_STORE, 100, HOUR_US)
         _start(pods)
-        deadline = time.monotonic() + REPAIR_START_SECONDS
-        while not _is_repairing(pod) and time.monotonic() < deadline:
-            time.sleep(0.1)
+        _wait_for(pod, UNDER_REPAIR)
 
         def end() -> None:
-            was_repairing = _is_repairing(pod)
+            was_repairing = _says(pod, UNDER_REPAIR)
             pod.set_disk()
             if not was_repairing:
                 raise NotInForceError("its node was not under repair")
@@ -113,11 +115,19 @@ class Disks:
         return end
 
 
-def _is_repairing(pod: Pod) -> bool:
+def _wait_for(pod: Pod, words: bytes) -> None:
+    """Gives up without an error, because the fault's end checks whether it was in force."""
+    deadline = time.monotonic() + START_SECONDS
+    while not _says(pod, words) and time.monotonic() < deadline:
+        time.sleep(0.1)
+
+
+def _says(pod: Pod, words: bytes) -> bool:
+    """Returns whether the node responds to a readiness probe, and with these words."""
     connection = HTTPConnection(pod.sandbox.addresses[pod.name], HTTP, timeout=10)
     try:
         connection.request("GET", "/readyz")
-        return b"store is damaged" in connection.getresponse().read()
+        return words in connection.getresponse().read()
     except (OSError, HTTPException):
         return False
     finally:

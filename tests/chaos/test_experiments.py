@@ -18,6 +18,7 @@ from tests.deploy.tools import need, need_root
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / "chaos" / "mesh").glob("*.yaml"))
 DISK = ROOT / "chaos" / "disk"
+GRAY = ROOT / "chaos" / "gray"
 SECONDS = 6
 RUN_SECONDS = 900
 
@@ -59,6 +60,27 @@ def test_both_client_libraries_are_measured_and_judged_with_five_members(tmp_pat
     shown, code = perform(file, "--seconds", 3, "--members", 5, "--clients", "--target", tmp_path)
     assert code == 0, shown
     assert re.search(r"longest pause in partition-leader: Python client .* TypeScript client .* n5 ", shown), shown
+
+
+def test_a_pause_beyond_the_limit_convicts_a_run_in_which_every_user_was_measured(tmp_path: Path) -> None:
+    tool("tsc")
+    # No election is as quick as this limit.
+    words = ("--role", "leader", "--failover", "--pause-max", 0.01, "--target", tmp_path)
+    shown, code = perform(GRAY / "pause-2s.yaml", *words)
+    assert code == 1, shown
+    assert "direct users paused for over 0.01 s" in shown
+    assert not re.search("void because (?!before the fault)", shown), shown  # An overloaded machine moves users too.
+    for route in ("direct", "balanced"):
+        assert re.search(rf"\| {route} +(\| [0-9.]+ / [0-9.]+ +){{4}}\|", (tmp_path / "pauses.md").read_text()), shown
+
+
+def test_a_control_is_measured_on_both_trees(tmp_path: Path) -> None:
+    need("git", "tar")
+    words = ("--against", "HEAD", "--seconds", 3, "--times", 1, "--target", tmp_path)
+    shown, _ = perform(ROOT / "chaos/controls/all-syncs-300ms.yaml", *words)  # So short a rate decides nothing.
+    assert "void" not in shown
+    for tree in ("HEAD", "this tree"):
+        assert re.search(rf"\| {tree} +\| [0-9.]+ +\| [0-9]+ ", (tmp_path / "controls.md").read_text()), shown
 
 
 def test_a_pipeline_that_was_filled_to_its_limit_gets_all_its_jobs_done(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from tests.deploy.crds import DEFINITIONS, mistakes
 ROOT = Path(__file__).parents[3]
 MESH = ROOT / "chaos" / "mesh"
 FILES = sorted(MESH.glob("*.yaml"))
-OWN_FILES = sorted((ROOT / "chaos" / "disk").glob("*.yaml"))
+OWN_FILES = [path for each in ("disk", "gray", "controls") for path in sorted((ROOT / "chaos" / each).glob("*.yaml"))]
 by_file = pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 
 
