@@ -161,10 +161,10 @@ class LocalCluster(Ending):
         clients.note("info", "fault begins", detail=name, mode=fault.mode, topic=experiment.name)
         end: End | None = None
         try:
-            names, end = await asyncio.to_thread(self.injector.begin, fault, names)
-            self.console.print(f"  {fault.mode} on {', '.join(names)} for {fault.seconds:.1f} s")
+            faulty, end = await asyncio.to_thread(self.injector.begin, fault, names)
+            self.console.print(f"  {fault.mode} on {', '.join(faulty)} for {fault.seconds:.1f} s")
             rate = experiment.annotations.get("traffic")
-            async with in_background(*([self._send_traffic(rate, names, clients)] if rate else [])):
+            async with in_background(*([self._send_traffic(rate, faulty, clients)] if rate else [])):
                 yield
         finally:
             try:

@@ -110,7 +110,7 @@ class TurnRun(LocalCluster):
         words = (given.get("publishers", PUBLISHER_COUNT), given.get("batch", BATCH_COUNT), *self.client_urls.values())
         with (logs / "publishers.log").open("wb") as log:
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, PROGRAM, *words),
+                *(sys.executable, str(PROGRAM), *words),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,

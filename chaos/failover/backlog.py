@@ -17,6 +17,8 @@ class Backlog:
         self.finished: set[int] = set()
         self.repeat_count = 0
         """The number of runs of jobs that had already finished."""
+        self.stranded_count = 0
+        """The number of jobs whose first run was not their first delivery."""
 
     @property
     def is_empty(self) -> bool:
@@ -26,10 +28,11 @@ class Backlog:
         if job not in self._begun:  # A job can reach the worker before its publisher gets the response.
             self._waiting.setdefault(job, t)
 
-    def began(self, job: int, t: int) -> int:
+    def began(self, job: int, t: int, delivery_count: int = 1) -> int:
         """Returns the length of the pause that this ends."""
         pause = self.pause_until(t)
         self.repeat_count += job in self.finished
+        self.stranded_count += delivery_count > 1 and job not in self._begun
         self._waiting.pop(job, None)
         self._begun.add(job)
         self._running_count += 1

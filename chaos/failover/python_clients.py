@@ -57,7 +57,7 @@ class User:
 
     async def work_busily(self) -> None:
         def handle(job: Job[Any]) -> None:
-            report("began", self.name, job=job.message)
+            report("began", self.name, job=job.message, deliveryCount=job.delivery_count)
             time.sleep(self.work_ms / 1000)
             report("ended", self.name, job=job.message)
 
@@ -67,7 +67,7 @@ class User:
 
     async def wait_for_work(self) -> None:
         async def handle(job: Job[Any]) -> None:
-            report("began", self.name, job=job.message)
+            report("began", self.name, job=job.message, deliveryCount=job.delivery_count)
             report("ended", self.name, job=job.message)
 
         client = at_first_address(lambda: AsyncClient(self._urls))

@@ -91,14 +91,15 @@ class FailoverRun(LocalCluster):
             try:
                 async with deadline, self.running(target), self.watched(clients, [], WATCH_SECONDS):
                     await self._record(clients, typescript, target)
-            except (TimeoutError, UserError) as error:
-                clients.note("info", "not whole", detail=str(error) or "the run has not ended in time")
+            except* (TimeoutError, UserError) as errors:
+                clients.note("info", "not whole", detail=str(errors.exceptions[0]) or "the run has not ended in time")
             finally:
                 await clients.close()
         history = fold(read_history(target / "history.jsonl"))
         verdict = judge_history(history, REQUIRED)
-        row = Row(name, repeat_count=self._users.repeat_count if self._users else 0, reasons=self._reasons)
-        row.reasons += verdict.reasons
+        row = Row(name, reasons=[*self._reasons, *verdict.reasons])
+        if self._users is not None:
+            row.repeat_count, row.stranded_count = self._users.repeat_count, self._users.stranded_count
         row.problems += [f"{anomaly.code}: {anomaly.summary}" for anomaly in verdict.anomalies]
         drops = [t for t, node in self._balancer.drops if node == self._node]
         row.measure(history, self._experiment, self._node, drops, options.pause_max)
@@ -140,9 +141,12 @@ class FailoverRun(LocalCluster):
                     tasks.create_task(balancer.pin(None))
                     tasks.create_task(users.feed(is_over))
                     await asyncio.sleep(fault.seconds)
+                await self.until(f"the cluster has recovered from {experiment.name}", clients.are_ready)
+                await asyncio.sleep(SETTLE_SECONDS / 2)
+                # Once no more jobs come, the wait for one stranded job would look like a pause of its worker.
+                users.end_measuring()
+                await asyncio.sleep(SETTLE_SECONDS / 2)
                 is_over.set()
-            await self.until(f"the cluster has recovered from {experiment.name}", clients.are_ready)
-            await asyncio.sleep(SETTLE_SECONDS)
             users.hurry()
             await self.until("the workers have drained their queues", users.are_drained)
             await clients.finish(self.patience)

@@ -28,6 +28,7 @@ class Row:
     drop_seconds: float | None = None
     """The time from the fault's beginning until the balancer dropped the node."""
     repeat_count: int = 0
+    stranded_count: int = 0
     problems: list[str] = field(default_factory=list)
     """Why the row is invalid."""
     reasons: list[str] = field(default_factory=list)
@@ -70,14 +71,15 @@ def table(rows: Sequence[Row]) -> Iterator[str]:
     """Yields the lines of the table, and then what is wrong with its rows."""
     yield "The longest pauses in seconds, as Python / TypeScript. Behind the balancer, they count from the drop."
     yield ""
-    lines = [["fault", "addresses", *KINDS, "node alone", "drop", "repeats", "verdict"]]
+    lines = [["fault", "addresses", *KINDS, "node alone", "drop", "repeats", "stranded", "verdict"]]
     for row in rows:
         direct, balanced = (
             [" / ".join(_seconds(row.pauses.get(name_of(each, kind, route))) for each in LANGUAGES) for kind in KINDS]
             for route in ROUTES
         )
-        lines.append([row.name, DIRECT, *direct, _seconds(row.stuck_seconds), "", str(row.repeat_count), row.kind])
-        lines.append(["", BALANCED, *balanced, "", _seconds(row.drop_seconds), "", ""])
+        counts = str(row.repeat_count), str(row.stranded_count)
+        lines.append([row.name, DIRECT, *direct, _seconds(row.stuck_seconds), "", *counts, row.kind])
+        lines.append(["", BALANCED, *balanced, "", _seconds(row.drop_seconds), "", "", ""])
     yield from markdown(lines)
     yield ""
     for row in rows:

@@ -30,7 +30,7 @@ async function publish(user, v) {
 }
 
 async function handle(user, job) {
-  report("began", user, { job: job.message });
+  report("began", user, { job: job.message, deliveryCount: job.deliveryCount });
   if (user.work_ms && !isHurried) await sleep(user.work_ms);
   report("ended", user, { job: job.message });
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import subprocess
 import sys
 import time
@@ -80,10 +81,15 @@ class Users:
         self._waiting_since: dict[str, int] = {}
         self._have_published: set[str] = set()
         self._ended: set[str] = set()
+        self._measured_until = math.inf
 
     @property
     def repeat_count(self) -> int:
         return sum(backlog.repeat_count for backlog in self._backlogs.values())
+
+    @property
+    def stranded_count(self) -> int:
+        return sum(backlog.stranded_count for backlog in self._backlogs.values())
 
     @asynccontextmanager
     async def running(self, typescript: list[str], logs: Path) -> AsyncIterator[None]:
@@ -124,6 +130,10 @@ class Users:
                     if user.kind == WAITING:
                         publishes.create_task(self._add_jobs(user, 1))
                 await asyncio.sleep(FEED_SECONDS)
+
+    def end_measuring(self) -> None:
+        """Ignores the pauses that begin from now on. Those under way still count in full."""
+        self._measured_until = time.monotonic_ns()
 
     def hurry(self) -> None:
         for language in LANGUAGES:
@@ -178,12 +188,13 @@ class Users:
         self._inputs[language].write(json.dumps(order).encode() + b"\n")
 
     def _record(self, name: str, waited_ns: int) -> None:
-        self._clients.note("info", "waited", node=name, waited=waited_ns)
+        if time.monotonic_ns() - waited_ns < self._measured_until:
+            self._clients.note("info", "waited", node=name, waited=waited_ns)
 
     def _take(self, report: Mapping[str, Any]) -> None:
         name = report["user"]
         if report["event"] == "began":
-            self._record(name, self._backlogs[name].began(report["job"], int(report["t"])))
+            self._record(name, self._backlogs[name].began(report["job"], int(report["t"]), report["deliveryCount"]))
         elif report["event"] == "ended":
             self._backlogs[name].ended(report["job"], int(report["t"]))
         elif not (result := self._results[name]).cancelled():

@@ -56,6 +56,13 @@ def test_a_finished_job_that_runs_again_convicts_the_row():
     assert row_of({}, repeat_count=backlog.repeat_count).problems == ["1 finished jobs ran again"]
 
 
+def test_a_job_is_stranded_if_its_first_delivery_reached_no_handler():
+    backlog = Backlog(4)
+    for job, delivery_count in ((1, 1), (1, 2), (2, 2)):
+        backlog.began(job, 0, delivery_count)
+    assert backlog.stranded_count == 1
+
+
 def test_a_worker_pauses_only_while_it_has_both_room_and_a_waiting_job():
     backlog = Backlog(1)
     backlog.published(1, 100)
