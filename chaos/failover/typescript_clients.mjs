@@ -35,6 +35,8 @@ async function handle(user, job) {
   report("ended", user, { job: job.message });
 }
 
+// The first request loads Node's HTTP client, which takes so long on a busy machine that a user would leave its node.
+await (await fetch(`${users.values().next().value.urls[0]}/livez`)).text();
 for (const user of users.values()) {
   user.client = clientOf(user);
   if (user.kind.endsWith("worker")) {
