@@ -51,3 +51,11 @@ def hide_all_rows(table: Path) -> None:
     with table.open("r+b") as opened:
         opened.seek(span.start)
         opened.write(bytes(len(span)))
+
+
+def manifest_records(manifest: Path) -> list[int]:
+    """Returns where the records of a manifest of one page begin. Bytes 4 and 5 of each are its length."""
+    data, starts = manifest.read_bytes(), [0]
+    while (end := starts[-1] + 7 + int.from_bytes(data[starts[-1] + 4 : starts[-1] + 6], "little")) < len(data):
+        starts.append(end)
+    return starts

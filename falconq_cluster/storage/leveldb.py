@@ -30,8 +30,9 @@ from falconq_cluster.errors import REPLACE_DATA, CorruptionError
 from falconq_cluster.storage.empty_ranges import EmptyRanges
 from falconq_cluster.storage.held import HeldTables
 from falconq_cluster.storage.library import plyvel
+from falconq_cluster.storage.manifest import POINTER, check_manifest, current_manifest, refuse_hidden_records
 from falconq_cluster.storage.store import StoreClosedError, StoreDamageError
-from falconq_cluster.storage.tables import STEP_BYTES, FileDamageError, check_manifest, check_table
+from falconq_cluster.storage.tables import STEP_BYTES, FileDamageError, check_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -57,7 +58,6 @@ _ERROR_NUMBERS = sorted(errno.errorcode)
 TABLE_SUFFIXES = (".ldb", ".sst")
 _LISTED_TABLE = re.compile(rb"^ (\d+):(\d+)\[", re.MULTILINE)
 """The number and size of a table in the property `leveldb.sstables`."""
-_MANIFEST_NAME = re.compile(rb"MANIFEST-\d+\n")
 _LOST_TABLE = tuple(
     f"{suffix}: {os.strerror(number)}" for suffix in TABLE_SUFFIXES for number in (errno.EINVAL, errno.ENOENT)
 )
@@ -362,16 +362,12 @@ class LevelStore(_LevelReader):
         return any(snapshot.is_open for snapshot in self._snapshots)
 
     def check(self) -> Iterator[int]:
-        with self._working, _reporting_damage(self._path, "CURRENT"):
+        with self._working:
             self._check_open()
             tables = self._tables()
-            pointer = Path(self._path, "CURRENT")
-            name = pointer.read_bytes() if pointer.exists() else b""
-            if not _MANIFEST_NAME.fullmatch(name) or not Path(self._path, name.decode().strip()).exists():
-                raise FileDamageError("it names no manifest")
-            manifest = Path(self._path, name.decode().strip()).read_bytes()
-        with _reporting_damage(self._path, name.decode().strip()):
-            yield from check_manifest(manifest)
+            name, manifest = _read_manifest(self._path)
+        with _reporting_damage(self._path, name):
+            yield from check_manifest(manifest, [int(table.stem) for table in tables])
         yield from _check_tables(self._path, tables, reads_data=True)
         yield from self._check_merged(tables)
         missing = {table for table in tables if not table.exists()}
@@ -479,6 +475,10 @@ class LevelStore(_LevelReader):
 
 
 def _open_database(path: str, **options: Any) -> Any:
+    if Path(path, POINTER).exists():
+        name, manifest = _read_manifest(path)
+        with _reporting_damage(path, name):
+            refuse_hidden_records(manifest)
     try:
         # With `paranoid_checks`, a merge of tables does not copy damaged data.
         database = plyvel.DB(path, create_if_missing=True, bloom_filter_bits=10, paranoid_checks=True, **options)
@@ -492,13 +492,21 @@ def _open_database(path: str, **options: Any) -> Any:
     return database
 
 
+def _read_manifest(path: str) -> tuple[str, bytes]:
+    """Returns the name and the content of the store's manifest. Raises: StoreDamageError, OSError."""
+    with _reporting_damage(path, POINTER):
+        manifest = current_manifest(path)
+    with _reporting_damage(path, manifest.name):
+        return manifest.name, manifest.read_bytes()
+
+
 def _history_bytes(path: str) -> int:
     return sum(file.stat().st_size for pattern in ("LOG", "MANIFEST-*") for file in Path(path).glob(pattern))
 
 
 def refuse_unnamed_tables(path: str) -> None:
     """Raises: CorruptionError if LevelDB would take the directory for a new store, and remove its tables."""
-    if not Path(path, "CURRENT").exists() and any(file.suffix in TABLE_SUFFIXES for file in Path(path).glob("*")):
+    if not Path(path, POINTER).exists() and any(file.suffix in TABLE_SUFFIXES for file in Path(path).glob("*")):
         raise CorruptionError(f"{path}/CURRENT is missing, and there are tables; {REPLACE_DATA}")
 
 

@@ -1,9 +1,8 @@
-"""Checks LevelDB's files from outside the library, which checks a table's index and filter only when it opens it (P26).
+"""Checks LevelDB's tables from outside the library, which checks an index and a filter only when it opens them (P26).
 
     table:     data blocks | filter block | metaindex block | index block | footer
     block:     contents | compression u8 | checksum u32
     footer:    handle of the metaindex, handle of the index, zeros, magic number
-    manifest:  pages of 32 KiB, with records of checksum u32 | length u16 | type u8 | data
 
 A handle is an offset and a size. A block is parsed only after its checksum has matched.
 """
@@ -20,8 +19,6 @@ STEP_BYTES = 256 * 1024
 _FOOTER_BYTES = 48
 _MAGIC = (0xDB4775248B80FB57).to_bytes(8, "little")
 _TRAILER_BYTES = 5
-_PAGE_BYTES = 32 * 1024
-_RECORD_HEADER_BYTES = 7
 _SNAPPY_LITERAL_MAX = 60
 
 Span = tuple[int, int]
@@ -95,21 +92,21 @@ def _handles(block: bytes) -> list[Span]:
     end = len(block) - 4 * (1 + int.from_bytes(block[-4:], "little"))
     spans, at = [], 0
     while at < end:
-        _shared_bytes, at = _varint(block, at)
-        key_bytes, at = _varint(block, at)
-        _value_bytes, at = _varint(block, at)
+        _shared_bytes, at = read_varint(block, at)
+        key_bytes, at = read_varint(block, at)
+        _value_bytes, at = read_varint(block, at)
         span, at = _handle(block, at + key_bytes)
         spans.append(span)
     return spans
 
 
 def _handle(data: bytes, at: int) -> tuple[Span, int]:
-    offset, at = _varint(data, at)
-    size, at = _varint(data, at)
+    offset, at = read_varint(data, at)
+    size, at = read_varint(data, at)
     return (offset, offset + size + _TRAILER_BYTES), at
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
     """The number, and the position after it."""
     value = shift = 0
     while (byte := data[at]) & 0x80:
@@ -121,7 +118,7 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 def _uncompressed(data: bytes) -> bytes:
     """Decodes Snappy's format: literals, and copies of earlier output."""
-    _size, at = _varint(data, 0)
+    _size, at = read_varint(data, 0)
     output = bytearray()
     while at < len(data):
         kind, length = data[at] & 3, (data[at] >> 2) + 1
@@ -138,22 +135,3 @@ def _uncompressed(data: bytes) -> bytes:
             source = output[len(output) - number :][:length]
             output += (source * (length // len(source) + 1))[:length]
     return bytes(output)
-
-
-def check_manifest(data: bytes) -> Iterator[int]:
-    """Yields the bytes of each step. LevelDB may be appending, so the last record may be incomplete.
-
-    Raises: FileDamageError.
-    """
-    for start in range(0, len(data), _PAGE_BYTES):
-        page, at = data[start : start + _PAGE_BYTES], 0
-        records = []
-        while at + _RECORD_HEADER_BYTES <= len(page):
-            end = at + _RECORD_HEADER_BYTES + int.from_bytes(page[at + 4 : at + 6], "little")
-            if len(page) < end <= _PAGE_BYTES:
-                break
-            records.append((page[at + 6 : end], page[at : at + 4]))
-            at = end
-        if not are_intact(records):
-            raise FileDamageError(f"a record has a wrong checksum, after byte {start}")
-        yield len(page)
