@@ -694,6 +694,18 @@ def test_outcomes_that_stay_with_their_messages_never_fill_a_topic_that_drops_me
     assert jobs.statuses(jobs.publish()) == ["waiting"]
 
 
+def test_a_running_job_that_is_cancelled_has_its_last_try():
+    jobs = Jobs()
+    (job,) = jobs.publish()
+    (position,) = jobs.pull(lease_ms=1000)
+    assert jobs.act(CancelJobs, position).ok_count == 1
+    assert (jobs.state(job).status, jobs.state(job).is_cancelling) == ("running", True)
+    jobs.node.now_ms += 120_000  # The worker has vanished, and the lease and any backoff are over.
+    assert jobs.pull() == []
+    jobs.node.command(Expire([("t", "c")], []))
+    assert jobs.state(job).status == "cancelled"
+
+
 def test_cancelled_jobs_give_their_room_back_each_time():
     jobs = Jobs(overflow=REJECT)
     jobs.topic.config = replace(jobs.topic.config, retention=Retention(bytes=10_000, acked=True))
