@@ -73,6 +73,7 @@ from falconq_cluster.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.quorum import reasons_to_stay
 from falconq_cluster.node.readiness import ReadinessLog
+from falconq_cluster.node.sockets import close_network_sockets
 from falconq_cluster.node.status import NodeReport
 from falconq_cluster.node.topic_metrics import TopicMetrics
 from falconq_cluster.node.workers import Workers
@@ -409,6 +410,7 @@ class _Process:
             on_fatal=self._end,
             log=self._history.log,
             disk_space=partial(space_of, str(self._settings.data_dir)),
+            disconnect=close_network_sockets,
         )
 
     def _make_network(self) -> MakeTransport:

@@ -164,7 +164,9 @@ class Settings(FromAllSources):
         86_400_000, ge=0, description="Time between two background checks of the store and journal; 0 only on request."
     )
     store_check_bytes_per_s: int = Field(4 * MIB, ge=64 * 1024, description="Rate at which a check reads the store.")
-    store_repair: bool = Field(default=True, description="Repair a damaged store from the other members.")
+    store_repair: bool = Field(
+        default=True, description="Repair a damaged store from the other members, and a damaged journal from the store."
+    )
     store_repair_interval_ms: int = Field(
         86_400_000, ge=0, description="Damage within this time after a repair stops the node."
     )

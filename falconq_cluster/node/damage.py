@@ -1,8 +1,8 @@
-"""Decides what a node does about damaged data: repair its store, or stop (P27).
+"""Decides what a node does about damaged data: repair its store or journal, or stop (P27).
 
 Rules:
-- The first thread that finds damage ends the process, so that clients move to nodes with intact data and another leader
-  can be elected.
+- The first thread that finds damage in the store ends the process, so that clients move to nodes with intact data and
+  another leader can be elected. Damage in the journal ends it only if an entry is lost that the store does not have.
 - A note in the data directory keeps the next start from using that data: the node would serve until it reads the
   damaged part again, and each crash leaves requests with an unknown outcome.
 """
@@ -11,17 +11,22 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import EXIT_DISK, REPLACE_DATA, CorruptionError, StopProcess
-from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.machine import Machine, read_version
+from falconq_cluster.machine.versions import require_readable
+from falconq_cluster.raft.journal.salvage import salvage
+from falconq_cluster.raft.membership.disk_identity import DiskIdentity
 from falconq_cluster.raft.repair.checkpoints import Checkpoint, checkpoint_of
 from falconq_cluster.raft.repair.damaged_store import DamagedStore
 from falconq_cluster.raft.repair.notes import DamageNote, DamageNotes
-from falconq_cluster.raft.replica import read_pointer
+from falconq_cluster.raft.repair.room import FreeSpace, SnapshotRoom
+from falconq_cluster.raft.replica import POINTER, read_generations, read_pointer
 from falconq_cluster.storage.files import FileSystem
-from falconq_cluster.storage.store import StoreDamageError
+from falconq_cluster.storage.store import Store, StoreDamageError
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +35,7 @@ class RepairLimits:
 
     store_repair: bool = True
     store_repair_interval_ms: int = 86_400_000
+    store_compression: bool = False
 
 
 class RestartProcess(StopProcess):
@@ -39,6 +45,35 @@ class RestartProcess(StopProcess):
 def finding_of(error: BaseException | str) -> str:
     """What is damaged, without the advice for people."""
     return str(error).removesuffix(f"; {REPLACE_DATA}")
+
+
+def salvage_journal(
+    files: FileSystem, data_dir: str, open_store: Callable[[str], Store], identity: DiskIdentity, *, is_leaving: bool
+) -> bool:
+    """Rewrites a stopped node's damaged journal if its store has all that is lost, and returns whether it has.
+
+    `is_leaving` says that the data begins a new cluster, in which no earlier vote counts.
+    Raises: ConfigurationError, OSError.
+    """
+    with suppress(CorruptionError):
+        path = f"{data_dir}/store/{read_generations(files, f'{data_dir}/store')[0]}"
+        if not files.exists(path):
+            return False
+        store = open_store(path)
+        try:
+            require_readable(read_version(store))
+            machine = Machine.load(store)
+        finally:
+            store.discard()
+        return salvage(
+            files,
+            f"{data_dir}/journal",
+            node_id=identity.node_id,
+            disk_id=identity.disk_id,
+            stored=(machine.applied_index, machine.applied_term),
+            needs_vote=not is_leaving and machine.members.keys() != {identity.node_id},
+        )
+    return False
 
 
 class DamageGuard:
@@ -76,22 +111,40 @@ class DamageGuard:
             raise CorruptionError(finding)
         self._files.make_directory(self._stores)
         self._files.sync_directory(self._stores)  # The pointer may be visible without being durable.
-        if note.generation >= (current := read_pointer(self._files, self._stores)):
+        try:
+            current = read_pointer(self._files, self._stores)
+        except CorruptionError:
+            return note.finding
+        if current == note.generation:
             self._files.make_directory(self.notes.store_path(current))  # Its deletion may be half done.
+        if current <= note.generation or not self._files.exists(self.notes.store_path(current)):
             return note.finding
         self.notes.finish(note.finding, note.generation, self._clock.wall_ms())
         return None
 
-    def begin_repair(self, finding: str, checkpoint: Checkpoint | None) -> DamagedStore:
+    def begin_repair(self, finding: str, checkpoint: Checkpoint | None, space: Callable[[], FreeSpace]) -> DamagedStore:
         """Raises: CorruptionError if the store may not be repaired; OSError."""
         obstacle = self._obstacle(checkpoint)
         if obstacle or checkpoint is None:
             if self._files.exists(self.notes.path):
                 finding += f" (found before the last stop; see {self.notes.path})"
             raise CorruptionError(_refusal(finding, obstacle))
-        generation = read_pointer(self._files, self._stores)
+        generation, is_named = self._damaged_generation(finding)
         self.notes.remove_set_aside()
-        return DamagedStore(self._files, self.notes, finding, generation, checkpoint, self._clock.wall_ms)
+        room = SnapshotRoom(space, self._limits.store_compression)
+        damaged = DamagedStore(self._files, self.notes, finding, generation, checkpoint, self._clock.wall_ms, room)
+        if not is_named:
+            damaged.mend_pointer(f"{self._stores}/{POINTER}")
+        return damaged
+
+    def _damaged_generation(self, finding: str) -> tuple[int, bool]:
+        """Returns the number of the store to replace, and whether the pointer names it. Raises: CorruptionError."""
+        with suppress(CorruptionError):
+            return read_generations(self._files, self._stores)[0], True
+        present = [int(name) for name in self._files.list_directory(self._stores) if name.isdigit()]
+        if len(present) > 1:  # A repair would delete all but one, and any of them may be the last copy.
+            raise CorruptionError(_refusal(finding, "it is unknown which of its stores was in use"))
+        return max(present, default=0), False
 
     def store_damaged(self, error: StoreDamageError, machine: Machine) -> None:
         """Ends the process, which restarts if it may repair the machine's store."""

@@ -56,7 +56,7 @@ class DataCheck:
         journal: Journal,
         *,
         store_damaged: Callable[[CorruptionError], None],
-        journal_damaged: Callable[[BaseException], None],
+        journal_damaged: Callable[[BaseException, Callable[[], None]], None],
         files: FileSystem,
         data_dir: str,
         background: DiskWorker,
@@ -64,6 +64,7 @@ class DataCheck:
         limits: CheckLimits,
         log: EventLog,
     ) -> None:
+        """`journal_damaged(error, go_on)` ends the process, or calls `go_on` once it has given up all segments."""
         self._replica = replica
         self._journal = journal
         self._store_damaged = store_damaged
@@ -161,17 +162,22 @@ class DataCheck:
     def _failed(self, part: _Part, error: BaseException) -> None:
         is_unreadable = isinstance(error, OSError) and error.errno in (errno.EIO, errno.ENOENT)
         if part.is_journal and is_unreadable and not self._is_rereading:
-            # The note of a damaged journal refuses every start, which is too much for an error that passes.
+            # A repair may stop the node or cost a follower a snapshot, which is too much for an error that passes.
             self._is_rereading = True
             self._log("store_check_failed", reason=repr(error))
             self._timer = self._clock.call_later(REREAD_MS, self._begin)
         elif part.is_journal and (is_unreadable or isinstance(error, CorruptionError | ConfigurationError)):
-            self._journal_damaged(error)
+            self._journal_damaged(error, self._skip_journal)
         elif isinstance(error, CorruptionError):
             self._store_damaged(error)
         else:  # Too many open files, for example, say nothing about the data.
             self._log("store_check_failed", reason=repr(error))
             self._end(min(SETTLE_MS, self._limits.store_check_interval_ms))
+
+    def _skip_journal(self) -> None:
+        self._parts = deque(part for part in self._parts if not part.is_journal)
+        if not self._is_stopped:
+            self._step()
 
     def _passed(self) -> None:
         now_ms, interval_ms = self._clock.monotonic_ms(), self._limits.store_check_interval_ms

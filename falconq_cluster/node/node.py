@@ -28,7 +28,7 @@ from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.room import Depth
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.compaction import Compaction
-from falconq_cluster.node.damage import DamageGuard, RepairLimits, finding_of
+from falconq_cluster.node.damage import DamageGuard, RepairLimits, finding_of, salvage_journal
 from falconq_cluster.node.data_check import CheckLimits, DataCheck
 from falconq_cluster.node.disk_space import DiskWatch, Space
 from falconq_cluster.raft.core import Core, RaftTimes
@@ -39,7 +39,7 @@ from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.log_time import LogTime
 from falconq_cluster.raft.membership.admission import Admission, removed_node_advice, replaced_disk_advice
 from falconq_cluster.raft.membership.configuration import ALONE_WAIT_MS, Configuration
-from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
+from falconq_cluster.raft.membership.disk_identity import DiskIdentity, load_or_create_identity
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks, asks_for_other_members
 from falconq_cluster.raft.membership.membership import Membership
 from falconq_cluster.raft.membership.record import AppliedRecord
@@ -47,6 +47,8 @@ from falconq_cluster.raft.membership.versions import Versions
 from falconq_cluster.raft.ports import DiskWorker, EventLog, Network, PeerEvents
 from falconq_cluster.raft.repair.checkpoints import Checkpoints, checkpoint_of
 from falconq_cluster.raft.repair.damaged_store import DamagedStore
+from falconq_cluster.raft.repair.journal_repair import repair_journal
+from falconq_cluster.raft.repair.room import FreeSpace
 from falconq_cluster.raft.replica import Replica, refuse_gap
 from falconq_cluster.raft.snapshots.backup import refuse_unfinished
 from falconq_cluster.raft.snapshots.freeze import Freeze
@@ -104,6 +106,8 @@ class NodeParts:
     log: EventLog
     disk_space: Callable[[], Space] = lambda: Space(1, 1)
     """Free space of the data directory's disk."""
+    disconnect: Callable[[], None] = lambda: None
+    """Closes all listeners and connections, before blocking work after which the process ends."""
 
 
 class Node:
@@ -120,16 +124,7 @@ class Node:
         )
         self.damage = DamageGuard(files, data_dir, settings.node_id, settings.repair, parts.clock, parts.on_fatal)
         noted = self.damage.read_note()
-        self._logged_disks = LoggedDisks()
-        self.journal = Journal.open(
-            files,
-            f"{data_dir}/journal",
-            node_id=settings.node_id,
-            disk_id=identity.disk_id,
-            segment_bytes=settings.journal_segment_bytes,
-            cache_bytes=settings.journal_cache_bytes,
-            watch=self._logged_disks,
-        )
+        self.journal, self._logged_disks = self._open_journal(identity, is_store_damaged=noted is not None)
         if self.journal.recovered is not None and self.journal.recovered.file is not None:
             parts.log("journal_tail_cut", detail=str(self.journal.recovered))
         checkpoints = Checkpoints(files, data_dir)
@@ -176,7 +171,7 @@ class Node:
             self.replica,
             self.journal,
             store_damaged=self.store_failed,
-            journal_damaged=self.damage.journal_damaged,
+            journal_damaged=self._journal_damaged,
             files=files,
             data_dir=data_dir,
             background=parts.background,
@@ -186,6 +181,51 @@ class Node:
         )
         core.request_check = self.data_check.request
         core.membership.is_repairing = lambda: self.raft.is_repairing
+
+    def _open_journal(self, identity: DiskIdentity, *, is_store_damaged: bool) -> tuple[Journal, LoggedDisks]:
+        """Opens the journal, without its damaged part if the store has all of that (P27)."""
+        settings, parts = self.settings, self._parts
+
+        def open_journal() -> tuple[Journal, LoggedDisks]:
+            logged_disks = LoggedDisks()
+            journal = Journal.open(
+                parts.files,
+                f"{settings.data_dir}/journal",
+                node_id=settings.node_id,
+                disk_id=identity.disk_id,
+                segment_bytes=settings.journal_segment_bytes,
+                cache_bytes=settings.journal_cache_bytes,
+                watch=logged_disks,
+            )
+            return journal, logged_disks
+
+        try:
+            return open_journal()
+        except CorruptionError as error:
+            if is_store_damaged or not settings.repair.store_repair:
+                raise
+            if not salvage_journal(parts.files, settings.data_dir, parts.open_store, identity, is_leaving=False):
+                raise
+            parts.log("journal_repaired", finding=finding_of(error))
+        return open_journal()
+
+    def _journal_damaged(self, error: BaseException, go_on: Callable[[], None]) -> None:
+        """Repairs the journal or ends the process. Another node's segment means that the directory was exchanged."""
+
+        def repaired() -> None:
+            self._parts.log("journal_repaired", finding=finding_of(error))
+            go_on()
+
+        if isinstance(error, ConfigurationError) or not self.settings.repair.store_repair:
+            self.damage.journal_damaged(error)
+            return
+        repair_journal(
+            self.driver.core,
+            background=self._parts.background,
+            guarded=self.driver.guarded,
+            repaired=repaired,
+            failed=self.damage.journal_damaged,
+        )
 
     def _open_replica(self, checkpoints: Checkpoints, finding: str | None) -> Replica:
         """Opens the store, unless `finding` says that it is damaged, or that shows now."""
@@ -213,15 +253,15 @@ class Node:
                     replica.store.discard()
             else:
                 return replica
-        damaged = self.damage.begin_repair(finding, checkpoints.held_by(self.journal.term_at))
+        damaged = self.damage.begin_repair(finding, checkpoints.held_by(self.journal.term_at), self._free_space)
         replica = open_replica(damaged)  # This also frees the room of an unfinished snapshot.
-        damaged.measure(self._spare_bytes)
+        damaged.measure()
         parts.log("store_repair_started", finding=finding)
         return replica
 
-    def _spare_bytes(self) -> int:
+    def _free_space(self) -> FreeSpace:
         space = self._parts.disk_space()
-        return space.free - space.mark(self.settings.disk_low_bytes)
+        return FreeSpace(space.free, space.size, space.mark(self.settings.disk_low_bytes))
 
     def _make_core(self, disk_id: str) -> Core:
         settings, parts, times = self.settings, self._parts, self.settings.times
@@ -295,6 +335,7 @@ class Node:
         """A damaged store gives wrong results, which look like a bug. So it is checked first, at full speed (P26)."""
         if reason.exit_code == EXIT_BUG or isinstance(reason, InconsistentData):
             self._parts.log("store_suspected", reason=reason.reason)
+            self._parts.disconnect()  # The check may take minutes, in which the node would be silent.
             try:
                 with suppress(OSError, StoreClosedError):
                     for _step in self.store.check():

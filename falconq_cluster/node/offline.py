@@ -12,8 +12,9 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from falconq_cluster.errors import ConfigurationError
-from falconq_cluster.node.damage import finding_of
+from falconq_cluster.errors import ConfigurationError, CorruptionError
+from falconq_cluster.node.damage import finding_of, salvage_journal
+from falconq_cluster.raft.journal import recovery
 from falconq_cluster.raft.membership.disk_identity import read_identity
 from falconq_cluster.raft.repair.notes import DamageNotes
 from falconq_cluster.raft.replica import read_generations
@@ -55,8 +56,22 @@ class StoppedNode:
         return None
 
     def recover(self, restore_id: str) -> offline.OfflineReport:
-        """Turns the data into the start of a new cluster. Raises: ConfigurationError, CorruptionError."""
-        return offline.recover(RealFileSystem(), self.data_dir, LevelStore.open, restore_id=restore_id)
+        """Turns the data into the start of a new cluster, which ignores noted damage until it meets that again.
+
+        Raises: ConfigurationError, CorruptionError.
+        """
+        files = RealFileSystem()
+        identity = read_identity(files, self.data_dir)
+        assert identity is not None, "`stopped_node` has read it"
+        try:
+            journal, disk_id = f"{self.data_dir}/journal", identity.disk_id
+            recovery.recover(files, journal, node_id=self.node_id, disk_id=disk_id, cache_bytes=0, is_for_reading=True)
+        except CorruptionError:
+            if not salvage_journal(files, self.data_dir, LevelStore.open, identity, is_leaving=True):
+                raise
+        report = offline.recover(files, self.data_dir, LevelStore.open, restore_id=restore_id)
+        DamageNotes(files, self.data_dir).remove()
+        return report
 
 
 def restore_backup(source: Path, data_dir: Path, *, is_standalone: bool = False) -> Checked:

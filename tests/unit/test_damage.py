@@ -13,11 +13,13 @@ from falconq_cluster.machine.format.rows import ClusterRow
 from falconq_cluster.node.damage import DamageGuard, RepairLimits, RestartProcess
 from falconq_cluster.raft.repair.checkpoints import FILE_NAME, Checkpoint, Checkpoints
 from falconq_cluster.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
+from falconq_cluster.raft.repair.room import FreeSpace
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.store import StoreDamageError
 from tests.table_damage import flip
 
 DAY_MS = 86_400_000
+PLENTY = FreeSpace(1 << 40, 1 << 40, 0)
 RECORD = ClusterRow("c", {"n1": "a", "n2": "b", "n3": "c"}, 3)
 CHECKPOINT = Checkpoint(10, 2, RECORD)
 
@@ -64,7 +66,7 @@ def test_a_node_that_may_not_repair_ends_and_is_refused_with_the_reason(tmp_path
     assert cause in end.reason
     guard, _ = guard_of(tmp_path, **limits)
     with pytest.raises(CorruptionError, match=f"{tmp_path}/{DAMAGE_FILE}.*{cause}"):
-        guard.begin_repair(guard.read_note(), Checkpoint(10, 2, record))
+        guard.begin_repair(guard.read_note(), Checkpoint(10, 2, record), lambda: PLENTY)
 
 
 @pytest.mark.rule("P27")

@@ -39,6 +39,7 @@ class SyncJob:
     """The last index that the sync makes durable; lowered when the log is truncated meanwhile."""
     cleanup: list[Step]
     """Removes old segments. It runs after `steps` have succeeded, and later syncs need not wait for it."""
+    is_rewrite: bool = False
 
 
 class Journal(JournalInterface):
@@ -61,6 +62,10 @@ class Journal(JournalInterface):
         self._synced_index = self._table.last_index
         self._pending: list[fmt.JournalRecord] = []
         self._job: SyncJob | None = None
+        self._is_rewrite_pending = False
+        """Whether the pending records are the whole log."""
+        self._is_held = False
+        """Whether all commands stay in memory, because a rewrite has not been synced yet."""
         self._written = (self._term, self._vote, self._table.first_index)
         """Term, vote and first index after all groups written so far."""
         self._synced_end = writer.end
@@ -92,6 +97,13 @@ class Journal(JournalInterface):
         for path in recovery.leftovers:
             files.remove_file(path)
         files.sync_directory(directory)
+        return cls.of(files, directory, recovery, node_id=node_id, disk_id=disk_id, segment_bytes=segment_bytes)
+
+    @classmethod
+    def of(
+        cls, files: FileSystem, directory: str, recovery: Recovery, *, node_id: str, disk_id: str, segment_bytes: int
+    ) -> Journal:
+        """The journal that goes on from this recovery."""
         writer = JournalWriter(
             files,
             directory,
@@ -159,6 +171,24 @@ class Journal(JournalInterface):
             self._table.cut(index)
             self._pending.append(fmt.JournalRecord(fmt.CUT, index, 0, b""))
 
+    def rewrite(self, flushed_index: int) -> None:
+        """Let the next sync replace all segments by one, without the entries that the store has durably (P27).
+
+        A crash leaves either all old segments or the whole new one.
+        Raises: CorruptionError or OSError if a later entry can't be read. Nothing has changed then.
+        """
+        base = min(flushed_index, self.last_index)
+        later = self.entries(base + 1, self.last_index)
+        records = [fmt.JournalRecord(fmt.ENTRY, index, term, command) for command, index, term in later]
+        if (term := self.term_at(base)) is not None:
+            records.insert(0, fmt.JournalRecord(fmt.BASE, base, term, fmt.BASE_COMMAND))
+            self._table.cut(base)
+        self._table.hold([record.body for record in records])
+        self._pending, self._first = records, None
+        self._written = (self._term, self._vote, self.first_index)
+        self._is_rewrite_pending = self._is_held = True
+        self.touch()
+
     def release(self, index: int) -> None:
         """Let the commands before `index` leave memory. They can still be read, from the disk."""
         self._table.released_before = index
@@ -173,16 +203,18 @@ class Journal(JournalInterface):
         assert self._pending, "nothing to sync"
         records, self._pending = self._pending, []
         term, vote, first_index = self._written
-        steps, segment, positions = self._writer.append(records, term=term, vote=vote, first_index=first_index)
+        is_rewrite, self._is_rewrite_pending = self._is_rewrite_pending, False
+        write = self._writer.replace if is_rewrite else self._writer.append
+        steps, segment, positions = write(records, term=term, vote=vote, first_index=first_index)
         for record, position in zip(records, positions, strict=True):
             if record.kind in (fmt.ENTRY, fmt.BASE):
                 self._table.set_place(record.number, segment, position)
         self._written = (self._term, self._vote, self.first_index)
         oldest = self._table.place(self.first_index).segment if len(self._table) else None
-        recycling, cleanup, removed = self._writer.remove_before(oldest)
+        recycling, cleanup, removed = self._writer.remove_before(oldest, may_reuse=not is_rewrite)
         for number in removed:
             self._close_reader(number)
-        self._job = SyncJob(steps + recycling, self.last_index, cleanup)
+        self._job = SyncJob(steps + recycling, self.last_index, cleanup, is_rewrite)
         return self._job
 
     def end_sync(self, job: SyncJob) -> None:
@@ -191,7 +223,11 @@ class Journal(JournalInterface):
         self._job = None
         self._synced_end = self._writer.end
         self._synced_index = max(self._synced_index, job.last_index)
-        self._table.evict(self._synced_index)
+        if job.is_rewrite:
+            self._is_held = self._is_rewrite_pending
+            self.touch()  # Damage in the last group would pass for a torn write, and this one has the whole log.
+        if not self._is_held:
+            self._table.evict(self._synced_index)
 
     def checks(self) -> dict[int, Iterator[int]]:
         """For each segment, the blocking steps that verify what is synced now. They may run in another thread.
@@ -214,7 +250,8 @@ class Journal(JournalInterface):
     def add(self, command: bytes, idx: int, term: int) -> None:
         self._table.append(idx, term, command)
         self._pending.append(fmt.JournalRecord(fmt.ENTRY, idx, term, command))
-        self._table.evict(self._synced_index)
+        if not self._is_held:
+            self._table.evict(self._synced_index)
 
     def clear(self) -> None:
         self._drop_from(0)

@@ -29,6 +29,14 @@ CACHED_BYTES_MAX = 4 * 1024 * 1024
 """Most recovered entries are applied already, and the allocator would never give back the memory of a full cache."""
 
 
+class GroupDamageError(CorruptionError):
+    """A group that was synced is damaged at `position`."""
+
+    def __init__(self, path: str, position: int, what: str) -> None:
+        super().__init__(str(corruption(path, position, what)))
+        self.position = position
+
+
 class Recovered(msgspec.Struct, frozen=True):
     """The torn tail that recovery cut, for the node's log; a flipped bit in the last group looks the same."""
 
@@ -144,22 +152,24 @@ class SegmentReader:
     def _damaged(self, tail: Tail, position: int, end: int | None) -> Tail:
         """The torn tail; raises CorruptionError when later data shows that the damaged group had been synced."""
         if end is not None:
-            raise corruption(self._path, position, "a group that was synced is damaged")
-        later = self._find_group(position)
+            raise GroupDamageError(self._path, position, "a group that was synced is damaged")
+        later = self.find_group(position)
         if later is not None:
-            raise corruption(self._path, position, f"a group is damaged and a later one is whole, at byte {later}")
+            raise GroupDamageError(
+                self._path, position, f"a group is damaged and a later one is whole, at byte {later[0]}"
+            )
         if tail.torn_bytes is None and any(self._bytes(position, fmt.GROUP_HEADER_BYTES)):
             # A whole group is followed by zeros, so these bytes are of a group whose header is torn.
             return Tail(tail.position, tail.next_sequence, tail.last_group, fmt.GROUP_HEADER_BYTES)
         return tail
 
-    def _find_group(self, position: int) -> int | None:
-        """The first sector at or after `position` where a group begins."""
+    def find_group(self, position: int) -> tuple[int, int] | None:
+        """The first sector at or after `position` where a group begins, and that group's sequence number."""
         position = fmt.align(position)
         while position + fmt.GROUP_HEADER_BYTES <= self._size:
             data = self._bytes(position, fmt.GROUP_HEADER_BYTES)
-            if fmt.decode_group_header(data, position, self._seed) is not None:
-                return position
+            if (header := fmt.decode_group_header(data, position, self._seed)) is not None:
+                return position, header.sequence
             # Most of a reused segment follows its last group: only sectors that may begin with the mark are looked at.
             firsts = self._window[position - self._window_start :: fmt.SECTOR_BYTES]
             found = firsts.find(fmt.GROUP_MAGIC[0], 1)
@@ -210,8 +220,8 @@ def recover(
 
     Raises: CorruptionError; ConfigurationError when it is another node's or disk's; OSError.
     """
-    numbers, leftovers = _segments_of_the_log(files, directory)
-    headers = [_read_header(files, directory, number, node_id=node_id, disk_id=disk_id) for number in numbers]
+    numbers, leftovers = segments_of_the_log(files, directory)
+    headers = [read_header(files, directory, number, node_id=node_id, disk_id=disk_id) for number in numbers]
     replay = Replay(EntryTable(cache_bytes, watch))
     segments: list[Segment] = []
     tail = Tail(0, 1, None)
@@ -247,9 +257,9 @@ def check_segment(
 
     Each step blocks, and yields the bytes that it has read. Raises: CorruptionError, ConfigurationError, OSError.
     """
-    header, position = _read_header(files, directory, number, node_id=node_id, disk_id=disk_id)
+    header, position = read_header(files, directory, number, node_id=node_id, disk_id=disk_id)
     if end is None:
-        end = _read_header(files, directory, number + 1, node_id=node_id, disk_id=disk_id)[0].previous_end
+        end = read_header(files, directory, number + 1, node_id=node_id, disk_id=disk_id)[0].previous_end
     path, sequence = segment_path(directory, number), header.first_sequence
     while position != end:
         file = files.open_file(path)
@@ -262,7 +272,7 @@ def check_segment(
         position, sequence = tail.position, tail.next_sequence
 
 
-def _segments_of_the_log(files: FileSystem, directory: str) -> tuple[list[int], list[str]]:
+def segments_of_the_log(files: FileSystem, directory: str) -> tuple[list[int], list[str]]:
     """The numbers of the log's segments, and the paths of files left by a crash.
 
     Segments are removed from the front, and a power loss may undo some removals. So segments before a gap are
@@ -281,7 +291,7 @@ def _segments_of_the_log(files: FileSystem, directory: str) -> tuple[list[int], 
     return connected, leftovers
 
 
-def _read_header(
+def read_header(
     files: FileSystem, directory: str, number: int, *, node_id: str, disk_id: str
 ) -> tuple[fmt.SegmentHeader, int]:
     """The header and its length. A segment is named only after its header is durable, so it must be whole."""

@@ -7,6 +7,7 @@ Rules:
   a recycled file or from a client never pass for a record.
 - The loop decides; a worker thread runs the steps, which touch files alone.
 - A segment is named after its header is durable, and removed after the sync that made it unneeded.
+- Segments before a gap in the numbers are not part of the log. So one rename can replace all of them.
 
     segment:  SegmentHeader, padded to a sector | group | group | ...
     group:    GroupHeader | record | record | ... | zeros up to the next sector
@@ -331,7 +332,24 @@ class JournalWriter:
         self._next_sequence += 1
         return steps, current.number, positions
 
-    def remove_before(self, number: int | None) -> tuple[list[Step], list[Step], list[int]]:
+    def replace(
+        self, records: Sequence[JournalRecord], *, term: int, vote: str, first_index: int
+    ) -> tuple[list[Step], int, list[int]]:
+        """Like `append`, but the records are the whole log. Their segment is named only once they are durable."""
+        number = self.numbers.stop + 1
+        header = SegmentHeader(number, self.node_id, self.disk_id, term, vote, first_index, 0, self._next_sequence)
+        start = encode_segment_header(header)
+        group, positions = encode_group(self._next_sequence, records, len(start), self.seed(number))
+        path, data = segment_path(self._directory, number), start + group
+        former, self._output = self._output, _Output()
+        steps: list[Step] = [] if former is None else [former.close]
+        steps.append(partial(_create, self._files, self._directory, path, data, self._output, use_spare=False))
+        self._segments.append(Segment(number, path, len(data) + SECTOR_BYTES))
+        self._position = len(data)
+        self._next_sequence += 1
+        return steps, number, positions
+
+    def remove_before(self, number: int | None, *, may_reuse: bool = True) -> tuple[list[Step], list[Step], list[int]]:
         """Give up the segments below `number` (None: all but the newest); return (recycling, cleanup, their numbers).
 
         Recycling makes one of them the spare, and must precede the next group. Cleanup deletes the others at any later
@@ -346,7 +364,8 @@ class JournalWriter:
         cleanup: list[Step] = []
         sync_names = partial(self._files.sync_directory, self._directory)
         for segment in removed:
-            if not self._spare_bytes and self._segment_bytes // 2 <= segment.bytes <= self._segment_bytes * 2:
+            is_usual_size = self._segment_bytes // 2 <= segment.bytes <= self._segment_bytes * 2
+            if may_reuse and is_usual_size and not self._spare_bytes:
                 self._spare_bytes = segment.bytes
                 recycling = [partial(self._files.rename, segment.path, f"{self._directory}/{SPARE_NAME}"), sync_names]
             else:
@@ -381,12 +400,12 @@ class JournalWriter:
         return steps
 
 
-def _create(files: FileSystem, directory: str, path: str, header: bytes, output: _Output, *, use_spare: bool) -> None:
+def _create(files: FileSystem, directory: str, path: str, data: bytes, output: _Output, *, use_spare: bool) -> None:
     source = f"{directory}/{SPARE_NAME}" if use_spare else path + TEMPORARY_SUFFIX
     output.file = files.open_file(source, create=True)
     if not use_spare:
         output.file.truncate(0)
-    output.write(0, header + bytes(SECTOR_BYTES))
+    output.write(0, data + bytes(SECTOR_BYTES))
     output.sync()
     files.rename(source, path)
     files.sync_directory(directory)

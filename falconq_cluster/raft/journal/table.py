@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import sys
 from array import array
+from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 FORGET_MAX = 10
@@ -124,6 +125,13 @@ class EntryTable:
         for column in (self._terms, self._sizes, self._segments, self._positions):
             del column[:at]
         self.first_index = index
+
+    def hold(self, commands: Sequence[bytes]) -> None:
+        """Cache these commands for all entries, from the first one on, because they are about to be written again."""
+        assert len(commands) == len(self._terms), "each entry needs its command"
+        self._cache = dict(enumerate(commands, self.first_index))
+        self._sizes = array("I", map(len, commands))
+        self._cached_from, self._cached_bytes = self.first_index, sum(self._sizes)
 
     def evict(self, durable_index: int, bytes_max: int = sys.maxsize) -> None:
         """Drop some released and cut commands, and the oldest up to `durable_index` while the cache is full."""

@@ -62,8 +62,12 @@ class DamageNotes:
             files.sync_directory(f"{self._data_dir}/store")
         self.last_repair = RepairNote(finding, wall_ms)
         files.replace_file(f"{self._data_dir}/{REPAIRED_FILE}", msgspec.json.encode(self.last_repair) + b"\n")
-        files.remove_file(self.path)
-        files.sync_directory(self._data_dir)
+        self.remove()
+
+    def remove(self) -> None:
+        """Durably forgets the noted damage."""
+        self._files.remove_file(self.path)
+        self._files.sync_directory(self._data_dir)
 
     def remove_set_aside(self) -> None:
         """Frees the room of a damaged store that a repair has replaced."""

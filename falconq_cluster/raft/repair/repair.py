@@ -12,6 +12,8 @@ from falconq_cluster.raft.snapshots.transfer import SnapshotPull, SnapshotPuller
 from falconq_cluster.storage.disk_errors import stop_for
 
 RETRY_MS = 1000
+MEASURE_AGAIN_MS = 600_000
+"""A snapshot that was too large is measured again after this time, because the leader's store may have shrunk."""
 
 
 class StoreRepair:
@@ -22,6 +24,8 @@ class StoreRepair:
         self._puller = puller
         self._background = background
         self._next_ms = 0
+        self._measured_ms: int | None = None
+        """When the last trial ended."""
 
     @property
     def needs_room(self) -> bool:
@@ -35,6 +39,8 @@ class StoreRepair:
             return []
         if self._puller.pull is not None:
             return ["its store is damaged, and is being copied from the leader"]
+        if missing_bytes := self._missing_bytes():
+            return [f"its store is damaged, and the disk lacks {missing_bytes} bytes for a new one: enlarge it"]
         if self.needs_room and not self._are_others_enough():
             return ["its store is damaged, and the disk has no room for two: enlarge it, or start the other members"]
         return ["its store is damaged, and the repair waits for a leader with an intact one"]
@@ -54,19 +60,45 @@ class StoreRepair:
             return
         if self.needs_room and not self._are_others_enough():
             return
+        if self._missing_bytes() and now < (self._measured_ms or 0) + MEASURE_AGAIN_MS:
+            return
         self._next_ms = now + RETRY_MS
         self._puller.start(source=leader, term=core.library.term)
 
+    def keep_room(self) -> str | None:
+        """Abandons a snapshot that is larger than expected before it fills the disk, and then returns the reason."""
+        damaged, pull = self._core.replica.damaged, self._puller.pull
+        if damaged is None or pull is None or pull.is_whole or pull.store.is_trial:
+            return None
+        if not pull.written_count or not damaged.room.is_running_out():  # A deletion ends before the first write.
+            return None
+        self._puller.give_up()
+        damaged.room.ran_out(pull.size_bytes)
+        damaged.has_room, self._measured_ms = False, None
+        return "the disk has no room for it"
+
     def trial_received(self, pull: SnapshotPull) -> None:
-        """The source has read its whole store. So the damaged one may go, if that snapshot could have replaced it."""
+        """The source has read its whole store. So the damaged one may go, if that snapshot fits and can replace it."""
         core, damaged = self._core, self._core.replica.damaged
         self._puller.give_up()
-        if damaged is None or damaged.has_room:
+        if damaged is None:
             return
-        if pull.index >= damaged.checkpoint.index and self._are_others_enough():
+        self._measured_ms = core.clock.monotonic_ms()
+        damaged.room.saw_snapshot(pull.size_bytes, pull.pairs_count)
+        damaged.look_for_room()
+        if damaged.has_room:
+            return
+        if missing_bytes := self._missing_bytes():
+            core.log("store_repair_needs_room", missing_bytes=missing_bytes)
+        elif pull.index >= damaged.checkpoint.index and self._are_others_enough():
             damaged.has_room = True  # The next pull waits for the same worker.
             self._background.submit([damaged.delete], self._deleted)
             core.log("damaged_store_deleted", source=pull.source)
+
+    def _missing_bytes(self) -> int:
+        """How much the disk lacks for the last trial's snapshot, even without the damaged store."""
+        damaged = self._core.replica.damaged
+        return 0 if damaged is None or damaged.has_room or self._measured_ms is None else damaged.room.missing_bytes()
 
     def _deleted(self, error: BaseException | None) -> None:
         if error is not None:

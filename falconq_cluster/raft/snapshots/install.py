@@ -101,7 +101,7 @@ class SnapshotInstall:
         if isinstance(frame, SnapshotFetch):
             self.server.fetch_received(peer, frame)
         elif isinstance(frame, SnapshotChunk):
-            problem = self.puller.chunk_received(peer, frame)
+            problem = self.puller.chunk_received(peer, frame) or self.repair.keep_room()
             if problem:
                 self._core.log("snapshot_given_up", reason=problem)
         elif isinstance(frame, SnapshotFailed):

@@ -230,6 +230,7 @@ class SnapshotPull:
     index: int = 0
     last_term: int = 0
     pairs_count: int = 0
+    size_bytes: int = 0
     digest: hashlib.blake2b = field(default_factory=lambda: hashlib.blake2b(digest_size=16))
     is_whole: bool = False
 
@@ -280,6 +281,7 @@ class SnapshotPuller:
             return f"chunk {chunk.number} from {peer} does not fit its seal"
         for key, value in chunk.pairs:
             add_to_digest(pull.digest, key, value)
+            pull.size_bytes += len(key) + len(value)
         if pull.digest.digest() != chunk.digest:
             self.give_up()
             return f"chunk {chunk.number} from {peer} does not fit its digest"

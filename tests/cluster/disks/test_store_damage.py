@@ -5,9 +5,13 @@ Rules: only blocks that hold messages are damaged, and none that the node has re
 
 from __future__ import annotations
 
+import errno
+import json
 import os
 import shutil
 import signal
+import socket
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from urllib.request import urlopen
@@ -16,15 +20,16 @@ import aiohttp
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, FalconQError
+from falconq_cluster.errors import EXIT_BUG, EXIT_CONFIGURATION, EXIT_DISK, FalconQError
 from falconq_cluster.node.verification import verify
 from falconq_cluster.raft.repair.notes import DAMAGE_FILE
+from tests.cluster.support import buggy_node
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
-from tests.table_damage import flip, flip_in
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
+from tests.table_damage import flip, flip_in, manifest_records
 
 MESSAGES = 400
 STEP_BYTES = 4_000
@@ -183,11 +188,84 @@ def test_a_single_node_stops_for_damage_in_a_filter_which_an_offline_check_finds
     assert "the filter has a wrong checksum" in "".join(verify(stopped.data, lambda *_: None).problems)
 
 
-def test_a_node_stops_for_damage_in_its_journal(stopped):
+def test_a_wrong_length_in_the_manifest_is_found_and_costs_no_table(stopped):
     serve(stopped)
-    segment = max((stopped.data / "journal").glob("*.seg"), key=lambda path: path.stat().st_size)
-    flip(segment, segment.read_bytes().index(b"\xf0GRP", 100_000) + 10)
+    tables = set(stopped.store.glob("*.ldb"))
+    flip(manifest(stopped), manifest_records(manifest(stopped))[-1] + 5)
+    check_until_it_ends(stopped)
+    assert_start_is_refused(stopped, "has a wrong length")
+    (stopped.data / DAMAGE_FILE).unlink()
+    assert_start_is_refused(stopped, "has a wrong length")
+    assert set(stopped.store.glob("*.ldb")) == tables
+
+
+def damage_journal(node):
+    """Flips a bit in an entry that the store has, and returns its segment."""
+    segment = max((node.data / "journal").glob("*.seg"), key=lambda path: path.stat().st_size)
+    flip(segment, segment.read_bytes().index(b"\xf0GRP", 100_000) + 100)
+    return segment
+
+
+def assert_has_all_messages(node, count):
+    serve(node)
+    assert len(json.loads(read_messages(node))["messages"]) == count
+    assert node.terminate() == 0
+    assert verify(node.data, lambda *_: None).problems == []
+
+
+def test_without_repairs_a_node_stops_for_damage_in_its_journal(stopped):
+    stopped.settings["store_repair"] = False
+    serve(stopped)
+    segment = damage_journal(stopped)
     check_until_it_ends(stopped)
     stopped.start()
     assert stopped.wait() == EXIT_CONFIGURATION
     assert segment.name in stopped.log_tail().splitlines()[-1]
+    words = ["node", "recover", "--sole-survivor", "--force", "--data-dir", str(stopped.data)]
+    done = Cluster.cli(*words, typed="n1\n")
+    assert done.returncode == 0, done.stderr
+    assert_has_all_messages(stopped, MESSAGES)
+
+
+@pytest.mark.rule("P27")
+def test_a_single_node_drops_damaged_entries_that_its_store_has_and_serves_on(stopped):
+    serve(stopped)
+    segment = damage_journal(stopped)
+    with Client(stopped.url, timeout_s=DEADLINE_SECONDS) as client:
+        client.publish("t", "before")
+        client.check_data()
+        wait_for("the check has ended", lambda: "store_checked" in stopped.log.read_text() or not stopped.is_running)
+        assert "journal_repaired" in stopped.log.read_text()
+        client.publish("t", "after")
+    wait_for("the damaged segment is gone", lambda: not segment.exists())
+    stopped.kill()
+    assert_has_all_messages(stopped, MESSAGES + 2)
+
+
+@pytest.mark.rule("P27")
+def test_a_start_drops_damaged_entries_that_the_store_has(stopped):
+    damage_journal(stopped)
+    assert_has_all_messages(stopped, MESSAGES)
+    assert "journal_repaired" in stopped.log.read_text()
+
+
+@pytest.mark.rule("P26")
+def test_a_node_disconnects_its_clients_before_it_checks_its_store_for_a_bug(stopped):
+    stopped.wrapper = [sys.executable, buggy_node.__file__]
+    serve(stopped)
+    address = ("127.0.0.1", stopped.http_port)
+    with socket.create_connection(address, DEADLINE_SECONDS) as connection:
+        stopped.send(signal.SIGUSR1)
+        with suppress(ConnectionError):
+            connection.sendall(b"DELETE /v1/topics/t HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+            assert connection.recv(100) == b""
+
+    def is_refused():
+        with socket.socket() as probe:
+            return probe.connect_ex(address) == errno.ECONNREFUSED
+
+    wait_for("the node refuses connections", is_refused)
+    assert stopped.is_running
+    stopped.send(signal.SIGUSR2)
+    assert stopped.wait() == EXIT_BUG
+    assert "process_ended" in stopped.log_tail()

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import sys
+from collections.abc import Callable
+from pathlib import Path
 from subprocess import PIPE
 
 import pytest
@@ -15,6 +18,7 @@ import pytest
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
 from falconq_cluster.storage.held import HELD
+from falconq_cluster.storage.manifest import current_manifest
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.operated_shards import invoke, sharded
 from tests.cluster.support.processes import Node
@@ -22,7 +26,7 @@ from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.shard_load import SETTINGS, judged
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
 from tests.history import RELEASE_0_4_0
-from tests.table_damage import PARTS, flip_in, hide_all_keys, hide_all_rows
+from tests.table_damage import PARTS, flip, flip_in, hide_all_keys, hide_all_rows, manifest_records
 
 pytestmark = pytest.mark.slow
 
@@ -224,3 +228,97 @@ async def test_a_member_that_lost_a_table_waits_for_a_leader_and_repairs_from_re
     assert [line.split()[1] for line in refused.stderr.splitlines()] == [other.name for other in others]
     refused = await invoke(["cluster", "check", "--url", others[0].url], 65)
     assert "older than release 0.5.0" in refused.stderr
+
+
+def lengthen_last_record(store: Path) -> None:
+    manifest = current_manifest(str(store))
+    flip(manifest, manifest_records(manifest)[-1] + 5)
+
+
+SMALL_FILE_HARMS: list[Callable[[Path], object]] = [
+    lambda store: (store.parent / "CURRENT").write_bytes(b"\xb0"),
+    lambda store: (store.parent / "CURRENT").write_bytes(b""),
+    lambda store: (store.parent / "CURRENT").unlink(),
+    lambda store: (store.parent / "CURRENT").write_text(str(int(store.name) + 1)),
+    lambda store: (store / "CURRENT").unlink(),
+    lambda store: (store / "CURRENT").write_bytes(b"LOG/MANIFEST\n"),
+    lambda store: current_manifest(str(store)).unlink(),
+    lengthen_last_record,
+]
+
+
+@pytest.mark.rule("P27")
+async def test_a_member_repairs_its_store_after_damage_to_any_of_its_small_files(make_cluster):
+    cluster = make_cluster(store_repair_interval_ms=0, **FAST)
+    cluster.start()
+    await cluster.wait_ready()
+    node = cluster["n3"]
+    await store_old_messages(cluster, node.name)
+    for harm in SMALL_FILE_HARMS:
+        before = (await check_of(cluster, node))["repairedAt"]
+        assert await asyncio.to_thread(node.terminate) == 0
+        tables = {table.name for table in node.store.glob("*.ldb")}
+        harm(node.store)
+        node.start()
+        await wait_repaired(cluster, node, before)
+        assert {table.name for table in (node.data / SET_ASIDE).glob("*.ldb")} == tables
+    assert len(await cluster.read_all(node, "f0.old")) == MESSAGES
+    await cluster.compare_stores()
+
+
+@pytest.mark.rule("P27")
+async def test_all_members_drop_damaged_entries_of_their_journals_without_a_restart(make_cluster):
+    cluster = make_cluster(**FAST)
+    cluster.start()
+    await cluster.wait_ready()
+    await store_old_messages(cluster)
+    segments = [min((node.data / "journal").glob("*.seg")) for node in cluster.running]
+    for segment in segments:
+        flip(segment, 200_000)
+    await invoke(["cluster", "check", "--url", cluster["n1"].url], 0)
+    await asyncio.to_thread(wait_for, "the segments are gone", lambda: not any(map(Path.exists, segments)))
+    assert [node.log.read_text().count("node_started") for node in cluster.running] == [1, 1, 1]
+    await store_old_messages(cluster)
+    cluster.kill_all()
+    cluster.start()
+    await cluster.wait_ready()
+    await cluster.compare_stores()
+    assert len(await cluster.read_all(cluster["n1"], "f0.old")) == 2 * MESSAGES
+
+
+@pytest.mark.rule("P27")
+@pytest.mark.needs("mount", "umount")
+async def test_a_repair_deletes_the_damaged_store_only_if_that_makes_enough_room(make_cluster, mounted):
+    cluster = make_cluster(disk_low_bytes=0, store_repair_interval_ms=0, **FAST)
+    node = cluster["n3"]
+    mounted(node.data, 256)
+    cluster.start()
+    await cluster.wait_ready()
+    url = f"{cluster['n1'].url}/v1/topics/t/messages"
+    for _ in range(52):  # The store takes 26 MB.
+        assert (await cluster.http.call("POST", url, json={"message": os.urandom(250_000).hex()})).status == 201
+    await cluster.converge()
+    filler = node.data / "filler"
+
+    async def lacks_room() -> bool:
+        assert node.is_running, node.log_tail()
+        answer = await cluster.http.ask(node, "/readyz")
+        return answer is not None and "the disk lacks" in str(answer.body)
+
+    # A store that has lost its tables says nothing about the size of the next one.
+    for lost in ("MANIFEST-*", "*.ldb"):
+        before = (await check_of(cluster, node))["repairedAt"]
+        assert await asyncio.to_thread(node.terminate) == 0
+        for file in node.store.glob(lost):
+            file.unlink()
+        filler.write_bytes(b"")
+        tables, filler_bytes = set(node.store.glob("*.ldb")), shutil.disk_usage(node.data).free + node.store_bytes()
+        with filler.open("wb") as file:  # Without the damaged store, 35 MB would be free.
+            os.posix_fallocate(file.fileno(), 0, filler_bytes - 35_000_000)
+        node.start()
+        await until("the member says that its disk is too small", lacks_room)
+        assert set(node.store.glob("*.ldb")) == tables
+        os.truncate(filler, filler_bytes - 75_000_000)
+        await wait_repaired(cluster, node, before)
+    assert "damaged_store_deleted" in node.log.read_text()
+    await cluster.compare_stores()

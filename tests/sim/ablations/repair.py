@@ -39,14 +39,18 @@ def never_checks() -> Patches:
 
 
 def trusts_verdicts_on_removed_segments() -> Patches:
-    """The second read of an unreadable journal would hide most such verdicts, so it is taken out too."""
+    """The second read of an unreadable journal and its repair would hide such verdicts, so they are taken out too."""
     failed = DataCheck._failed
 
     def fails_at_once(self: DataCheck, part: Any, error: BaseException) -> None:
         self._is_rereading = True
         failed(self, part, error)
 
-    return [(Journal, "has_segment", lambda self, number: True), (DataCheck, "_failed", fails_at_once)]
+    return [
+        (Journal, "has_segment", lambda self, number: True),
+        (DataCheck, "_failed", fails_at_once),
+        (Node, "_journal_damaged", lambda self, error, go_on: self.damage.journal_damaged(error)),
+    ]
 
 
 def blames_a_bug_at_once() -> Patches:
@@ -114,4 +118,4 @@ def deletes_without_a_trial() -> Patches:
 
 
 def deletes_at_the_start() -> Patches:
-    return [(DamagedStore, "measure", lambda self, spare_bytes: self.delete())]
+    return [(DamagedStore, "measure", lambda self: self.delete())]

@@ -69,9 +69,9 @@ class DamageCommands(ABC):
         self.run.cluster.profile = replace_fields(self.run.cluster.profile, **{name: int(value)})
 
     def _crowd(self, name: str) -> None:
-        """Makes the node's store larger than the free space of its disk."""
+        """Makes the node's store larger than the free space of its disk, and than a snapshot."""
         directory, table = store_directory(self._host(name)), FileNode()
-        table.content, table.durable = bytearray(100), bytearray(100)
+        table.content, table.durable = bytearray(100_000), bytearray(100_000)
         directory.names["table"] = directory.durable["table"] = table
 
     def _enlarge(self, name: str) -> None:

@@ -130,6 +130,8 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
     def log(event: str, **fields: object) -> None:
         if event == "version_raised":
             cluster.version = max(cluster.version, int(str(fields["version"])))
+        if event == "journal_repaired" and not host.is_damaged:
+            raise Violation(f"{host.name} took its intact journal for damaged: {fields['finding']}")
         if fields.pop("exc_info", False):
             fields["traceback"] = traceback.format_exc()
         world.note(host.name, event, " ".join(f"{name}={value}" for name, value in fields.items()))

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.machine.commands.codec import Command, encode_command
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.raft import frames as f
@@ -49,7 +49,7 @@ class HandDisk:
         try:
             for step in steps if error is None else ():
                 step()
-        except (OSError, RuntimeError, ConfigurationError) as raised:
+        except (OSError, RuntimeError, ConfigurationError, CorruptionError) as raised:
             error = raised
         self._reports.append(partial(done, error))
         return True
