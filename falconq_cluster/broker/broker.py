@@ -147,8 +147,8 @@ class Broker:
         if (worker := request.worker_info) is not None:
             stream = b"" if request.stream is None else request.stream.nonce
             self.workers.seen(request.topic, request.consumer, worker, wait_ms=request.wait_ms, stream=stream)
-        if request.is_retry and (again := await self._leases_of_first_try(request)) is not None:
-            return again
+        if request.is_retry and (again := await self._leases_of_first_try([request])):
+            return again[0]
         if (
             request.token_quota is not None
             and request.token_quota.in_flight is not None
@@ -182,21 +182,34 @@ class Broker:
             if held_bytes:
                 self._pulls.written(held_bytes)
 
-    async def _leases_of_first_try(self, request: PullRequest) -> Deliveries | None:
-        await self.confirm_read(request.deadline_ms)
-        operation = retried_pulls.settlement(self._engine, request)
-        if operation is None:
-            return None
-        outcome = await self._waits.outcome(operation, request.deadline_ms)
-        accepted(outcome, LeaseSettled)
+    async def find_first_try(self, parts: Sequence[PullRequest]) -> list[PullRequest]:
+        """Returns the parts of a retried pull that hold leases, each with the number of those as its `count`."""
+        await self.confirm_read(parts[0].deadline_ms)
+        return retried_pulls.holding(self._engine, parts)
+
+    async def _leases_of_first_try(self, parts: Sequence[PullRequest]) -> list[Deliveries]:
+        """Renews and returns them. An error is raised for the whole pull, whose next retry finds them all again."""
+        if not (parts := await self.find_first_try(parts)):
+            return []
+        operations = [retried_pulls.settlement(self._engine, part) for part in parts]
+        index = 0
+        for outcome in await self._waits.outcomes(operations, parts[0].deadline_ms):
+            if isinstance(outcome, FalconQError):
+                raise copied(outcome)
+            accepted(outcome, LeaseSettled)
+            index = max(index, outcome.index)
         self.responses.check()
-        return retried_pulls.redelivered(self._engine, request, outcome.index)
+        return [found for part in parts if (found := retried_pulls.redelivered(self._engine, part, index)) is not None]
 
     async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
         """Leases the next messages of several topics."""
         if (worker := request.options.worker_info) is not None:
             for consumer in request.consumers:
                 self.workers.seen(*consumer, worker, wait_ms=request.options.wait_ms)
+        if request.options.is_retry and (
+            again := await self._leases_of_first_try([request.part(*consumer) for consumer in request.consumers])
+        ):
+            return again
         if request.options.token_quota is not None and request.options.token_quota.in_flight is not None:
             await request.options.token_quota.in_flight.refresh(request.options.count)
         result: Sequence[Deliveries] | FalconQError

@@ -235,9 +235,20 @@ class RpcServer:
     async def _watch(self, call: calls.Watch, wait: Wait | None) -> list[calls.Seen]:
         deadline_ms = self._local.clock.monotonic_ms() + call.wait_ms + POSITION_WAIT_MS
         options = PullRequest(
-            topic="", consumer="", wait_ms=call.wait_ms, wait=wait, worker_info=call.worker, deadline_ms=deadline_ms
+            topic="",
+            consumer="",
+            count=call.count,
+            wait_ms=call.wait_ms,
+            wait=wait,
+            worker_info=call.worker,
+            pull_id=call.pull_id,
+            deadline_ms=deadline_ms,
         )
-        seen = await self._service.pull_topics(
-            TopicsPullRequest(consumers=call.consumers, options=options, only_watches=True)
-        )
+        request = TopicsPullRequest(consumers=call.consumers, options=options, only_watches=True)
+        if call.pull_id:
+            parts = await self._service.find_first_try([request.part(*consumer) for consumer in call.consumers])
+            for topic, _ in call.consumers:
+                self._local.check_home(topic)  # The leases may have moved with their topic.
+            return [calls.Seen(part.topic, part.consumer, None, part.count) for part in parts]
+        seen = await self._service.pull_topics(request)
         return [calls.Seen(each.topic, each.consumer or "", each.reason) for each in seen]

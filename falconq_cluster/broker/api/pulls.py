@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.token_quota import TokenQuota
 from falconq_cluster.broker.api.wait import Wait
@@ -80,3 +81,8 @@ class TopicsPullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Nothing is taken. The result has no reason for the consumers that may have messages."""
     options: PullRequest
     """Pull options for all topics. `count` and `bytes_max` are totals; `topic` and `consumer` are ignored."""
+
+    def part(self, topic: str, consumer: str) -> PullRequest:
+        """Returns the pull from one topic. It has an id of its own, so that no lease id occurs in two topics."""
+        pull_id = self.options.pull_id and f"{self.options.pull_id}/{topic}/{consumer}"
+        return replace(self.options, topic=topic, consumer=consumer, pull_id=pull_id, wait=None)

@@ -8,11 +8,17 @@ lease time. A first try that is committed even later is not found; its leases ex
 
 A delivery rate counted the first try at its own time, so handing out its messages later could exceed the rate. The node
 therefore releases the leases of a consumer with a rate, and the retry goes on as an ordinary pull.
+
+A pull over several topics is a pull from each of them. Its retry returns the leases in all of them, and takes new
+messages only if there are none.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import blake2b
+
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.pulls import PullRequest
@@ -29,11 +35,22 @@ def nonce_of(pull_id: str) -> bytes:
     return blake2b(pull_id.encode(), digest_size=NONCE_BYTES).digest()
 
 
-def settlement(engine: BrokerEngine, request: PullRequest) -> Settle | None:
-    """Returns the operation that renews or releases the leases of the first try, or None if it has none."""
+def holding(engine: BrokerEngine, parts: Sequence[PullRequest]) -> list[PullRequest]:
+    """Returns the parts of a pull whose first try holds leases, each with the number of those as its `count`.
+
+    Together they keep to the pull's limit, which the leases of several earlier tries may exceed.
+    """
+    found, left_count = [], parts[0].count
+    for part in parts:
+        if count := min(len(_held(engine, part)), left_count):
+            found.append(replace(part, count=count))
+            left_count -= count
+    return found
+
+
+def settlement(engine: BrokerEngine, request: PullRequest) -> Settle:
+    """Returns the operation that renews or releases the leases of a request that `holding` has just returned."""
     held = _held(engine, request)
-    if not held:
-        return None
     topic = engine.views().state.topics[request.topic]
     consumer = topic.consumers[request.consumer]
     if consumer.rates is None:

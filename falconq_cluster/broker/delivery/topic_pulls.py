@@ -61,7 +61,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._dispatcher = dispatcher
         self._engine = engine
         options = request.options
-        self._request = replace(options, wait=None)
+        self._request = request
         self._only_watches = request.only_watches
         self._consumers = list(request.consumers)
         if request.is_fair:
@@ -127,7 +127,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         if self._engine.topic_config(consumer[0]) is None:
             self._existing.discard(consumer)  # A new topic of this name needs a new consumer.
         may_create = consumer not in self._existing
-        return replace(self._request, topic=consumer[0], consumer=consumer[1], may_create=may_create)
+        return replace(self._request.part(*consumer), may_create=may_create)
 
     def _end_watches(self) -> None:
         watches, self._watches = self._watches, []

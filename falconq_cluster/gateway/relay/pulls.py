@@ -3,13 +3,15 @@
 All shards are first watched, which leases nothing. Messages are then leased from one topic after another, each within
 the limits that remain, so a pull never leases more than it may return. A failing shard blocks no other: its error is
 the response only if the others have no message by the end of the wait. A shard that is known to be failing is skipped.
+
+A watch does not show leased messages. So a retry with a `Pull-Id` first asks all shards for its earlier leases.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 
 import msgspec
@@ -24,7 +26,13 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.workers import WORKER_INFO, read_worker
 from falconq_cluster.gateway.relay.sending import Sending, Variant
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.consuming.pull import TopicsPullBody, check_wait, named_consumers, read_topics_pull
+from falconq_cluster.gateway.routes.consuming.pull import (
+    TopicsPullBody,
+    check_wait,
+    named_consumers,
+    read_pull_id,
+    read_topics_pull,
+)
 from falconq_cluster.machine.commands.directory import Shard
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
 from falconq_cluster.shards.directory.inspection import shards_with_prefixes
@@ -75,6 +83,7 @@ class ShardedPull:
         request, clock = self._request, self._local.clock
         body = await read_topics_pull(request, limits.json_depth_max)
         check_wait(body.wait_ms, limits.long_poll_ms_max)
+        pull_id, is_retry = read_pull_id(request)
         until_ms = clock.monotonic_ms() + (body.wait_ms if request.wait is None else request.wait.left_ms(body.wait_ms))
         await self._resolve(body)
         shards = list({shard.number: shard for shard in self._homes.values()}.values())
@@ -83,9 +92,11 @@ class ShardedPull:
             return await self._sending.send(shards[0], whole)
         self._leave_out_failing(shards)
         request.deadline_ms += body.wait_ms
-        while True:
+        if is_retry and (deliveries := await self._take(body, await self._find_first_try(pull_id, body.count))):
+            return Response(encode(_Taken(deliveries, {})))
+        while not self._is_unsure():
             found = await self._watch(0)
-            if found and (deliveries := await self._take(body, found)):
+            if found and (deliveries := await self._take(body, dict.fromkeys(found))):
                 return Response(encode(_Taken(deliveries, {})))
             left_ms = until_ms - clock.monotonic_ms()
             if left_ms <= 0 or self._peers.is_stopping or not self._may_wait() or not await self._watch(left_ms):
@@ -151,14 +162,30 @@ class ShardedPull:
         is_passing = _status_of(failure) in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
         return is_passing and not _is_misplaced(failure) and not self._local.raft.is_cut_off
 
-    async def _watch(self, wait_ms: int) -> set[Consumer]:
-        """Returns the consumers that may have messages. With a wait, it returns as soon as one shard has a result."""
+    def _is_unsure(self) -> bool:
+        """Whether a topic may have leased messages that this pull has not got."""
+        return self._failure is not None and _status_of(self._failure) == HTTPStatus.GATEWAY_TIMEOUT
+
+    def _groups(self) -> list[list[Consumer]]:
+        """Returns the consumers of each shard that is not left out."""
         groups: dict[int, list[Consumer]] = {}
         for consumer, shard in self._homes.items():
             if shard.number not in self._failed:
                 groups.setdefault(shard.number, []).append(consumer)
+        return list(groups.values())
+
+    async def _find_first_try(self, pull_id: str, count: int) -> dict[Consumer, int]:
+        """Returns how many messages of each consumer an earlier try holds."""
+        watches = (Watch(consumers=tuple(group), wait_ms=0, pull_id=pull_id, count=count) for group in self._groups())
+        results = await asyncio.gather(*map(self._call, watches))
+        return {
+            (each.topic, each.consumer): each.held_count for seen in results for each in seen or () if each.held_count
+        }
+
+    async def _watch(self, wait_ms: int) -> set[Consumer]:
+        """Returns the consumers that may have messages. With a wait, it returns as soon as one shard has a result."""
         found: set[Consumer] = set()
-        tasks = {asyncio.create_task(self._watch_shard(group, wait_ms, found)): group for group in groups.values()}
+        tasks = {asyncio.create_task(self._watch_shard(group, wait_ms, found)): group for group in self._groups()}
         pending = set(tasks)
         try:
             while pending:
@@ -178,12 +205,8 @@ class ShardedPull:
 
     async def _watch_shard(self, consumers: Sequence[Consumer], wait_ms: int, found: set[Consumer]) -> bool:
         """Adds to `found`, and returns whether the shard responded."""
-        shard = self._homes[consumers[0]]
-        watch = Watch(consumers=tuple(consumers), wait_ms=wait_ms, worker=self._worker, position=self._local.position)
-        try:
-            seen = await self._peers.call(shard, watch, list[Seen], wait_ms + LOOK_MS)
-        except FalconQError as error:
-            self._fail(shard, error)
+        seen = await self._call(Watch(consumers=tuple(consumers), wait_ms=wait_ms))
+        if seen is None:
             return False
         for each in seen:
             if each.reason is None:
@@ -192,20 +215,34 @@ class ShardedPull:
                 self._reasons[each.topic, each.consumer] = each.reason
         return True
 
-    async def _take(self, body: TopicsPullBody, found: set[Consumer]) -> list[msgspec.Raw]:
+    async def _call(self, watch: Watch) -> list[Seen] | None:
+        """Sends the watch to the home of its consumers. Returns None if that shard fails."""
+        shard = self._homes[watch.consumers[0]]
+        watch = replace(watch, worker=self._worker, position=self._local.position)
+        try:
+            return await self._peers.call(shard, watch, list[Seen], watch.wait_ms + LOOK_MS)
+        except FalconQError as error:
+            self._fail(shard, error)
+            return None
+
+    async def _take(self, body: TopicsPullBody, found: Mapping[Consumer, int | None]) -> list[msgspec.Raw]:
         """Leases from the topics in turn, as long as there is room in the response.
 
+        A number in `found` is that of an earlier try's leases. They have fitted into one response, in whichever order.
         Each gets a request of its own, because a response with messages would hide the unknown outcome of another one.
         """
         deliveries: list[msgspec.Raw] = []
         budget = PullBudget(body.count, body.bytes_max, node_bytes_max=self._local.pull_bytes_max)
         unavailable: set[int] = set()
         for consumer, shard in self._homes.items():
-            if not budget.has_room:
-                break
             if consumer not in found or shard.number in unavailable:
                 continue
-            part = replace(body, order="listed", count=budget.count_left, bytes_max=budget.bytes_left, wait_ms=0)
+            if (held_count := found[consumer]) is None and budget.has_room:
+                part = replace(body, count=budget.count_left, bytes_max=budget.bytes_left)
+            elif held_count is not None and budget.count_left > 0:
+                part = replace(body, count=min(held_count, budget.count_left))
+            else:
+                break
             with self._peers.responses.holding(sum(map(len, deliveries))):
                 taken = await self._take_from(shard, consumer, part)
             if isinstance(taken, list):
@@ -223,7 +260,7 @@ class ShardedPull:
     async def _take_from(
         self, shard: Shard, consumer: Consumer, part: TopicsPullBody
     ) -> list[msgspec.Raw] | FalconQError | Response:
-        body = encode(replace(part, topics=[self._words[consumer]]))
+        body = encode(replace(part, topics=[self._words[consumer]], order="listed", wait_ms=0))
         try:
             response = await self._sending.send(shard, Variant(self._request, body=body))
         except FalconQError as error:

@@ -224,6 +224,10 @@ class Watch(_Call, frozen=True, kw_only=True):
     consumers: tuple[tuple[str, str], ...]
     wait_ms: int
     worker: WorkerInfo | None = None
+    pull_id: str = ""
+    """With the id of a retried pull, the result has only the consumers of which its first try holds messages."""
+    count: int = 1
+    """The limit of that pull."""
 
     @property
     def waits(self) -> bool:
@@ -235,6 +239,8 @@ class Seen(msgspec.Struct, frozen=True):
     consumer: str
     reason: str | None
     """Why there is no message. None means that there may be one."""
+    held_count: int = 0
+    """The leases that the first try of a retried pull holds. Releases before 0.6.0 report none."""
 
 
 class Failure(msgspec.Struct, frozen=True):

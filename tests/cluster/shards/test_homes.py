@@ -355,3 +355,36 @@ async def test_a_stopping_node_ends_the_long_polls_that_it_relays(shards: Shards
     assert [answer.status for answer in await polling] == [204, 200]
     assert "requests_were_cut_off" not in node.log_tail()
     await shards.until_ok("POST", "/v1/topics/indexed/messages", {"message": "through another member"})
+
+
+@pytest.mark.parametrize("homes", [("shard-1", "shard-1", "shard-1"), NAMES], ids=["one", "three"])
+async def test_a_retried_pull_gets_the_leases_of_all_its_topics_at_any_node(shards, homes) -> None:
+    topics = [f"retried{len(set(homes))}{letter}" for letter in "abc"]
+    await shards.place(**dict(zip(topics, homes, strict=True)))
+    for topic, message in zip(topics, ("small", "small", "large" * 100), strict=True):
+        await publish(shards, topic, message)
+
+    async def leases(node, names, pull_id, *, is_retry):
+        headers = AS_ADMIN | {"Pull-Id": pull_id * 32, "Pull-Retry": str(is_retry).lower()}
+        body = {"topics": names, "consumer": "c", "max": 4, "maxBytes": 200, "leaseMs": 600_000}
+        answer = await shards.call(node, "POST", "/v1/pull", body, headers=headers)
+        assert answer.status == 200, answer
+        return {(each["topic"], each["lease"]["id"], each["deliveryCount"]) for each in answer.body["deliveries"]}
+
+    async def all_can_deliver():
+        reads = [(node, topic) for node in shards["shard-1"].running for topic in topics]
+        paths = [(node, f"/v1/topics/{topic}?consistency=linearizable") for node, topic in reads]
+        return {(await shards.call(node, "GET", path)).status for node, path in paths} == {200}
+
+    await until("every member has the messages", all_can_deliver)
+    first: set[tuple[str, str, int]] = set()
+    for topic in topics:  # A shard that is slower than the others would be left out of a single pull.
+        first |= await leases(shards.node(), [topic], "1", is_retry=False)
+    assert len({lease for _, lease, _ in first}) == 3
+    await publish(shards, topics[0], "newer")
+    for node in (each for shard in shards for each in shard.running):
+        assert await leases(node, topics[::-1], "1", is_retry=True) == first
+    (newer,) = await leases(shards.node(), topics, "2", is_retry=True)  # This one's first try has never arrived.
+    for topic, lease, _ in (*first, newer):
+        acked = await shards.call(shards.node(), "POST", f"/v1/topics/{topic}/consumers/c/ack", {"ack": [lease]})
+        assert acked.body["ok"] == 1

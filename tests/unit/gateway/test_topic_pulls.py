@@ -99,3 +99,17 @@ async def test_what_no_pull_may_ask_is_refused_with_its_name(rig: Rig) -> None:
             answer = await response.json(content_type=None)
             assert response.status == 400, options
             assert field in answer["detail"], answer
+
+
+async def test_a_retry_gets_the_leases_of_its_first_try_within_its_limit(rig: Rig) -> None:
+    async def leases(count: int, **headers: str) -> list[tuple[str, str, str]]:
+        _, answer = await pull(rig, ["a", "a/audit", "b"], {"Pull-Id": "1" * 32, **headers}, max=count)
+        return [(each["topic"], each["consumer"], each["lease"]["id"]) for each in answer["deliveries"]]
+
+    for topic in ("a", "b", "b"):
+        rig.service.store(topic=topic)
+    first = await leases(3)
+    assert len({lease for _, _, lease in first}) == 3
+    assert await leases(10, **{"Pull-Retry": "true"}) == first
+    assert await leases(2, **{"Pull-Retry": "true"}) == first[:2]
+    assert (await pull(rig, ["a"], {"Pull-Retry": "true"}))[0] == 400

@@ -268,7 +268,7 @@ PULL_TOPICS = HttpOperation(
     scope=Scope.BODY,
     is_hot=True,
     summary="Pull from several topics",
-    on_retry="other messages",
+    on_retry="other messages, unless it has a `Pull-Id`",
     tag="Queues",
     role=Role.CONSUME,
     has_large_responses=True,
@@ -276,7 +276,7 @@ PULL_TOPICS = HttpOperation(
     text="Works like a pull from each topic, with one `max` and one wait that ends as soon as any topic has a message. "
     "If a topic fails and no other topic has a message, the response is that error. A token needs the role `consume` "
     "for each named topic, and a pattern matches only topics that it may consume.",
-    headers=(MIN_INDEX, WORKER_INFO),
+    headers=(MIN_INDEX, PULL_ID, PULL_RETRY, WORKER_INFO),
     body=Body(content={JSON: TopicsPullBody}, examples={JSON: TOPICS_EXAMPLE}),
     replies=(HttpReply(text="The next messages, or why there are none.", body=TopicsDeliveriesAnswer),),
     problems=("topic_not_found", "consumer_not_found", "leases_full", *PROBLEMS_OF_WRITES),
@@ -362,7 +362,7 @@ class PullRoutes(Routes):
         attempt, worker = read_attempt(body.attempt, body.worker)
         if attempt and not body.auto_commit:
             raise bad_field("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
-        pull_id, is_retry = _read_pull_id(request, auto_commit=body.auto_commit)
+        pull_id, is_retry = read_pull_id(request, auto_commit=body.auto_commit)
         await self._wait_min_index(request)
         acks = _acknowledging(request, topic, consumer, body.ack) if body.ack else None
         # The ack goes first, and into the same log entry as the pull unless a quota must see its result.
@@ -401,7 +401,8 @@ class PullRoutes(Routes):
         """Returns the next messages of several topics or, after `waitMs`, the reasons why there are none."""
         body = await read_topics_pull(request, self._limits.json_depth_max)
         options = self._request(request, "", "", body.count, body.wait_ms)
-        options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms)
+        pull_id, is_retry = read_pull_id(request)
+        options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms, pull_id=pull_id, is_retry=is_retry)
         await self._wait_min_index(request)
         asked = named_consumers(body, request.caller, lambda start: self._matching(start, request.caller))
         pull = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
@@ -480,7 +481,7 @@ def named_consumers(
     return asked
 
 
-def _read_pull_id(request: Request, *, auto_commit: bool) -> tuple[str, bool]:
+def read_pull_id(request: Request, *, auto_commit: bool = False) -> tuple[str, bool]:
     """Returns the pull's id, or "", and whether the request is a retry. Raises: bad_request."""
     pull_id, retry = request.header(PULL_ID.name), request.header(PULL_RETRY.name)
     if pull_id is None and retry in (None, "false"):  # Generated clients send the default.
