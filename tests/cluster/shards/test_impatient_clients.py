@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from falconq_cluster.broker.api.response_budget import ResponseBudget
+from falconq_cluster.clock import LoopClock
 from falconq_cluster.gateway.http.connections import SPARE_SECONDS
+from falconq_cluster.shards.transport.calls import Reach
+from falconq_cluster.shards.transport.hop import Hop
+from falconq_cluster.shards.transport.links import Dialler
+from falconq_cluster.shards.transport.pool import Pool, PoolGroup, RelayLimits
 from tests.cluster.support.impatient import connections, gauge, impatient_clients, raw_request
+from tests.cluster.support.processes import SECRET
 from tests.cluster.support.shard_topics import publish, stored
 from tests.cluster.support.shards import FIRST, running_shards
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
 HOME = "shard-1"
+PATIENCE_MS = int(DEADLINE_SECONDS * 1000)
 PUBLISH = raw_request("POST", "/v1/topics/far/messages", {"message": 1})
 
 
@@ -94,3 +103,24 @@ async def test_moves_end_beside_impatient_publishers(shards):
         for family in families:
             await until(f"{family} has moved", partial(has_moved, family))
     assert [await stored(shards, family) for family in families] == [[family] for family in families]
+
+
+async def test_a_request_that_is_cancelled_after_its_response_leaves_the_link_to_the_next_one(shards):
+    loop = asyncio.get_running_loop()
+    dialler = Dialler(
+        secret=SECRET.encode(),
+        tls=None,
+        timeout_ms=PATIENCE_MS,
+        decrypted=memoryview(b""),
+        responses=ResponseBudget(1 << 20),
+    )
+    pool = Pool(HOME, "", dialler=dialler, clock=LoopClock(loop), group=PoolGroup(RelayLimits()))
+    pool.set_addresses([shards.node(HOME).settings["shard_address"]])
+    with closing(pool):
+        await pool.call(Reach(), type(None), PATIENCE_MS)  # This opens the only link.
+        first, second = loop.create_future(), loop.create_future()
+        answered = pool.begin(Hop(remaining_ms=PATIENCE_MS), PUBLISH, first.set_result)
+        assert (await first).status == 201
+        assert pool.begin(Hop(remaining_ms=PATIENCE_MS), PUBLISH, second.set_result) is not None
+        answered.cancel()
+        assert getattr(await second, "status", "unknown outcome") == 201
