@@ -120,6 +120,7 @@ def open_shards(
             waits_max=max(1, min(settings.requests_max, links_max) * 3 // 4),
             links_max=links_max,
             silence_ms=MISSED_HEARTBEATS * max(settings.stream_heartbeat_ms, REFRESH_MS),
+            answer_ms=settings.election_timeout_max_ms,
         ),
     )
     return Shards(local, service, own, metrics)

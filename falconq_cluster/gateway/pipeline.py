@@ -103,6 +103,8 @@ class Pipeline:
             return await self._relay.serve(request)
         except FalconQError as error:
             response, pause_ms = request.failure(error, self.refusal(error)), request.pause_ms(error)
+            if request.hop is not None:
+                request.hop.note_refusal(error)
             detached(error)  # Many errors are values before they are raised, so a frame still refers to them.
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             return self._defect(request, error)

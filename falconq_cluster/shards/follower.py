@@ -19,6 +19,8 @@ from falconq_cluster.shards.transport.pool import Pool
 log = structlog.get_logger(__name__)
 
 RETRY_MS = 250
+FOLLOW_MS = 2 * FOLLOW_WAIT_MS + 1500
+"""This leaves a whole wait for the next member, if one falls silent at the end of its own."""
 
 
 class Follower:
@@ -73,7 +75,7 @@ class Follower:
             member=local.member,
             present=local.present_members(),
         )
-        followed = await pool.call(follow, Followed, 2 * FOLLOW_WAIT_MS)
+        followed = await pool.call(follow, Followed, FOLLOW_MS)
         page = followed.page
         if self._trouble:
             log.info("directory_reached")

@@ -6,9 +6,10 @@ of a new one must be able to do without it.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.workers import WorkerInfo
 from falconq_cluster.machine.commands.directory import CopyState, Home, Member
@@ -31,6 +32,10 @@ class _Call(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     def waits(self) -> bool:
         """Whether the call is part of a client's long poll."""
         return False
+
+    def resumed(self, _waited_ms: int) -> Self:
+        """Returns the call for the next member, once earlier ones have taken this long."""
+        return self
 
 
 class Follow(_Call, frozen=True, kw_only=True):
@@ -232,6 +237,9 @@ class Watch(_Call, frozen=True, kw_only=True):
     @property
     def waits(self) -> bool:
         return self.wait_ms > 0
+
+    def resumed(self, waited_ms: int) -> Self:
+        return replace(self, wait_ms=min(self.wait_ms, max(self.wait_ms - waited_ms, 1)))
 
 
 class Seen(msgspec.Struct, frozen=True):

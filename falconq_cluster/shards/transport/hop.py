@@ -6,6 +6,8 @@ from enum import IntEnum
 
 import msgspec
 
+from falconq_cluster.errors import FalconQError
+
 
 class Placement(IntEnum):
     """What a response says about the request's topic."""
@@ -15,6 +17,8 @@ class Placement(IntEnum):
     """Nothing was done, because the request belongs to another shard."""
     FENCED = 2
     """Nothing was done, and no other member would do it either."""
+    UNFIT = 3
+    """Nothing was done, but another member may do it. Only SQS needs this, whose 503 can also be an unknown outcome."""
 
 
 class Hop(msgspec.Struct, array_like=True):
@@ -38,3 +42,10 @@ class Hop(msgspec.Struct, array_like=True):
     """It names the span of the relaying node, if that node traces the request."""
     origin: str = ""
     """The cluster id of the relaying node. Release 0.2.0 sends none."""
+    knows_unfit: bool = False
+    """Whether the relaying node can read `Placement.UNFIT`. Releases before 0.6.0 can't."""
+
+    def note_refusal(self, error: FalconQError) -> None:
+        """Tells the relaying node if another member may serve the request that has ended with this error."""
+        if self.knows_unfit and error.code.code in ("not_ready", "no_leader"):
+            self.placement = Placement.UNFIT

@@ -58,12 +58,25 @@ class Dialler:
     """The size of the TLS buffers of each link that has read a large response and stays open."""
 
 
+@dataclass(slots=True, eq=False)
+class Contact:
+    """What all links to one member have noted about it."""
+
+    address: str
+    is_asked: bool = False
+    """Whether it was dialled or sent a request after its last bytes had arrived."""
+    has_answered: bool = False
+    """Whether bytes have arrived since the last sweep of its pool."""
+    handshake_ms: int = 0
+    """How long its latest link took to open, which is more than a round trip."""
+
+
 class Link(asyncio.Protocol):
     """A connection to a member of a shard."""
 
-    def __init__(self, address: str, extra_lines: str = "") -> None:
+    def __init__(self, contact: Contact, extra_lines: str = "") -> None:
         """`extra_lines` are added to the header lines of each response."""
-        self.address = address
+        self.contact, self.address = contact, contact.address
         self.extra_lines = extra_lines
         self.idle_until_ms = 0
         """When its pool closes it, unless it gets another request."""
@@ -75,6 +88,7 @@ class Link(asyncio.Protocol):
         self.has_lacked_room = False
         """Whether it has closed because there was no room for the response."""
         self._dialler: Dialler
+        self._opening: asyncio.Timeout | None = None
         self._transport: asyncio.Transport
         self._reader: asyncio.StreamReader | None = asyncio.StreamReader(STREAM_BUFFER_BYTES)
         """It receives the bytes of the handshake and of a stream."""
@@ -98,30 +112,32 @@ class Link(asyncio.Protocol):
         tls = None if dialler.tls is None else dialler.tls()
         protocol = self if tls is None else TlsReadBuffer(self, dialler.decrypted)
         hello = Hello(secrets.token_bytes(NONCE_BYTES), shard, cluster_id)
+        loop = asyncio.get_running_loop()
+        began_s, self.contact.is_asked = loop.time(), True
         try:
-            async with asyncio.timeout(dialler.timeout_ms / 1000):
-                await asyncio.get_running_loop().create_connection(
-                    lambda: protocol, address.host, address.port, ssl=tls
-                )
+            async with asyncio.timeout(dialler.timeout_ms / 1000) as self._opening:
+                await loop.create_connection(lambda: protocol, address.host, address.port, ssl=tls)
                 nonce = await reader.readexactly(NONCE_BYTES)
                 if self.is_open:
                     self._transport.write(frame(Kind.HELLO, hello, mac(dialler.secret, b"dial", nonce, hello)))
                 reply = await reader.readexactly(1 + MAC_BYTES)
             if hmac.compare_digest(reply, bytes([Verdict.ACCEPTED]) + mac(dialler.secret, b"accept", nonce, hello)):
-                self._reader = None
+                self._reader, self.contact.handshake_ms = None, int((loop.time() - began_s) * 1000)
                 return
             raise ConnectionError(REASONS.get(cast(Verdict, reply[0]), "it is not the shard address of a node"))
         except TimeoutError as error:
-            raise ConnectionError(f"it did not respond within {dialler.timeout_ms} ms") from error
+            waited_ms = min(round((loop.time() - began_s) * 1000), dialler.timeout_ms)
+            raise ConnectionError(f"it did not respond within {waited_ms} ms") from error
         except asyncio.IncompleteReadError as error:
             raise ConnectionError("it closed the connection; compare the TLS settings between nodes") from error
         finally:
+            self._opening = None
             if self._reader is not None:
                 self.close()
 
     def send(self, data: bytes, done: Callable[[Link, Relayed | None], None]) -> None:
         """Writes a request. `done` is called once: with the response, or with None if the connection ends before."""
-        self._done = done
+        self._done, self.contact.is_asked = done, True
         self._write(data)
 
     def _write(self, data: bytes) -> None:
@@ -150,8 +166,10 @@ class Link(asyncio.Protocol):
             self._write(frame(Kind.HURRY))
 
     def close(self) -> None:
-        """Ends the request in progress on both sides. Its `done` is called in a later iteration."""
+        """Ends `open`, or the request in progress on both sides, whose `done` is called in a later iteration."""
         self.is_open = False
+        if self._opening is not None and not self._opening.expired():
+            self._opening.reschedule(asyncio.get_running_loop().time())
         if hasattr(self, "_transport"):
             self._transport.abort()
 
@@ -162,6 +180,7 @@ class Link(asyncio.Protocol):
             transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TLS_RECEIVE_BYTES)
 
     def data_received(self, data: bytes) -> None:
+        self.contact.has_answered, self.contact.is_asked = True, False
         if self._reader is not None:
             self._reader.feed_data(data)
             return

@@ -5,6 +5,8 @@ Rules:
   response comes, the outcome is unknown (504). Every other failure means that nothing was done (503).
 - Requests go to the shard's leader while it can be reached. Writes of all relaying nodes then share log entries, and
   clients read their own writes as they would on one node without shards.
+- A silent member (`silence.py`) loses all its links at once, and gets no request until it has answered a probe. Its
+  reads and calls go on at the next member, as does every request that a member has refused as unfit.
 - The requests in progress are limited, so a hung shard can't use up the node. Long polls and streams leave room for
   the requests that end them, and the links of all pools together fit the limit of open files.
 - A link serves one request after another, so no caller holds it. A caller holds its `PendingRequest`, which has the
@@ -32,6 +34,7 @@ from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.shards.transport.calls import Call, Failure
 from falconq_cluster.shards.transport.hop import Hop, Placement
 from falconq_cluster.shards.transport.links import Dialler, Link
+from falconq_cluster.shards.transport.silence import ANSWER_MS_MIN, SWEEP_MS, SilenceDetector
 from falconq_cluster.shards.transport.wire import CALL_TYPE, Kind, Relayed, frame
 
 T = TypeVar("T")
@@ -39,14 +42,14 @@ T = TypeVar("T")
 GRACE_MS = 1000
 """The home responds at the request's deadline. Its response is awaited for this much longer."""
 IDLE_MS = 30_000
-SWEEP_MS = 100
-"""Deadlines are checked at this interval, which costs less than a timer for each request."""
+"""Links are kept, and a member that owes an answer is probed, for this long after the last request."""
 AVOID_MS = 10_000
 """After a member has failed, the pool stays this long with the next one, even if the failed one leads."""
 DOWNLOAD_SILENCE_MS = 60_000
 """A download, which has no heartbeats, is cut when its home has sent nothing for this long."""
 FOREVER_MS = 1 << 62
 _LEADER = re.compile(r"FalconQ-Leader: ([^\r]+)")
+_OF_ALL_MEMBERS = (Placement.ELSEWHERE, Placement.FENCED)
 RESPONDED, UNAVAILABLE, UNKNOWN, REFUSED = "responded", "unavailable", "unknown", "refused"
 
 
@@ -62,6 +65,8 @@ class RelayLimits:
     """The open connections to all shards together."""
     silence_ms: int = 31_000
     """An event stream ends when its home has sent nothing for this long."""
+    answer_ms: int = ANSWER_MS_MIN
+    """How long a member may take for a probe that another one has answered. Less than the default has no effect."""
 
 
 class PoolGroup:
@@ -152,13 +157,17 @@ class Pool:
         """The busy links that carry a stream."""
         self._polls_count = 0
         """The long polls in progress, and the streams that have no response yet."""
-        self._opening_count = 0
+        self._downloads: set[Link] = set()
+        """The streams that no other member could continue, and that therefore outlast a silence."""
+        self._opening: dict[Link, None] = {}
+        self._silence = SilenceDetector(self._open, answer_ms=self._limits.answer_ms, timeout_ms=dialler.timeout_ms)
+        self._sweep_until_ms = 0
         self._is_cut_short = False
         self._sweep: Timer | None = None
 
     @property
     def links_count(self) -> int:
-        return len(self._idle) + len(self._busy) + self._opening_count
+        return len(self._idle) + len(self._busy) + len(self._opening) + len(self._silence.links)
 
     @property
     def waits_count(self) -> int:
@@ -176,20 +185,25 @@ class Pool:
             self._all_addresses = addresses
             first = self._first_member % max(len(addresses), 1)
             self._addresses = [*addresses[first:], *addresses[:first]]
+            self._silence.set_addresses(addresses)
+            self._addresses.sort(key=self._silence.is_silent)
             self.close_idle()
 
     def _turn_to_leader(self) -> None:
         named, self._last_lines = _LEADER.search(self._last_lines), ""
         address = next((each.shard_address for each in self._members if named and each.node == named[1]), None)
-        if address is not None and address != self._addresses[0] and self._clock.monotonic_ms() >= self._stay_until_ms:
+        if address is None or address == self._addresses[0] or self._silence.is_silent(address):
+            return
+        if self._clock.monotonic_ms() >= self._stay_until_ms:
             self._addresses.remove(address)
             self._addresses.insert(0, address)
             self.close_idle()
 
     def avoid(self, address: str) -> None:
-        """Switches to the next member, if this one is in use."""
+        """Switches to the next member that is not silent, if this one is in use."""
         if self._addresses[:1] == [address] and len(self._addresses) > 1:
             self._addresses.append(self._addresses.pop(0))
+            self._addresses.sort(key=self._silence.is_silent)
             self._stay_until_ms = self._clock.monotonic_ms() + AVOID_MS
             self.close_idle()
 
@@ -209,6 +223,7 @@ class Pool:
 
     def close(self) -> None:
         self._group.pools.pop(self, None)
+        self._silence.set_addresses(())
         self.close_idle()
         for link in list(self._busy):
             link.close()
@@ -243,15 +258,17 @@ class Pool:
 
         Raises: shard_unavailable, unknown_outcome, overloaded.
         """
-        deadline_ms = self._clock.monotonic_ms() + hop.remaining_ms
+        remaining_ms, waited_ms = hop.remaining_ms, hop.waited_ms
 
-        def framed() -> bytes:
-            hop.remaining_ms, hop.is_hurried = deadline_ms - self._clock.monotonic_ms(), self._is_cut_short
+        def framed(spent_ms: int) -> bytes:
+            """The time at earlier members counts as waiting, so that a long poll ends when its client expects it."""
+            hop.waited_ms = waited_ms + min(spent_ms, wait_ms)
+            hop.remaining_ms, hop.is_hurried = remaining_ms - max(spent_ms - wait_ms, 0), self._is_cut_short
             return frame(Kind.REQUEST, hop, request)
 
         try:
             response = await self._exchange(
-                framed, deadline_ms, wait_ms + GRACE_MS, changes=changes, waits=is_stream or wait_ms > 0
+                framed, remaining_ms + wait_ms, GRACE_MS, changes=changes, waits=is_stream or wait_ms > 0
             )
         except FalconQError as error:
             if error.code.code != "unknown_outcome":
@@ -264,9 +281,8 @@ class Pool:
 
     async def call(self, call: Call, result: type[T], within_ms: int) -> T:
         """Makes a call, which must be safe to retry. Raises: FalconQError."""
-        deadline_ms = self._clock.monotonic_ms() + within_ms
         response = await self._exchange(
-            partial(frame, Kind.CALL, call), deadline_ms, 0, changes=False, waits=call.waits
+            lambda spent_ms: frame(Kind.CALL, call.resumed(spent_ms)), within_ms, 0, changes=False, waits=call.waits
         )
         if response.status != HTTPStatus.OK:
             failure = msgspec.msgpack.decode(response.body, type=Failure)
@@ -276,7 +292,7 @@ class Pool:
         return cast(T, msgspec.msgpack.decode(response.body, type=cast(Any, result)))
 
     async def _exchange(
-        self, framed: Callable[[], bytes], deadline_ms: int, extra_ms: int, *, changes: bool, waits: bool
+        self, framed: Callable[[int], bytes], within_ms: int, grace_ms: int, *, changes: bool, waits: bool
     ) -> Relayed:
         if self._is_full(waits=waits):
             raise self._overloaded(
@@ -287,20 +303,27 @@ class Pool:
             raise self._overloaded(f"{text}, as many as requests_max and its limit of open files allow")
         self._polls_count += waits
         try:
-            return await self._try_members(framed, deadline_ms, extra_ms, changes=changes)
+            return await self._try_members(framed, within_ms, grace_ms, changes=changes)
         finally:
             self._polls_count -= waits
 
     async def _try_members(
-        self, framed: Callable[[], bytes], deadline_ms: int, extra_ms: int, *, changes: bool
+        self, framed: Callable[[int], bytes], within_ms: int, grace_ms: int, *, changes: bool
     ) -> Relayed:
-        """Tries each member at most once."""
+        """Tries each member at most once. `framed` gets the time that has passed."""
+        clock, began_ms = self._clock, self._clock.monotonic_ms()
+        deadline_ms = began_ms + within_ms
         reason, refusal = "no member has reported its shard_address", None
         for address in list(self._addresses):
-            if self._clock.monotonic_ms() >= deadline_ms:
+            if clock.monotonic_ms() >= deadline_ms:
                 break
+            if self._silence.is_silent(address):
+                reason = f"{address} does not respond"
+                continue
             try:
-                response = await self._ask(address, framed, deadline_ms + extra_ms, changes=changes)
+                response = await self._ask(
+                    address, lambda: framed(clock.monotonic_ms() - began_ms), deadline_ms + grace_ms, changes=changes
+                )
             except OSError as error:
                 reason = f"{address}: {error.strerror or error}"
                 self.avoid(address)
@@ -310,10 +333,10 @@ class Pool:
             if response is None:
                 reason = f"{address} did not respond"
                 continue
-            if response.status != HTTPStatus.SERVICE_UNAVAILABLE or response.placement != Placement.HERE:
+            if response.status != HTTPStatus.SERVICE_UNAVAILABLE or response.placement in _OF_ALL_MEMBERS:
                 return response
             self.avoid(address)
-            if response.content_type not in (PROBLEM_JSON, CALL_TYPE):
+            if response.placement != Placement.UNFIT and response.content_type not in (PROBLEM_JSON, CALL_TYPE):
                 return response  # The SQS endpoint also uses 503 for unknown outcomes.
             refusal = response
         if refusal is not None:
@@ -322,7 +345,7 @@ class Pool:
         raise FalconQError("shard_unavailable", text, details={"shard": self.shard})
 
     def _is_full(self, *, waits: bool = False) -> bool:
-        count, most = len(self._busy) + self._opening_count, self._limits.requests_max
+        count, most = len(self._busy) + len(self._opening), self._limits.requests_max
         return count >= most and (waits or count - self.waits_count >= max(most // 4, 1))
 
     def _overloaded(self, text: str) -> FalconQError:
@@ -346,15 +369,24 @@ class Pool:
             if not self._group.make_room_for_link():
                 text = f"this node has {self._limits.links_max} connections to other shards"
                 raise self._overloaded(f"{text}, as many as its limit of open files allows")
-            link = Link(address, self._home_line)
-            self._opening_count += 1
+            link = Link(self._silence.contact(address), self._home_line)
+            self._opening[link] = None
+            self._keep_sweeping()
             try:
-                await link.open(self._dialler, self.shard, self.cluster_id)
+                await self._open(link)
             finally:
-                self._opening_count -= 1
+                del self._opening[link]
             if not link.is_open:
                 raise ConnectionError("it closed the connection")
         return link
+
+    async def _open(self, link: Link) -> None:
+        await link.open(self._dialler, self.shard, self.cluster_id)
+
+    def _keep_sweeping(self) -> None:
+        self._sweep_until_ms = self._clock.monotonic_ms() + IDLE_MS
+        if self._sweep is None:
+            self._sweep = self._clock.call_later(SWEEP_MS, self._tend)
 
     async def _ask(self, address: str, framed: Callable[[], bytes], until_ms: int, *, changes: bool) -> Relayed | None:
         """Returns a member's response, or None if none came. Raises: OSError if nothing was sent, overloaded."""
@@ -375,7 +407,7 @@ class Pool:
     def _send(self, link: Link, data: bytes, until_ms: int, done: Callable[[Relayed | None], None]) -> PendingRequest:
         pending = self._busy[link] = PendingRequest(link, data[0], until_ms, done)
         if self._sweep is None:
-            self._sweep = self._clock.call_later(SWEEP_MS, self._tend)
+            self._keep_sweeping()
         link.send(data, self._ended)
         return pending
 
@@ -389,7 +421,10 @@ class Pool:
             assert response.stream is not None
             self._busy[link], pending.until_ms = pending, FOREVER_MS
             self._streams.add(link)
-            silence_ms = self._limits.silence_ms if response.content_type == EVENT_STREAM else DOWNLOAD_SILENCE_MS
+            silence_ms = self._limits.silence_ms
+            if response.content_type != EVENT_STREAM:
+                silence_ms = DOWNLOAD_SILENCE_MS
+                self._downloads.add(link)
             response = replace(response, stream=self._watched(pending, response.stream, silence_ms))
         elif link.is_open and self._addresses[:1] == [link.address] and link.extra_lines == self._home_line:
             link.idle_until_ms = self._clock.monotonic_ms() + IDLE_MS
@@ -411,13 +446,27 @@ class Pool:
                 del part  # It must not stay in memory while the stream waits.
                 pending.until_ms = self._clock.monotonic_ms() + silence_ms
 
+    def _leave_silent_members(self) -> None:
+        links = [link for link in (*self._busy, *self._opening) if link not in self._downloads]
+        for address in self._silence.sweep(link.contact for link in links):
+            self.avoid(address)
+            for link in links:
+                if link.address == address:
+                    link.close()
+
     def _tend(self) -> None:
+        self._leave_silent_members()
         self._turn_to_leader()
         now_ms = self._clock.monotonic_ms()
+        if self._busy or self._opening:
+            self._sweep_until_ms = now_ms + IDLE_MS
+        elif self._idle:
+            self._sweep_until_ms = max(self._sweep_until_ms, self._idle[-1].idle_until_ms)
         over = [(link, each) for link, each in self._busy.items() if each.until_ms <= now_ms or not link.is_open]
         for link, _ in over:
             del self._busy[link]
             self._streams.discard(link)
+            self._downloads.discard(link)
             if link.is_open:
                 # The member may be hung. Its idle links would accept more requests, but a new handshake fails safely.
                 self.close_idle()
@@ -425,7 +474,11 @@ class Pool:
                 link.close()
         while self._idle and self._idle[0].idle_until_ms <= now_ms:
             self._idle.pop(0).close()
-        self._sweep = self._clock.call_later(SWEEP_MS, self._tend) if self._busy or self._idle else None
+        if now_ms < self._sweep_until_ms:
+            self._sweep = self._clock.call_later(SWEEP_MS, self._tend)
+        else:
+            self._sweep = None
+            self._silence.forget()
         for _, pending in over:
             pending.end(None)  # This comes last, because its caller may send the next request at once.
 

@@ -30,7 +30,7 @@ CALL_TYPE = "application/vnd.msgpack"
 
 RESPONSE_HEAD = re.compile(
     r"HTTP/1\.1 (\d{3})[^\r]*\r\n(?:Content-Type: ([^\r]*)\r\n)?(?:Content-Length: (\d+)\r\n)?"
-    r"(Transfer-Encoding: chunked\r\n)?FalconQ-Hop: (\d+) (\d+) ([012])\r\n((?:[^\r]+\r\n)*?)"
+    r"(Transfer-Encoding: chunked\r\n)?FalconQ-Hop: (\d+) (\d+) ([0-3])\r\n((?:[^\r]+\r\n)*?)"
     r"(X-Accel-Buffering: no\r\n)?(Connection: close\r\n)?Date: [^\r]*\r\n\r\n"
 )
 """Every response of `gateway/http/wire.py` has this form. Only a stream has `X-Accel-Buffering`."""

@@ -12,7 +12,7 @@ from botocore.exceptions import ClientError
 
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.client import Client
-from falconq_cluster.shards.transport.links import Dialler, Link
+from falconq_cluster.shards.transport.links import Contact, Dialler, Link
 from falconq_cluster.tls import BUFFER_BYTES, Tls, TlsFiles
 from tests.cluster.support.processes import SECRET
 from tests.cluster.support.shards import running_shards, started_shards
@@ -176,7 +176,7 @@ async def test_the_shard_address_needs_a_certificate_the_secret_and_the_right_sh
     anonymous.check_hostname = False
 
     async def connect(context=tls.client, secret=SECRET, shard="shard-1", cluster_id=""):
-        buffer, link = memoryview(bytearray(BUFFER_BYTES)), Link(settings["shard_address"])
+        buffer, link = memoryview(bytearray(BUFFER_BYTES)), Link(Contact(settings["shard_address"]))
         await link.open(
             Dialler(
                 secret=secret.encode(),

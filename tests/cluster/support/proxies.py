@@ -72,6 +72,10 @@ class Proxies:
         """Forwards nothing from or to the node until `heal`."""
         self._run(self._hold([direction for pair, direction in self._directions.items() if name in pair]))
 
+    def strand(self, name: str) -> None:
+        """Never again forwards a byte on the node's open connections, as a firewall that has forgotten them."""
+        self._run(self._strand([pair for pair in self._directions if name in pair]))
+
     def delay(self, names: Iterable[str], seconds: float) -> None:
         """Adds this latency to each chunk between these nodes."""
         self._run(self._delay([self._directions[pair] for pair in permutations(names, 2)], seconds))
@@ -141,6 +145,12 @@ class Proxies:
     async def _hold(self, directions: list[_Direction]) -> None:
         for direction in directions:
             direction.is_open.clear()
+
+    async def _strand(self, pairs: list[tuple[str, str]]) -> None:
+        for pair in pairs:
+            self._directions[pair].is_open.clear()
+            self._directions[pair] = _Direction()
+            self._directions[pair].is_open.set()
 
     async def _delay(self, directions: list[_Direction], seconds: float) -> None:
         for direction in directions:

@@ -39,7 +39,7 @@ class Serving:
         service, gateway, pulls = self.service, self.gateway, self.service._pulls
         pools = self.shards.peers._group.pools
         pending = [each for pool in pools for each in pool._busy.values()]
-        pooled = {link for pool in pools for link in (*pool._idle, *pool._busy)}
+        pooled = {link for pool in pools for link in (*pool._idle, *pool._busy, *pool._silence.links)}
         links = {each.protocol for each in self.loop.sockets if isinstance(each.protocol, Link)}
         counts = {
             "requests in progress": gateway.inflight_count,
