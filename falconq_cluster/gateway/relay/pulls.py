@@ -160,7 +160,7 @@ class ShardedPull:
         if failure is None:
             return True
         is_passing = _status_of(failure) in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
-        return is_passing and not _is_misplaced(failure) and not self._local.raft.is_cut_off
+        return is_passing and not _is_misplaced(failure) and self._local.raft.unfit is None
 
     def _is_unsure(self) -> bool:
         """Whether a topic may have leased messages that this pull has not got."""
