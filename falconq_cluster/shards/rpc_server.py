@@ -221,6 +221,8 @@ class RpcServer:
         )
 
     async def _match(self, call: calls.Match) -> list[str]:
+        if (refusal := self._service.refusal()) is not None:
+            raise refusal  # This member may lack topics, and another one can tell.
         state = self._local.state
         names = state.topics.matching([prefix + "*" for prefix in call.prefixes])
         return [name for name in names if not state.topics[name].is_dead_letters and not is_foreign(state, name)]

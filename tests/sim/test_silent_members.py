@@ -106,3 +106,15 @@ def test_a_long_poll_that_an_unfit_member_refuses_waits_for_the_rest_of_its_time
         assert 19.9 < now_s() - began_s < 20.5
 
     groups.run(story())
+
+
+def test_an_unfit_member_does_not_say_that_no_topic_matches(groups: Groups) -> None:
+    async def story() -> None:
+        relay, leader = await relay_to_leader(groups)
+        groups["shard-1"].isolate(leader)
+        await asyncio.sleep(3)
+        assert (await Ledger(groups).publish(groups["shard-1"].leader(), "far.new")).is_done
+        reply = await groups.request(relay, "POST", "/v1/pull", {"topics": ["far.n*"], "consumer": "c"})
+        assert [each["topic"] for each in reply.body["deliveries"]] == ["far.new"]
+
+    groups.run(story())
