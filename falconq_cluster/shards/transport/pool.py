@@ -160,7 +160,7 @@ class Pool:
         self._downloads: set[Link] = set()
         """The streams that no other member could continue, and that therefore outlast a silence."""
         self._opening: dict[Link, None] = {}
-        self._silence = SilenceDetector(self._open, answer_ms=self._limits.answer_ms, timeout_ms=dialler.timeout_ms)
+        self._silence = SilenceDetector(dialler, shard, cluster_id, answer_ms=self._limits.answer_ms)
         self._sweep_until_ms = 0
         self._is_cut_short = False
         self._sweep: Timer | None = None
@@ -373,15 +373,12 @@ class Pool:
             self._opening[link] = None
             self._keep_sweeping()
             try:
-                await self._open(link)
+                await link.open(self._dialler, self.shard, self.cluster_id)
             finally:
                 del self._opening[link]
             if not link.is_open:
                 raise ConnectionError("it closed the connection")
         return link
-
-    async def _open(self, link: Link) -> None:
-        await link.open(self._dialler, self.shard, self.cluster_id)
 
     def _keep_sweeping(self) -> None:
         self._sweep_until_ms = self._clock.monotonic_ms() + IDLE_MS

@@ -15,10 +15,10 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 
 from falconq_cluster.shards.transport.calls import Reach
-from falconq_cluster.shards.transport.links import Contact, Link
+from falconq_cluster.shards.transport.links import Contact, Dialler, Link
 from falconq_cluster.shards.transport.wire import Kind, frame
 
 SWEEP_MS = 100
@@ -62,11 +62,11 @@ class _Member:
 class SilenceDetector:
     """Watches the members of one pool."""
 
-    def __init__(self, open_link: Callable[[Link], Awaitable[None]], *, answer_ms: int, timeout_ms: int) -> None:
-        """A member has `answer_ms` for a probe, plus the time of its last handshake. `timeout_ms` ends the probe."""
-        self._open_link = open_link
+    def __init__(self, dialler: Dialler, shard: str, cluster_id: str, *, answer_ms: int) -> None:
+        """A member has `answer_ms` for a probe, plus the time of its last handshake."""
+        self._dialler, self._shard, self._cluster_id = dialler, shard, cluster_id
         self._answer_ms = max(answer_ms, ANSWER_MS_MIN)
-        self._timeout_ms = max(timeout_ms, self._answer_ms)
+        self._timeout_ms = max(dialler.timeout_ms, self._answer_ms)
         self._members: dict[str, _Member] = {}
 
     @property
@@ -146,7 +146,7 @@ class SilenceDetector:
         try:
             if link is None or not link.is_open:
                 link = member.link = Link(member.contact)
-                await self._open_link(link)
+                await link.open(self._dialler, self._shard, self._cluster_id)
             else:
                 has_ended = asyncio.Event()
                 link.send(_PROBE, lambda *_: has_ended.set())
