@@ -112,6 +112,8 @@ class Pipeline:
             # Only a node that is fit can know that something does not exist.
             shown = (self._service.refusal() if error.code.code in _ABSENCES else None) or error
             response, pause_ms = request.failure(shown, self.refusal(shown)), request.pause_ms(shown)
+            if request.hop is not None:
+                request.hop.note_refusal(shown)
             detached(error)  # Many errors are values before they are raised, so a frame still refers to them.
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             return self._defect(request, error)
