@@ -77,12 +77,12 @@ from falconq_cluster.node.sockets import close_network_sockets
 from falconq_cluster.node.status import NodeReport
 from falconq_cluster.node.topic_metrics import TopicMetrics
 from falconq_cluster.node.workers import Workers
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
 from falconq_cluster.raft.frames import Hello
 from falconq_cluster.raft.ports import PeerEvents
 from falconq_cluster.raft.repair.notes import DamageNotes
 from falconq_cluster.raft.snapshots.legacy import is_legacy
+from falconq_cluster.raft.times import RaftTimes
 from falconq_cluster.raft.transport.connection import TransportLimits
 from falconq_cluster.raft.transport.transport import PeerTransport
 from falconq_cluster.shards.tokens import ShardTokens

@@ -28,14 +28,14 @@ class ErrorCode:
     status: int
     title: str
     is_retryable: bool = False
-    is_of_node: bool = False
-    """Whether another node may do better. The response then closes its connection, which a balancer would keep."""
     cause: str = ""
     """What the title leaves unsaid. The table in docs/reference/errors.md is generated from these fields."""
     remedy: str = ""
     """What the caller should do."""
     guide: str = ""
     """The page that explains the remedy, if there is one."""
+    is_of_node: bool = False
+    """Whether another node may do better. The response then closes its connection, which a balancer would keep."""
 
 
 def _codes(*rows: ErrorCode) -> dict[str, ErrorCode]:

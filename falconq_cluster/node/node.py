@@ -31,7 +31,7 @@ from falconq_cluster.node.compaction import Compaction
 from falconq_cluster.node.damage import DamageGuard, RepairLimits, finding_of, salvage_journal
 from falconq_cluster.node.data_check import CheckLimits, DataCheck
 from falconq_cluster.node.disk_space import DiskWatch, Space
-from falconq_cluster.raft.core import Core, RaftTimes
+from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.elections.timer import Election, ElectionTimes
 from falconq_cluster.raft.frames import Hello
@@ -53,6 +53,7 @@ from falconq_cluster.raft.replica import Replica, refuse_gap
 from falconq_cluster.raft.snapshots.backup import refuse_unfinished
 from falconq_cluster.raft.snapshots.freeze import Freeze
 from falconq_cluster.raft.snapshots.offline import FLOOR_FILE, RESTORE_FILE
+from falconq_cluster.raft.times import RaftTimes
 from falconq_cluster.raft.view import NodeView
 from falconq_cluster.storage.disk_errors import InconsistentData, stop_for
 from falconq_cluster.storage.files import FileSystem

@@ -12,13 +12,15 @@ needs it. The verdict changes who leads and who serves clients, but no rule that
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
+from falconq_cluster.clock import Clock
 from falconq_cluster.raft.commit_times import CommitTimes
+from falconq_cluster.raft.disk_worker import DiskHealth
 from falconq_cluster.raft.frames import Keepalive, KeepaliveReply
-
-if TYPE_CHECKING:
-    from falconq_cluster.raft.core import Core
+from falconq_cluster.raft.membership.membership import Membership
+from falconq_cluster.raft.times import RaftTimes
 
 TURNS_PER_WRITE = 3
 """A write needs the event loop for its request, for the end of its sync, and for its commit."""
@@ -41,12 +43,15 @@ class _Report(NamedTuple):
 class Pace:
     """One node's figures, and what it knows of the others'."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(
+        self, clock: Clock, times: RaftTimes, membership: Membership, disk: DiskHealth, applied_index: Callable[[], int]
+    ) -> None:
+        self._clock, self._times, self._membership = clock, times, membership
+        self._disk, self._applied_index = disk, applied_index
         self._reports: dict[str, _Report] = {}
         self._others: Figures | None = None
         """What a majority reaches without this node. It is None if there is no such majority."""
-        self._cpu_ms = core.clock.cpu_ms()
+        self._cpu_ms = clock.cpu_ms()
         self._stall_ms = self._stalled_ms = 0
         """The last stall of the process, and the sum of the recent ones, which each punctual heartbeat reduces."""
         self._stalls_repeat = False
@@ -63,18 +68,17 @@ class Pace:
     @property
     def is_alert(self) -> bool:
         """Whether a verdict may be about to change, so that heartbeats must not rest."""
-        core = self._core
-        return self.is_slow or self._stalled_ms > 0 or core.disk_health.waited_ms() >= core.times.heartbeat_ms
+        return self.is_slow or self._stalled_ms > 0 or self._disk.waited_ms() >= self._times.heartbeat_ms
 
     @property
     def pace_ms(self) -> int:
-        return max(self._core.disk_health.pace_ms(), TURNS_PER_WRITE * self._stall_ms)
+        return max(self._disk.pace_ms(), TURNS_PER_WRITE * self._stall_ms)
 
     # Measuring.
 
     def time_beat(self, late_ms: int) -> None:
         """Takes the delay of a heartbeat. One long stall proves nothing, because it is over when it is noticed."""
-        times, cpu_ms = self._core.times, self._core.clock.cpu_ms()
+        times, cpu_ms = self._times, self._clock.cpu_ms()
         used_ms, self._cpu_ms = cpu_ms - self._cpu_ms, cpu_ms
         if TURNS_PER_WRITE * late_ms >= times.slow_margin_ms and late_ms >= IDLE_FACTOR * used_ms:
             self._stall_ms = late_ms
@@ -85,44 +89,43 @@ class Pace:
         else:
             self._stall_ms, self._stalled_ms, self._stalls_repeat = 0, 0, False
 
-    def judge(self, known_commit_index: int, *, follows_leader: bool) -> None:
-        """Renews the verdicts. This is called at each heartbeat at which the node has read its sockets."""
-        core = self._core
-        if core.library.leads:
-            self._others = self._majority_without(core.node_id)
-        self._commits.note(known_commit_index, core.clock.monotonic_ms())
-        disk, others = core.disk_health, self._others
+    def judge(self, known_commit_index: int, leader: str | None) -> None:
+        """Renews the verdicts, at each heartbeat at which the node has read its sockets. `leader` is the live one."""
+        if leader == self._membership.node_id:
+            self._others = self._majority_without(self._membership.node_id)
+        self._commits.note(known_commit_index, self._clock.monotonic_ms())
+        disk, others = self._disk, self._others
         if others is None:
             self.has_slow_disk = self.is_starved = self.is_lagging = False
             return
-        limit_ms = core.times.slow_margin_ms + 2 * others.pace_ms
+        limit_ms = self._times.slow_margin_ms + 2 * others.pace_ms
         self.has_slow_disk = disk.is_suspect and disk.pace_ms() >= limit_ms
         self.is_starved = self._stalls_repeat and TURNS_PER_WRITE * self._stall_ms >= limit_ms
         # A node returns only at half the lag, so that its clients don't come and go.
-        limit_ms = core.times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(others)
+        limit_ms = self._times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(others)
         lag_ms = self._apply_lag_ms() + (self._round_trip_ms if self._is_outrun else 0)
-        self.is_lagging = follows_leader and lag_ms >= limit_ms
+        self.is_lagging = leader not in (None, self._membership.node_id) and lag_ms >= limit_ms
 
     def _apply_lag_ms(self) -> int:
-        return self._commits.lag_ms(self._core.replica.machine.applied_index, self._core.clock.monotonic_ms())
+        return self._commits.lag_ms(self._applied_index(), self._clock.monotonic_ms())
 
     # As a follower.
 
     def keepalive_received(self, frame: Keepalive) -> None:
         """A slow link delays the commit index too, so its delay is measured by an echo of this node's own clock."""
         self._others = None if frame.others_pace_ms is None else Figures(frame.others_pace_ms, frame.others_lag_ms)
-        self._round_trip_ms = frame.echo_ms and max(self._core.clock.monotonic_ms() - frame.echo_ms, 0)
+        self._round_trip_ms = frame.echo_ms and max(self._clock.monotonic_ms() - frame.echo_ms, 0)
         self._is_outrun = frame.is_outrun
 
     def reply(self, term: int, number: int, wall_ms: int = 0) -> KeepaliveReply:
         lag_ms = self._apply_lag_ms() + self._round_trip_ms
-        return KeepaliveReply(term, number, wall_ms, self.pace_ms, lag_ms, self._core.clock.monotonic_ms())
+        return KeepaliveReply(term, number, wall_ms, self.pace_ms, lag_ms, self._clock.monotonic_ms())
 
     # As a leader.
 
     def reply_received(self, peer: str, frame: KeepaliveReply) -> None:
         figures = Figures(frame.pace_ms, frame.lag_ms)
-        self._reports[peer] = _Report(figures, frame.sent_ms, self._core.clock.monotonic_ms())
+        self._reports[peer] = _Report(figures, frame.sent_ms, self._clock.monotonic_ms())
 
     def forget(self, peer: str) -> None:
         """The peer's next process has another clock."""
@@ -131,27 +134,27 @@ class Pace:
     def news_for(self, peer: str) -> tuple[int | None, int, int]:
         """Returns the others' pace and lag, and the echo, for a keepalive to this peer."""
         others, report = self._majority_without(peer), self._reports.get(peer)
-        now_ms = self._core.clock.monotonic_ms()
+        now_ms = self._clock.monotonic_ms()
         echo_ms = report.sent_ms + now_ms - report.received_ms if report and report.sent_ms else 0
         return (None, 0, echo_ms) if others is None else (*others, echo_ms)
 
     def fastest_follower(self) -> str | None:
         """Returns the intact member with the best figures among those that answer."""
-        heard = {name: max(each) for name, each in self._heard().items() if self._core.membership.is_intact(name)}
+        heard = {name: max(each) for name, each in self._heard().items() if self._membership.is_intact(name)}
         return min(heard, key=heard.__getitem__, default=None)
 
     def _heard(self) -> dict[str, Figures]:
         """Returns the figures of the other voters that have answered lately."""
-        core, reports = self._core, self._reports
-        since_ms = core.clock.monotonic_ms() - core.times.leader_fallback_ms
-        heard = (name for name in core.membership.voters if name in reports)
+        reports = self._reports
+        since_ms = self._clock.monotonic_ms() - self._times.leader_fallback_ms
+        heard = (name for name in self._membership.voters if name in reports)
         return {name: reports[name].figures for name in heard if reports[name].received_ms > since_ms}
 
     def _majority_without(self, member: str) -> Figures | None:
-        core, known = self._core, self._heard()
-        known[core.node_id] = Figures(self.pace_ms, 0)
+        known = self._heard()
+        known[self._membership.node_id] = Figures(self.pace_ms, 0)
         known.pop(member, None)
-        place = len(core.membership.voters) // 2
+        place = len(self._membership.voters) // 2
         if place >= len(known):
             return None
         return Figures(*(sorted(column)[place] for column in zip(*known.values(), strict=True)))

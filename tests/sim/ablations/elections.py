@@ -51,9 +51,9 @@ def judges_disks_alone() -> Patches:
     """As if the other members were always fast, and a slow node never campaigned."""
     judge = Pace.judge
 
-    def unguarded(self: Pace, known_commit_index: int, *, follows_leader: bool) -> None:
-        judge(self, known_commit_index, follows_leader=follows_leader)
-        self.has_slow_disk = self._core.disk_health.is_suspect
+    def unguarded(self: Pace, known_commit_index: int, leader: str | None) -> None:
+        judge(self, known_commit_index, leader)
+        self.has_slow_disk = self._disk.is_suspect
 
     return [(Pace, "judge", unguarded), (Voting, "_holds_back", lambda self: self._core.pace.is_slow)]
 

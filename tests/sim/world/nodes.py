@@ -24,9 +24,9 @@ from falconq_cluster.node.damage import RepairLimits
 from falconq_cluster.node.data_check import CheckLimits
 from falconq_cluster.node.disk_space import Space
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.ports import PeerEvents
+from falconq_cluster.raft.times import RaftTimes
 from falconq_cluster.storage.store import StoreDamageError
 from tests.costs import STEP_COST_MAX
 from tests.sim.models.invariants import Position

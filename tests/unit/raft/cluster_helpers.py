@@ -21,11 +21,11 @@ from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings, align_journal
 from falconq_cluster.raft import frames as f
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.library import RaftLibrary
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.ports import PeerEvents
+from falconq_cluster.raft.times import RaftTimes
 from tests.memory_store import MemoryStore
 from tests.unit.broker.loopback import append
 from tests.unit.broker.manual_clock import START_MS, ManualClock

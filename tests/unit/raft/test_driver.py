@@ -8,12 +8,12 @@ import pytest
 
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.raft import frames as f
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import HUNG_STALLS, DiskHealth
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.elections.timer import Election
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.library import RaftLibrary
+from falconq_cluster.raft.times import RaftTimes
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.conftest import MakeBench
 

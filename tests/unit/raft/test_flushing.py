@@ -8,10 +8,10 @@ from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft import frames as f
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.replica import Replica
 from falconq_cluster.raft.snapshots.install import CUT_AGAIN_MS, JOURNAL_PINNED_TIMES
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
+from falconq_cluster.raft.times import RaftTimes
 from tests.memory_store import MemoryStore
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.conftest import MakeBench

@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.frames import Frame, Keepalive
+from falconq_cluster.raft.times import RaftTimes
 from tests.sim.clients.publishers import DONE, Request
 from tests.unit.raft.quiet_cluster import QuietCluster
 

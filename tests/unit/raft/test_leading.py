@@ -7,8 +7,8 @@ import pytest
 from falconq_cluster.machine.commands.cluster import Form, SetDisk
 from falconq_cluster.machine.commands.codec import Command, decode_command, decode_entry, encode_command, encode_entry
 from falconq_cluster.raft import frames as f
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.leadership.leader import LeaderDuties
+from falconq_cluster.raft.times import RaftTimes
 from tests.unit.raft.cluster_helpers import BASE, CLUSTER, Bench, disk, entries, publish
 from tests.unit.raft.conftest import MakeBench
 from tests.unit.raft.hand_parts import HandStore

@@ -7,11 +7,12 @@ import pytest
 
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft import guards, library
-from falconq_cluster.raft.core import Core, RaftTimes
+from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.guards import LogView, StrippedAppend
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.library import RaftLibrary
 from falconq_cluster.raft.replication import OFFER_AGAIN_MS, Replication
+from falconq_cluster.raft.times import RaftTimes
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.conftest import MakeBench
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.raft import frames as f
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.fitness import CATCHING_UP
+from falconq_cluster.raft.times import RaftTimes
 from falconq_cluster.raft.transport.connection import TransportLimits
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.conftest import MakeBench

@@ -6,9 +6,9 @@ import pytest
 
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.raft import frames as f
-from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.frames import SnapshotOffer
 from falconq_cluster.raft.replica import Replica
+from falconq_cluster.raft.times import RaftTimes
 from falconq_cluster.storage.store import Store
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.conftest import MakeBench
