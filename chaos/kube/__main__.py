@@ -188,6 +188,21 @@ def run_in_turn(experiments: list[Experiment], target: Target, judge: Judge | No
             judge.tell(f"ends {experiment.file.stem}")
 
 
+def run_judged(experiments: list[Experiment], target: Target, judge: Judge, hold_s: int, reports: Path) -> None:
+    """Raises DeployError. The failure of an experiment comes before a verdict that it may have made void."""
+    try:
+        run_in_turn(experiments, target, judge, hold_s)
+    except DeployError as error:
+        # The history may show why the cluster did not recover, and is deleted with the pod.
+        print("The run has failed, for the reason at the end. This verdict is only of what happened until then:")
+        try:
+            judge.finish(reports)
+        except DeployError as verdict:
+            print(verdict)
+        raise DeployError(f"The run has failed: {error}") from error
+    judge.finish(reports)
+
+
 def main(options: argparse.Namespace) -> None:
     context = options.context or output_of(run("config", "current-context")).strip()
     target = Target(Kubectl(context, options.namespace), options.name, options.shard, options.timeout)
@@ -200,14 +215,7 @@ def main(options: argparse.Namespace) -> None:
         prove_daemon(target)
     if options.judge:
         with own_judge(target) as judge:
-            try:
-                run_in_turn(experiments, target, judge, options.hold)
-            except DeployError as error:
-                # The history may show why the cluster did not recover, and is deleted with the pod.
-                print(f"{error}\nThe run has failed. This verdict is only of what happened until then:")
-                judge.finish(options.reports)
-                raise DeployError(f"The run has failed: {str(error).splitlines()[0]}") from error
-            judge.finish(options.reports)
+            run_judged(experiments, target, judge, options.hold, options.reports)
     else:
         run_in_turn(experiments, target, judge_of_component(target), options.hold)
     print("Every fault was injected.")

@@ -31,26 +31,50 @@ or return, with no experiment to show for it."""
 
 def was_in_force(fault: Resource) -> bool:
     """Returns whether all of the fault's records are injected while it should run, or were before its end."""
-    experiment, metadata = fault.get("status", {}).get("experiment", {}), fault["metadata"]
-    records = experiment.get("containerRecords") or []
-    spec = fault["spec"]
+    records, spec = _records(fault), fault["spec"]
     if "target" in spec and fault["kind"] == "NetworkChaos" and not spec.get("externalTargets"):
         # With `mode: one` on both sides, Chaos Mesh may choose the same pod twice, and nothing is between them.
         records = records if len({record["id"] for record in records}) > 1 else []
-    if experiment.get("desiredPhase") == "Run" and all(record["phase"] == "Injected" for record in records):
-        return bool(records)
+    if not records:
+        return False
+    is_running = fault["status"]["experiment"].get("desiredPhase") == "Run"
+    if is_running and all(record["phase"] == "Injected" for record in records):
+        return True
+    end_s = _end_s(fault)
+    return end_s is not None and all(_was_applied_before(record, end_s) for record in records)
+
+
+def was_late(fault: Resource) -> bool:
+    """Returns whether the fault was applied to all its pods, but to some only after its end.
+
+    A late success that follows failures is that of the withdrawal, and does not count.
+    """
+    end_s = _end_s(fault)
+    late = [record for record in _records(fault) if end_s is not None and not _was_applied_before(record, end_s)]
+    return bool(late) and all(_attempts(record, "Succeeded") and not _attempts(record, "Failed") for record in late)
+
+
+def _records(fault: Resource) -> list[Resource]:
+    return fault.get("status", {}).get("experiment", {}).get("containerRecords") or []
+
+
+def _end_s(fault: Resource) -> float | None:
+    """Returns None for a fault that has no duration and is not being deleted."""
+    metadata = fault["metadata"]
     ends = [_seconds(metadata["deletionTimestamp"])] if "deletionTimestamp" in metadata else []
-    if length := spec.get("duration"):
+    if length := fault["spec"].get("duration"):
         ends.append(_seconds(metadata["creationTimestamp"]) + duration(length))
-    return bool(records and ends) and all(_was_applied_before(record, min(ends)) for record in records)
+    return min(ends, default=None)
+
+
+def _attempts(record: Resource, result: str) -> list[Resource]:
+    """Returns the attempts to apply the fault that had this result."""
+    return [each for each in record.get("events") or () if (each["operation"], each["type"]) == ("Apply", result)]
 
 
 def _was_applied_before(record: Resource, end_s: float) -> bool:
     """Times have whole seconds, so an event counts only if its whole second lies before the end."""
-    events = (
-        each for each in record.get("events") or () if (each["operation"], each["type"]) == ("Apply", "Succeeded")
-    )
-    return any(_seconds(event["timestamp"]) + 1 <= end_s for event in events)
+    return any(_seconds(event["timestamp"]) + 1 <= end_s for event in _attempts(record, "Succeeded"))
 
 
 def _seconds(timestamp: str) -> float:
@@ -72,6 +96,8 @@ class Injection:
         self._own: Resource | None = None
         self._seen: dict[str, tuple[str, bool]] = {}
         """Maps the id of each fault's object to its step, and whether it was ever seen in force."""
+        self._late: set[str] = set()
+        """The steps with a fault that was injected only after its end."""
 
     def _step_of(self, found: Resource) -> str | None:
         """Returns None for an object that is not one of this experiment's faults."""
@@ -92,10 +118,11 @@ class Injection:
         steps = [(each, self._step_of(each)) for each in found if each["kind"].endswith("Chaos")]
         for fault, step in steps:
             if step is not None:
-                records = fault.get("status", {}).get("experiment", {}).get("containerRecords") or []
                 uid = fault["metadata"]["uid"]
                 self._seen[uid] = step, self._seen.get(uid) == (step, True) or was_in_force(fault)
-                hit = {"/".join(record["id"].split("/")[:2]) for record in records}
+                if not self._seen[uid][1] and was_late(fault):
+                    self._late.add(step)
+                hit = {"/".join(record["id"].split("/")[:2]) for record in _records(fault)}
                 self._strangers |= hit - self._allowed
                 self.pods |= {each.partition("/")[2] for each in hit & self._allowed}
         return self._own is not None or any(step for _, step in steps)
@@ -106,9 +133,20 @@ class Injection:
         steps = {step for step, _ in self._seen.values()}
         return [step for step in self.faults if step not in steps or (step, False) in self._seen.values()]
 
+    def _why_unproven(self) -> str:
+        sentences = []
+        if never := [step for step in self._missing if step not in self._late]:
+            sentences.append(f"Chaos Mesh did not inject {', '.join(never)}.")
+        if late := [step for step in self._missing if step in self._late]:
+            sentences.append(
+                f"Chaos Mesh injected {', '.join(late)} only after its duration. "
+                "Give Chaos Mesh more CPU time, or the fault a longer duration."
+            )
+        return " ".join(sentences) or f"The workflow {self._name} did not end."
+
     def _failure(self, problem: str) -> DeployError:
         uids = {*self._seen, *([self._own["metadata"]["uid"]] if self._own else [])}
-        return DeployError(f"{problem}\n{self._target.events(uids)}")
+        return DeployError(self._target.with_warnings(problem, uids))
 
     def prove(self) -> None:
         """Returns once every fault has been injected, and a workflow has ended well. Raises DeployError."""
@@ -130,8 +168,7 @@ class Injection:
             if len(self._missing) < len(awaited):
                 deadline, awaited = time.monotonic() + seconds, self._missing
             if has_ended or time.monotonic() > deadline:
-                missing = f"Chaos Mesh did not inject {', '.join(self._missing)}."
-                raise self._failure(missing if self._missing else f"The workflow {self._name} did not end.")
+                raise self._failure(self._why_unproven())
             time.sleep(POLL_SECONDS)
 
     @contextmanager

@@ -16,6 +16,8 @@ ROLE_LABEL = "falconq.io/chaos-role"
 """It differs from the label in the files, which the labeller of the component `chaos` may be setting too."""
 POLL_SECONDS = 1
 FIRST_SHARD = "shard-0"
+COMBINED = "(combined from similar events): "
+"""Kubernetes puts this before a message that an object has had too often."""
 
 
 class Target:
@@ -55,15 +57,14 @@ class Target:
                 raise DeployError(f"Gave up after {self.timeout_s} s: {problem()}")
             time.sleep(POLL_SECONDS)
 
-    def events(self, uids: set[str]) -> str:
-        """Returns the events of these objects, one on each line."""
-        events = self.kubectl.items_if_permitted("events") or []
-        lines = [
-            f"  {each['involvedObject']['name']}: {each.get('reason')}: {each.get('message')}"
-            for each in events
-            if each["involvedObject"].get("uid") in uids
-        ]
-        return "\n".join(lines) or "  There are no events."
+    def with_warnings(self, problem: str, uids: set[str]) -> str:
+        """Returns the problem, and below it each distinct warning about these objects, which every retry repeats."""
+        warnings: dict[str, str] = {}
+        for each in self.kubectl.items_if_permitted("events") or ():
+            if each.get("type") == "Warning" and each["involvedObject"].get("uid") in uids:
+                text = f"{each.get('reason')}: {each.get('message', '').removeprefix(COMBINED)}"
+                warnings.setdefault(text, f"  {each['involvedObject']['name']}: {text}")
+        return "\n".join([problem, *warnings.values()])
 
     def pods(self) -> list[Resource]:
         return self.kubectl.items("pods", "-l", self._selector)
@@ -166,6 +167,6 @@ class Target:
 
         def problem() -> str:
             uid = self.kubectl("get", f"pod/{name}", "-o", "jsonpath={.metadata.uid}")
-            return f"the pod {name} does not run.\n{self.events({uid})}"
+            return self.with_warnings(f"the pod {name} does not run.", {uid})
 
         self.until(lambda: status().get("phase") == "Running", problem)

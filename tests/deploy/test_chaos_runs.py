@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
-from chaos.kube.__main__ import Experiment, check_all_can_run, check_injector
+from chaos.kube.__main__ import Experiment, check_all_can_run, check_injector, run_judged
 from chaos.kube.aiming import aimed, faults_of, parts
 from chaos.kube.injection import Injection
 from chaos.kube.target import Target
@@ -24,7 +25,7 @@ class Installed:
     namespace, stdout = "queues", "podchaos.chaos-mesh.org"
 
     def __init__(self, statefulset):
-        self.statefulset, self.pods = statefulset, []
+        self.statefulset, self.pods, self.events = statefulset, [], []
 
     def __call__(self, *_):
         return json.dumps(self.statefulset)
@@ -36,7 +37,7 @@ class Installed:
         return self.pods
 
     def items_if_permitted(self, *_):
-        return []
+        return self.events
 
 
 def target_with(directory, *components):
@@ -129,6 +130,10 @@ def record(phase, applied_at=None, pod="queues/falconq-0"):
     return {"id": pod, "phase": phase, "injectedCount": int(applied_at is not None), "events": events}
 
 
+def after_failures(late):
+    return late | {"events": [*record("Not Injected")["events"], *late["events"]]}
+
+
 def prove(target, monkeypatch, desired_phase, records, other_side="queues/falconq-1", **metadata):
     """Proves a partition of 20 seconds, whose object is in this state. Its other side is like its first record."""
     records = [*records, *(each | {"id": other_side} for each in records[:1])]
@@ -154,15 +159,56 @@ def test_a_fault_counts_if_it_was_injected_within_its_time(target, monkeypatch, 
     [
         ("Run", [], {}),
         ("Run", [record("Injected", 1), record("Not Injected/Wait")], {}),
-        ("Stop", [record("Injected", 20)], {}),
-        ("Stop", [record("Not Injected", 1), record("Not Injected", 21)], {}),
-        ("Stop", [record("Not Injected", 10)], {"deletionTimestamp": "2026-01-01T00:00:10Z"}),
+        ("Stop", [after_failures(record("Injected", 20))], {}),
+        ("Stop", [record("Not Injected", 1), after_failures(record("Not Injected", 21))], {}),
+        ("Stop", [after_failures(record("Not Injected", 10))], {"deletionTimestamp": "2026-01-01T00:00:10Z"}),
     ],
     ids=["no pod", "one pod waits", "being withdrawn", "withdrawn", "deleted at a step's deadline"],
 )
 def test_a_fault_that_succeeds_only_when_it_is_withdrawn_fails(target, monkeypatch, desired_phase, records, metadata):
     with pytest.raises(DeployError, match="did not inject partition-leader"):
         prove(target, monkeypatch, desired_phase, records, **metadata)
+
+
+@pytest.mark.parametrize(
+    ("records", "metadata"),
+    [
+        ([record("Injected", 20)], {}),
+        ([record("Not Injected", 1), record("Not Injected", 21)], {}),
+        ([record("Not Injected", 10)], {"deletionTimestamp": "2026-01-01T00:00:10Z"}),
+    ],
+    ids=["every pod", "one pod", "after a step's deadline"],
+)
+def test_a_fault_that_a_slow_daemon_sets_after_its_time_fails_as_late(target, monkeypatch, records, metadata):
+    with pytest.raises(DeployError, match=r"^Chaos Mesh injected partition-leader only after its duration"):
+        prove(target, monkeypatch, "Stop", records, **metadata)
+
+
+def test_a_failure_shows_each_of_its_own_warnings_once_and_no_other_event(target, monkeypatch):
+    def event(kind, message, uid="1"):
+        return {"type": kind, "reason": "Failed", "message": message, "involvedObject": {"name": "cut", "uid": uid}}
+
+    retry = [event("Warning", "unable to set tcs"), event("Normal", "Successfully update records of resource")]
+    others = [event("Warning", "(combined from similar events): unable to set tcs"), event("Warning", "old", uid="2")]
+    monkeypatch.setattr(target.kubectl, "events", [*retry * 70, *others, event("Warning", "no daemon")])
+    with pytest.raises(DeployError) as raised:
+        prove(target, monkeypatch, "Run", [record("Not Injected")])
+    assert str(raised.value).splitlines()[1:] == ["  cut: Failed: unable to set tcs", "  cut: Failed: no daemon"]
+
+
+def test_a_judged_run_ends_with_the_failure_of_its_experiment_and_not_with_the_void_verdict(
+    target, monkeypatch, tmp_path, capsys
+):
+    def finish(_reports):
+        raise DeployError("The verdict is not valid.")
+
+    experiment = Experiment(MESH / "pod-kill.yaml", target)
+    monkeypatch.setattr(target.kubectl, "items", lambda kind, *_: [] if kind == "pods" else [left_over])
+    left_over = aimed(yaml.safe_load(experiment.file.read_text()), target)
+    left_over["metadata"] |= {"uid": "1", "creationTimestamp": "2026-01-01T00:00:00Z"}
+    with pytest.raises(DeployError, match=r"^The run has failed: PodChaos pod-kill exists already"):
+        run_judged([experiment], target, SimpleNamespace(tell=print, finish=finish), 0, tmp_path)
+    assert "The verdict is not valid." in capsys.readouterr().out
 
 
 def test_a_partition_of_a_pod_from_itself_fails(target, monkeypatch):

@@ -74,6 +74,15 @@ def test_a_run_fails_if_one_experiment_is_not_injected_although_the_verdict_is_v
     assert re.search(r"^valid: ", output, re.MULTILINE)
 
 
+def test_a_run_without_any_fault_ends_with_its_reason_and_not_with_the_verdict(installation, controller):
+    controller.failing = ("container-kill-leader",)
+    output = run(installation, f"{IN_TURN} --judge chaos/mesh/container-kill-leader.yaml", fails=True)
+    verdict, reason, warning = output.splitlines()[-3:]
+    assert verdict == "The verdict is not valid."
+    assert "did not inject container-kill-leader" in reason
+    assert ("expected docker://" in warning, output.count("expected docker://")) == (True, 1)
+
+
 def test_a_run_fails_without_a_daemon_without_a_target_and_without_a_controller(installation):
     with chaos_mesh(installation) as controller:
         controller.failing = ("",)
