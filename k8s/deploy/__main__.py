@@ -2,6 +2,9 @@
 
 Everything that can be checked is checked before the first change, and every step can be repeated. The overlay is the
 only record of the installation, so `kubectl apply -k` works on it too. This needs only Python's standard library.
+
+With `--prepare`, it only creates the namespace and the secrets, which no overlay can hold: `kubectl delete -k` would
+delete the namespace with all its volumes, and a secret in the repository would be known to everybody.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ def matching(pattern: str, example: str) -> Callable[[str], str]:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser("make deploy", description="Each option is a variable of make, such as IMAGE=...")
+    parser = argparse.ArgumentParser("make deploy", description="Most options are variables of make, such as IMAGE=...")
     name = r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?"
     parser.add_argument("--image", help="the pushed image; the overlay remembers it")
     parser.add_argument("--namespace", type=matching(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "falconq"))
@@ -49,7 +52,12 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--overlay", type=Path, default=Path("k8s/overlays/mine"))
     parser.add_argument("--context", help="the kubectl context (default: the current one)")
     parser.add_argument("--timeout", type=matching(r"[1-9]\d*[smh]?", "300 or 20m"), default="15m")
-    return parser.parse_args()
+    parser.add_argument("--prepare", type=Path, metavar="OVERLAY", help="only create what 'kubectl apply -k' needs")
+    options = parser.parse_args()
+    edits = (options.image, options.volume_size, options.storage_class, options.pull_secret, options.base)
+    if options.prepare and any(edits):
+        parser.error("--prepare changes no overlay, so it takes no image, volume, pull secret or base")
+    return options
 
 
 def seconds_of(timeout: str) -> int:
@@ -82,7 +90,10 @@ def first_overlay(kubectl: Kubectl, options: argparse.Namespace) -> str:
     if not options.image:
         raise DeployError("Name the pushed image: make deploy IMAGE=registry.example/team/falconq-cluster:TAG")
     if read_shards(kubectl, [FIRST]):
-        raise DeployError(f"{FIRST} is installed there, but not from {options.overlay}. Name its overlay with OVERLAY.")
+        raise DeployError(
+            f"{FIRST} is installed there, but not from {options.overlay}. Name its overlay with OVERLAY. "
+            "If it came from 'kubectl apply -k k8s/' and has never started, run 'kubectl delete -k k8s/' first."
+        )
     base, components = options.base or "prod", ["access"]
     if base != "eks" or options.storage_class:
         check_storage_class(kubectl, options.storage_class)
@@ -237,6 +248,33 @@ def explain_use(namespace: str, first: Resource) -> None:
         print(f"  {title + ':':<19}{command}")
 
 
+def explain_needs(kubectl: Kubectl, first: Resource) -> None:
+    """Says what else would keep the pods of an overlay from starting, or leave them open."""
+    pod = first["spec"]["template"]["spec"]
+    container = pod["containers"][0]
+    print(f"The machines must have the image {container['image']}, or be able to pull it.")
+    if first["spec"]["replicas"] > 1 and "podAntiAffinity" in pod.get("affinity", {}) and has_one_machine(kubectl):
+        print("Each member needs its own machine, but the cluster has only one, so this overlay can't start there.")
+    if all(each["name"] != "FALCONQ_ADMIN_TOKEN_FILE" for each in container["env"]):
+        print("Without the component access, anybody who reaches a port can read and delete every topic.")
+    print("'make deploy IMAGE=...' instead installs a pushed image, with tokens, also on one machine.")
+
+
+def prepare(options: argparse.Namespace) -> None:
+    """Creates the namespace and the secrets that an overlay needs. What exists already stays as it is."""
+    resources = render(options.prepare)
+    wanted = statefulsets(resources)
+    if FIRST not in wanted:
+        raise DeployError(f"{options.prepare} has no StatefulSet {FIRST}. Name an overlay, such as k8s/.")
+    kubectl = connect(options, options.prepare / "kustomization.yaml")
+    is_serving = any(is_ready(pod) for each in read_shards(kubectl, list(wanted)) for pod in each.pods)
+    create_namespace(kubectl)
+    for name in missing_secrets(kubectl, resources, is_serving=is_serving):
+        create_secret(kubectl, name)
+    print(f"The namespace and the secrets exist. Now run: kubectl apply -k {options.prepare}")
+    explain_needs(kubectl, wanted[FIRST])
+
+
 def deploy(options: argparse.Namespace) -> None:
     file = options.overlay / "kustomization.yaml"
     kubectl = connect(options, file)
@@ -282,7 +320,8 @@ def deploy(options: argparse.Namespace) -> None:
 
 if __name__ == "__main__":
     try:
-        deploy(parse_options())
+        given = parse_options()
+        (prepare if given.prepare else deploy)(given)
     except DeployError as error:
         sys.exit(str(error))
     except (KeyboardInterrupt, EOFError):

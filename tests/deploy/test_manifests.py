@@ -143,6 +143,11 @@ def test_what_is_deleted_with_an_overlay_takes_no_volume_along(overlay: str) -> 
             assert set(one["spec"]["persistentVolumeClaimRetentionPolicy"].values()) == {"Retain"}
 
 
+@pytest.mark.parametrize("overlay", OVERLAYS)
+def test_no_overlay_ships_a_secret_or_replaces_that_of_the_user(overlay: str) -> None:
+    assert not [one for one in render(overlay) if one["kind"] == "Secret"]
+
+
 @pytest.mark.parametrize(("file", "overlay"), [("namespace.yaml", "k8s"), ("namespace-dev.yaml", "k8s/overlays/dev")])
 def test_the_namespace_of_its_own_file_is_that_of_the_overlay_and_restricted(file: str, overlay: str) -> None:
     namespace = yaml.safe_load((ROOT / "k8s" / file).read_text())
