@@ -95,6 +95,16 @@ monitoring:
   # A secret with a metrics token in the key "token". It defaults to that of a declared token named metrics.
   tokenSecret: ""
 
+# The Grafana dashboards, as ConfigMaps for Grafana's sidecar. They show every cluster, so enable them in one release.
+dashboards:
+  enabled: false
+  # The labels by which the sidecar selects them. They default to {grafana_dashboard: "1"}.
+  labels: {}
+  # For example {grafana_folder: FalconQ}, if that is the sidecar's folderAnnotation.
+  annotations: {}
+  # An existing namespace that the sidecar watches. It defaults to that of the release.
+  namespace: ""
+
 backup:
   enabled: false
   schedule: "17 3 * * *"

@@ -133,7 +133,8 @@ def test_an_overlay_whose_certificate_would_lack_the_shards_is_refused(tmp_path)
 @pytest.fixture(scope="module")
 def everything():
     ingress = INGRESS | {"sqsHost": "sqs.example", "tlsSecret": "public"}
-    return template(EVERYTHING | {"ingress": ingress, "topics": {"orders": {"partitions": 2}}}, release="one")
+    more = {"ingress": ingress, "topics": {"orders": {"partitions": 2}}, "dashboards": {"enabled": True}}
+    return template(EVERYTHING | more, release="one")
 
 
 def test_all_resources_fit_their_schemas(everything, tmp_path):
@@ -160,6 +161,31 @@ def test_every_metric_in_an_alert_is_narrowed_to_the_release(everything, tmp_pat
         assert selectors, rule
         assert all(each.startswith('{namespace="falconq",job="one-falconq"') for each in selectors), rule
         assert 'job="falconq"' not in rule["expr"]
+
+
+def dashboards(resources):
+    return [each for name, each in of_kind(resources, "ConfigMap").items() if "-dashboard-" in name]
+
+
+def test_grafanas_sidecar_finds_every_current_dashboard_but_only_on_request(everything, installed):
+    found = dashboards(everything)
+    wanted = {f"falconq-{path.name}": path.read_text() for path in (ROOT / "deploy/grafana/dashboards").iterdir()}
+    assert {name: board for each in found for name, board in each["data"].items()} == wanted
+    for each in found:
+        assert (each["metadata"]["namespace"], each["metadata"]["labels"]["grafana_dashboard"]) == ("falconq", "1")
+        assert len(json.dumps(each)) < 256 * 1024, "kubectl apply could not repeat it in an annotation"
+    assert not dashboards(installed)
+
+
+def test_the_dashboards_take_another_namespace_other_labels_annotations_and_patches():
+    values = {"enabled": True, "namespace": "2024", "labels": {"boards": "true"}, "annotations": {"folder": "Queues"}}
+    patch = {"target": {"kind": "ConfigMap", "name": "falconq-dashboard-raft"}, "patch": {"immutable": True}}
+    resources = template({"dashboards": values, "commonLabels": {"team": "shop"}, "patches": [patch]})
+    assert only(resources, "ConfigMap", "falconq-dashboard-raft")["immutable"]
+    assert [each for each in resources if each["metadata"]["namespace"] == "2024"] == dashboards(resources)
+    for metadata in (each["metadata"] for each in dashboards(resources)):
+        own = {name: value for name, value in metadata["labels"].items() if not name.startswith("app.kubernetes.io/")}
+        assert (own, metadata["annotations"]) == ({"boards": "true", "team": "shop"}, {"folder": "Queues"})
 
 
 def pod_labels(resources):
@@ -372,6 +398,7 @@ def test_the_volumes_of_an_uninstalled_cluster_fix_its_size_unless_the_scaling_s
         ({"tokens": {"declared": {"admin": {"roles": ["consume"]}}}}, "admin token's secret"),
         ({"patches": [{"target": {"kind": "Service", "name": "other"}, "patch": {}}]}, "No object"),
         ({"patches": [{"target": {"kind": "StatefulSet"}, "patch": {"spec": {"replicas": 5}}}]}, "list of members"),
+        ({"dashboards": {"namespace": "My.Grafana"}}, "namespace"),
         ({"tls": {"existingSecret": "mine"}}, "tls.enabled"),
         ({"ingress": INGRESS} | NO_TOKENS, "tokens.enabled"),
         ({"ingress": INGRESS | {"controllerNamespace": ""}}, "controllerNamespace"),
@@ -687,6 +714,18 @@ def test_the_values_of_the_previous_chart_are_enough_as_with_reuse_values(tmp_pa
     chart = shutil.copytree(CHART, tmp_path / "chart")
     shutil.copy(export(RELEASE_0_3_0, tmp_path, "k8s/chart/values.yaml") / "k8s/chart/values.yaml", chart)
     assert workloads(template(SECURED, chart=chart, existing=[])) == workloads(template(SECURED, existing=[]))
+    enabled = {"dashboards": {"enabled": True}}
+    assert dashboards(template(enabled, chart=chart)) == dashboards(template(enabled))
+
+
+def test_the_notes_of_an_upgrade_say_how_to_wait_for_the_pods_of_every_shard():
+    notes = {"notes": '{{ include (print .Template.BasePath "/NOTES.txt") . | b64enc }}'}
+    extra_object = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "notes"}, "binaryData": notes}
+    resources = template({"name": "queue", "shards": {"count": 2}, "extraObjects": [extra_object]}, is_upgrade=True)
+    printed = base64.b64decode(only(resources, "ConfigMap", "notes")["binaryData"]["notes"]).decode()
+    label, value = re.search(r"kubectl -n falconq rollout status statefulset -l (\S+)=(\S+)", printed).groups()
+    found = [each["metadata"]["labels"][label] for each in of_kind(resources, "StatefulSet").values()]
+    assert found == [value, value]
 
 
 def test_the_guide_names_every_value_and_its_examples_render():

@@ -57,8 +57,9 @@ def expressions() -> dict[str, str]:
     }
 
 
-def test_the_boards_are_as_their_sources_build_them() -> None:
-    written = {path.name: path.read_text() for path in boards.TARGET.iterdir()}
+@pytest.mark.parametrize("folder", [boards.TARGET, boards.CHART_COPY], ids=["deploy", "chart"])
+def test_the_boards_are_as_their_sources_build_them(folder: Path) -> None:
+    written = {path.name: path.read_text() for path in folder.iterdir()}
     assert written == boards.files(), "run: python -m deploy.grafana"
 
 

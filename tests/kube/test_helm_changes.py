@@ -6,10 +6,11 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import yaml
 
-from tests.history import RELEASE_0_3_0, export
+from tests.history import RELEASE_0_3_0, ROOT, export
 from tests.kube.guides import block
-from tests.kube.kubectl import image, items, until
+from tests.kube.kubectl import image, items, kubectl, until
 
 pytestmark = pytest.mark.xdist_group("changes")
 
@@ -85,14 +86,40 @@ def test_a_pod_that_is_held_on_the_previous_chart_can_restart(reader):
     reader.connect_client()
     with reader.under_load("held"):
         before = reader.containers()
-        reader.run(
-            f"{block('operate/upgrade.md', 'heldPods=1').strip()} --set image.tag={image().rpartition(':')[2]} --wait"
-        )
-        reader.k("rollout", "status", "statefulset/falconq", "--timeout=10m")
+        reader.run(f"{block('operate/upgrade.md', 'heldPods=1').strip()} --set image.tag={image().rpartition(':')[2]}")
         assert [name for name, container in reader.containers().items() if before[name] == container] == ["falconq-0"]
         reader.crash("falconq-0")
         reader.run(f"{UPGRADE} --wait")
     assert "envFrom" not in reader.k("get", "pod/falconq-0", "-o", "json")
+
+
+def test_the_guides_upgrade_ends_when_the_new_pods_are_ready_and_fails_if_the_rollout_stops(reader):
+    reader.write_values("values.yaml")
+    reader.run(UPGRADE)
+    reader.k("rollout", "status", "statefulset/falconq", "--timeout=10m")
+    before, upgrade = reader.containers(), block("operate/upgrade.md", "heldPods=1").strip()
+    output = reader.run(f"{upgrade} --set settings.log_level=warning")
+    kept = {name: before[name] == container for name, container in reader.containers().items()}
+    assert kept == {"falconq-0": True, "falconq-1": False, "falconq-2": False}
+    (wait,) = (line for line in output.splitlines() if "rollout status" in line)
+    reader.run(wait)
+
+    # The nodes' pods find no machine, while the jobs' pods do.
+    stopping = f"{upgrade} --set resources.requests.cpu=1000 --timeout=90s"
+    assert "StatefulSet" in reader.run(stopping, fails=True)
+    assert "timed out" in reader.run(f"{wait} --timeout=5s", fails=True)
+
+
+def test_the_dashboards_go_to_grafanas_namespace_and_leave_with_the_release(reader):
+    values = yaml.safe_load(block(GUIDE, "dashboards:"))["dashboards"] | {"namespace": reader.clients}
+    reader.write_values("values.yaml", members=1, dashboards=values)
+    kubectl("create", "namespace", reader.clients)
+    reader.run(UPGRADE)
+    selected = ("configmaps", "-l", "grafana_dashboard=1")
+    found = {name: board for each in items(reader.clients, *selected) for name, board in each["data"].items()}
+    assert found == {f"falconq-{path.name}": path.read_text() for path in ROOT.glob("deploy/grafana/dashboards/*")}
+    reader.run(block(GUIDE, "helm uninstall"))
+    assert not items(reader.clients, *selected)
 
 
 def test_rendered_manifests_declare_each_change_and_the_way_back(reader):

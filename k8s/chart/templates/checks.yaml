@@ -15,7 +15,7 @@
 {{- with $values.patches }}
 {{- /* Secrets and claims are rendered only while they are missing, and some jobs only when they have work. */}}
 {{- $objects := list }}
-{{- range list "backup" "certificates" "extra" "ingress" "monitoring" "networkpolicies" "services" "setup" "statefulsets" }}
+{{- range list "backup" "certificates" "dashboards" "extra" "ingress" "monitoring" "networkpolicies" "services" "setup" "statefulsets" }}
 {{- $objects = concat $objects (include "falconq.parse" (list $ (print "falconq.objects." .)) | fromJsonArray) }}
 {{- end }}
 {{- range $patch := . }}
