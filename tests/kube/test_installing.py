@@ -56,7 +56,7 @@ def test_by_hand_a_wrong_first_install_is_repaired(reader):
 
 
 def test_the_top_folder_needs_one_step_and_deleting_it_keeps_the_namespace_the_secrets_and_the_data(reader):
-    """The overlay's image is not on the test's machine, so `make deploy` takes over, as the guide advises."""
+    """The overlay's image is not on the test's machine, so the program of `make deploy` takes over."""
     prod = reader.directory / "k8s/overlays/prod/kustomization.yaml"
     prod.write_text(prod.read_text().replace("namespace: falconq", f"namespace: {reader.namespace}"))
     assert f'namespaces "{reader.namespace}" not found' in reader.run("kubectl apply -k k8s/", fails=True)
@@ -70,10 +70,11 @@ def test_the_top_folder_needs_one_step_and_deleting_it_keeps_the_namespace_the_s
     until("each member has its claim", lambda: len(items(reader.namespace, "pvc")) == 3)
     before = kept()
     reader.run(block(GUIDE, "--prepare"))
-    assert "kubectl delete -k k8s/" in reader.run(block(GUIDE, "make deploy IMAGE="), fails=True)
+    deploy = f"python3 k8s/deploy --namespace {reader.namespace} --image {image()}"
+    assert "kubectl delete -k k8s/" in reader.run(deploy, fails=True)
     reader.run("kubectl delete -k k8s/")
     assert (kept(), reader.k("get", "namespace", reader.namespace, "-o", "jsonpath={..phase}")) == (before, "Active")
-    assert "Published and read" in reader.run(block(GUIDE, "make deploy IMAGE="))
+    assert "Published and read" in reader.run(deploy)
 
 
 def test_the_dev_overlay_takes_the_guides_settings(reader):
