@@ -158,7 +158,7 @@ class StoryPlayer(PromiseCommands, ReleaseCommands, MemberCommands, DamageComman
     def _hang(self, name: str, seconds: str) -> None:
         self._host(name).speed.hung_until_us = self.world.now_us + int(float(seconds) * US_PER_S)
 
-    def _slow(self, name: str, seconds: str) -> None:
+    def _delay_syncs(self, name: str, seconds: str) -> None:
         self._host(name).speed.job_us = int(float(seconds) * US_PER_S)
 
     def _fill(self, name: str) -> None:
