@@ -468,7 +468,7 @@ class AsyncClient:
                     async with self._transport.open(following.connect(), self._timeout_s) as stream:
                         following.connected(stream.response.status)
                         try:
-                            async for part in stream.parts():
+                            async for part in stream.parts(is_resumable=True):
                                 for message in following.feed(part):
                                     yield message
                         except ConnectionError:

@@ -444,7 +444,7 @@ class Client:
                     with self._transport.open(following.connect(), self._timeout_s) as stream:
                         following.connected(stream.response.status)
                         try:
-                            for part in stream.parts():
+                            for part in stream.parts(is_resumable=True):
                                 yield from following.feed(part)
                         except ConnectionError:
                             self._transport.nodes.failed(stream.node)

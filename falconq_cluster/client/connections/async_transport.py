@@ -4,30 +4,37 @@ Rules:
 - Each event loop has its own connections, so one client works across calls of `asyncio.run`, threads and forks.
 - A connection is reused only after a complete response. A cancelled request closes its connection.
 - A request does not time out while its bytes move, or because the loop was too busy to read its response.
+- When a connection fails, the idle ones to its address are closed, because they have most likely died with it.
+- The probes of `silence.py` run in a task of their own, which ends with the pool.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
-from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, Steps, exchange
+from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send, Steps, exchange
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
+from falconq_cluster.client.connections.silence import quiet_s
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
     IDLE_S,
     PART_BYTES,
     SILENT_S,
-    ResponseParser,
+    BaseConnection,
     encode_request,
     prepare_socket,
+    wanted_member,
 )
 
 T = TypeVar("T")
@@ -39,26 +46,31 @@ UPLOAD_LOOK_S = 0.5
 
 
 class _Timer:
-    """Ends a request after a silence of `Send.timeout_s`, or after `Send.left_s` in all."""
+    """Ends a request after a silence of `Send.timeout_s`, at its deadline, or when its `Watch` says so."""
 
-    def __init__(self, send: Send, timeout: asyncio.Timeout, deadline: float) -> None:
-        self._send, self._timeout, self._deadline = send, timeout, deadline
+    def __init__(
+        self, send: Send, timeout: asyncio.Timeout, deadline: float, first_s: float, connection: AsyncConnection | None
+    ) -> None:
+        """The watch begins after a silence of `first_s`, once the request has a connection."""
+        self._send, self._timeout, self._deadline, self._first_s = send, timeout, deadline, first_s
+        self._connection = connection
         self._loop = asyncio.get_running_loop()
-        self._moved_at = self._loop.time()
+        self._moved_at = now = time.monotonic()
         self._turns_left = LAST_TURNS
         self._upload: asyncio.WriteTransport | None = None
         self._unsent_bytes = 0
-        self._handle: asyncio.Handle = self._loop.call_at(min(self._moved_at + send.timeout_s, deadline), self._look)
+        delay_s = min(send.timeout_s, first_s, deadline - now)
+        self._handle: asyncio.Handle = self._loop.call_later(delay_s, self._look)
 
-    def sent(self, transport: asyncio.WriteTransport) -> None:
-        self._moved_at, self._turns_left = self._loop.time(), LAST_TURNS
+    def sent(self, connection: AsyncConnection, transport: asyncio.WriteTransport) -> None:
+        self._connection, self._moved_at, self._turns_left = connection, time.monotonic(), LAST_TURNS
         if unsent_bytes := transport.get_write_buffer_size():
             self._upload, self._unsent_bytes = transport, unsent_bytes
             self._handle.cancel()
             self._look()
 
     def received(self) -> None:
-        self._moved_at, self._turns_left = self._loop.time(), LAST_TURNS
+        self._moved_at, self._turns_left = time.monotonic(), LAST_TURNS
         if self._send.call.on_part is not None:
             self._send.call.on_part()
 
@@ -66,62 +78,89 @@ class _Timer:
         self._handle.cancel()
 
     def _look(self) -> None:
-        now = self._loop.time()
+        now = time.monotonic()
         if self._upload is not None and not self._upload.is_closing():
             unsent_bytes = self._upload.get_write_buffer_size()
             if unsent_bytes < self._unsent_bytes:
                 self._moved_at, self._unsent_bytes = now, unsent_bytes
         due_at = min(self._moved_at + self._send.timeout_s, self._deadline)
-        if now < due_at:
-            next_at = min(due_at, now + UPLOAD_LOOK_S) if self._unsent_bytes else due_at
-            self._handle = self._loop.call_at(next_at, self._look)
-        elif self._turns_left:
+        if now < due_at and self._turns_left == LAST_TURNS:
+            try:
+                next_at = min(due_at, self._watch(now), now + UPLOAD_LOOK_S if self._unsent_bytes else math.inf)
+            except TimeoutError:
+                pass
+            else:
+                self._handle = self._loop.call_later(next_at - now, self._look)
+                return
+        if self._turns_left:
             self._turns_left -= 1
             self._handle = self._loop.call_soon(self._look)
         else:
-            self._timeout.reschedule(now)
+            self._timeout.reschedule(self._loop.time())
+
+    def _watch(self, now: float) -> float:
+        """Returns when to look again. Raises: TimeoutError if the request must leave."""
+        if self._connection is None:
+            return now + self._first_s
+        if now < self._moved_at + self._first_s:
+            return self._moved_at + self._first_s
+        return self._connection.watch(self._send).look(self._moved_at)
 
 
-class AsyncConnection:
+class AsyncConnection(BaseConnection):
     """An open connection to a node."""
 
-    def __init__(self, node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self,
+        node: Node,
+        start: Callable[[Steps[None]], None],
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+    ) -> None:
+        super().__init__(node, start)
         self._reader, self._writer = reader, writer
-        self._used_at = 0.0
-        self.node = node
-        self.response = ResponseParser()
 
     def is_usable(self) -> bool:
         """Whether it may carry another request. On a closed connection, a request's outcome would be unknown."""
         return time.monotonic() - self._used_at < IDLE_S and not (self._reader.at_eof() or self._writer.is_closing())
 
-    async def request(self, data: bytes, timer: _Timer, *, is_stream: bool) -> Reply:
+    async def request(self, send: Send, data: bytes, timer: _Timer, *, is_stream: bool) -> Reply:
         """Returns the response, or only the head of a stream that has opened. Raises: OSError."""
         response = self.response
         response.begin()
         if self._writer.is_closing():
             raise ConnectionResetError("the connection was closed")
         self._writer.write(data)
-        timer.sent(self._writer.transport)
+        timer.sent(self, self._writer.transport)
         while True:
             response.feed(await self._reader.read(READ_BYTES))
             timer.received()
             if is_stream and (head := response.head()).is_success:
+                self._stream = replace(send, timeout_s=SILENT_S)
                 return head
             if response.is_complete:
-                self._used_at = time.monotonic()
                 return response.reply()
 
-    async def parts(self) -> AsyncIterator[bytes]:
-        """Yields the body of a stream as it arrives. Raises: ConnectionError if the connection breaks."""
+    async def parts(self, *, is_resumable: bool = False) -> AsyncIterator[bytes]:
+        """Yields the body of a stream as it arrives. One that can be resumed elsewhere leaves a silent node early.
+
+        Raises: ConnectionError if the connection breaks.
+        """
+        send = self._stream
+        assert send is not None
         while True:
             if part := self.response.take_body():
                 yield part
             if self.response.is_complete:
                 return
+            first_s = quiet_s(send, is_stream=True) if is_resumable else math.inf
             try:
-                async with asyncio.timeout(SILENT_S):
-                    self.response.feed(await self._reader.read(READ_BYTES))
+                async with asyncio.timeout(None) as timeout:
+                    timer = _Timer(send, timeout, math.inf, first_s, self)
+                    try:
+                        self.response.feed(await self._reader.read(READ_BYTES))
+                    finally:
+                        timer.cancel()
             except OSError as error:
                 cause = str(error) or "timed out"
                 raise ConnectionError(f"the connection to {self.node.name} broke: {cause}") from error
@@ -135,6 +174,7 @@ class _Pool:
 
     def __init__(self) -> None:
         self.idle: defaultdict[Node, list[AsyncConnection]] = defaultdict(list)
+        self.checks: set[asyncio.Task[None]] = set()
         self.is_closed = False
         self.lifetime = self._lifetime()
         """Closing this generator closes the pool. `asyncio.run` closes all generators before it closes its loop."""
@@ -144,10 +184,17 @@ class _Pool:
             yield
         finally:
             self.is_closed = True
-            for idle in self.idle.values():
-                while idle:
-                    idle.pop().close()
+            for node in list(self.idle):
+                self.close_idle(node)
+            if self.checks:
+                for task in self.checks:
+                    task.cancel()
+                await asyncio.wait(self.checks)
             await asyncio.sleep(0)  # Transports close their sockets in the next loop iteration.
+
+    def close_idle(self, node: Node) -> None:
+        for connection in self.idle.pop(node, ()):
+            connection.close()
 
 
 class AsyncTransport:
@@ -192,31 +239,41 @@ class AsyncTransport:
             await anext(pool.lifetime)
         return pool
 
-    async def _connect(self, node: Node, pool: _Pool) -> AsyncConnection:
+    def _start(self, pool: _Pool, steps: Steps[None]) -> None:
+        if not pool.is_closed:
+            task = asyncio.create_task(_run(steps, self._send), name="falconq-probe")
+            pool.checks.add(task)
+            task.add_done_callback(pool.checks.discard)
+
+    async def _connect(self, send: Send, pool: _Pool) -> AsyncConnection:
         """Returns an idle connection or a new one. Raises: OSError."""
+        node, member = send.node, wanted_member(send)
         idle = pool.idle[node]
-        while idle:
-            connection = idle.pop()
-            if connection.is_usable():
-                return connection
-            connection.close()
+        for index in range(len(idle) - 1, -1, -1):
+            if member is None or idle[index].last_member == member:
+                connection = idle.pop(index)
+                if connection.is_usable():
+                    return connection
+                connection.close()
         tls, name = (self.credentials.tls, node.host) if node.is_secure else (None, None)
         failure = OSError("the name has no address")
         # The name is resolved first, so that each of its addresses gets its own connect timeout.
         for *_, address in await asyncio.get_running_loop().getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM):
             try:
-                async with asyncio.timeout(CONNECT_S):
+                async with asyncio.timeout(min(CONNECT_S, send.connect_s)):
                     ends = await asyncio.open_connection(
                         str(address[0]), node.port, ssl=tls, server_hostname=name, limit=READ_BYTES
                     )
                 prepare_socket(ends[1].get_extra_info("socket"))
-                return AsyncConnection(node, *ends)
+                return AsyncConnection(node, partial(self._start, pool), *ends)
             except OSError as error:
                 failure = error
         raise failure
 
     async def _identity(self, send: Send) -> Mapping[str, str]:
         """Raises: OSError if the token function fails."""
+        if send.call.is_anonymous:
+            return {}
         if not callable(self.credentials.token):
             return self.credentials.headers
         called = self.credentials.call_function()
@@ -227,27 +284,32 @@ class AsyncTransport:
 
     async def _send(self, send: Send, streams: list[AsyncConnection] | None = None) -> Reply | Broken:
         """Sends one request. With `streams`, a successful response stays open and is added to that list."""
-        deadline = asyncio.get_running_loop().time() + send.left_s
+        deadline = time.monotonic() + send.left_s
+        is_stream = streams is not None and not isinstance(send, Probe)
         pool = await self._pool()
         connection = None
         try:
             data = encode_request(send, await self._identity(send))
+            began_at = time.monotonic()
             async with asyncio.timeout(None) as timeout:
-                timer = _Timer(send, timeout, deadline)
+                timer = _Timer(send, timeout, deadline, quiet_s(send), None)
                 try:
-                    connection = await self._connect(send.node, pool)
-                    reply = await connection.request(data, timer, is_stream=streams is not None)
+                    connection = await self._connect(send, pool)
+                    reply = await connection.request(send, data, timer, is_stream=is_stream)
                 finally:
                     timer.cancel()
         except BaseException as error:
             if connection is not None:
                 connection.close()
             if isinstance(error, OSError):
+                if connection is not None:
+                    pool.close_idle(send.node)
                 return send.broken(error, was_sent=connection is not None)
             raise
-        if streams is not None and reply.is_success:
+        connection.heard(send, reply, began_at)
+        if streams is not None and is_stream and reply.is_success:
             streams.append(connection)
-        elif connection.response.keeps_alive and not pool.is_closed:
+        elif connection.is_worth_keeping(send) and not pool.is_closed:
             pool.idle[send.node].append(connection)
         else:
             connection.close()

@@ -4,12 +4,15 @@ Rules:
 - Only a 2xx response with the header `FalconQ-Node` is a success. Redirects and sign-in pages come from a proxy.
 - A request that certainly had no effect is retried. One that may have had an effect is retried only if that is safe.
 - After a 503 or a broken connection the next node is tried at once. After a 429 the call waits for `Retry-After`.
+- A request leaves a silent node as `silence.py` decides. A client that knows of no live node probes before it sends.
 - A call goes to its topic's home if that is known and reachable, and otherwise to the configured addresses.
 - No call outlives its deadline. A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
 """
 
 from __future__ import annotations
 
+import errno
+import math
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,6 +22,7 @@ from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
+from falconq_cluster.client.connections.health import PATIENCE_S
 from falconq_cluster.client.connections.homes import CLUSTER, HOME, Home, Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.errors import (
@@ -42,8 +46,14 @@ from falconq_cluster.errors import ERROR_CODES, quoted
 T = TypeVar("T")
 
 TRY_S = 7.0
-"""The longest silence of one node when another can be tried. A node waits up to 5 s for a leader."""
+"""The longest silence of a repeatable request, even if its node is alive. A node waits up to 5 s for a leader."""
 PROBE_S = 0.5
+GREETING_S, GREETING_SHARE, GREETINGS_MAX = 0.2, 0.1, 2
+"""A first call gives so many addresses this long to respond, and each at most this part of its timeout."""
+GREETING_LOOK_S = 0.005
+KNOWN_S = 30.0
+"""A call counts as a first call if its node has not been heard for this long."""
+NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 PAUSE_S = 0.05
 PAUSE_S_MAX = 1.0
 BRIEF_S = 60.0
@@ -71,6 +81,11 @@ class Reply:
         """Whether a node reports that it carried out the request."""
         return self.status in SUCCESSES and NODE in self.headers
 
+    @property
+    def member(self) -> str | None:
+        """The node at the other end of the connection. A relayed response names another, and a proxy's none."""
+        return None if HOME in self.headers else _member(self, NODE)
+
 
 @dataclass(frozen=True, slots=True)
 class Broken:
@@ -78,6 +93,8 @@ class Broken:
 
     reason: str
     was_sent: bool
+    is_silence: bool = False
+    """Whether nothing came from the other machine, not even a refusal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,13 +154,40 @@ class Send:
     """The longest time in which no byte moves. A large message on a slow link may take longer as a whole."""
     left_s: float
     """The longest time for the whole request."""
+    addresses: Sequence[Node] = ()
+    """All addresses to which the call can go. Without any, the request is a probe, and is not watched."""
+    is_first: bool = False
+    """Whether no request of this call has met silence yet."""
+
+    @property
+    def connect_s(self) -> float:
+        """A short time for connecting, if the client knows its network and the next try may reach another node."""
+        health = self.node.health
+        if not self.is_first or (len(self.addresses) == 1 and len(health.members) <= 1):
+            return math.inf
+        known = (each.health.patience_s for each in self.addresses if each.health.heard_at > -math.inf)
+        return max(known, default=math.inf) + PATIENCE_S / 2
 
     def broken(self, error: OSError, *, was_sent: bool) -> Broken:
         """Describes an error that the transport met."""
         cause = "timed out" if isinstance(error, TimeoutError) else error.strerror or str(error)
+        is_silence = isinstance(error, TimeoutError) or error.errno in NO_ROUTE
         if not was_sent:
-            return Broken(f"cannot connect to {self.node.name}: {cause}", was_sent)
-        return Broken(f"{self.node.name} did not respond to {_named(self.call)}: {cause}", was_sent)
+            return Broken(f"cannot connect to {self.node.name}: {cause}", was_sent, is_silence)
+        return Broken(f"{self.node.name} did not respond to {_named(self.call)}: {cause}", was_sent, is_silence)
+
+
+@dataclass(frozen=True, slots=True)
+class Probe(Send):
+    """Tells the transport to find out whether an address responds."""
+
+    member: str | None = None
+    """If this is set, the probe takes a connection that has led to this node, or else a new one."""
+
+    @classmethod
+    def of(cls, node: Node, call: Call[None], patience_s: float, *, member: str | None = None) -> Probe:
+        """Connecting and responding may each take `patience_s`."""
+        return cls(node, call, patience_s, 2 * patience_s, member=member)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +200,7 @@ class Pause:
 Steps = Generator[Send | Pause, Reply | Broken | None, T]
 PROBE: Call[None] = Call("GET", "/readyz", lambda _: None)
 ANONYMOUS_PROBE = replace(PROBE, is_anonymous=True)
+LIVE = replace(ANONYMOUS_PROBE, target="/livez")
 
 
 def exchange(
@@ -196,16 +241,22 @@ def _retried(
     if seeks_leader and timeout_s > 2 * PROBE_S:
         yield from _probe(configured, home)
     nodes = (home and home.usable()) or configured
+    if len(nodes.all) > 1 and nodes.choose().health.heard_at + KNOWN_S < nodes.now():
+        yield from _greet(nodes, timeout_s)
+    is_first = True
     tried: set[Node] = set()
     may_be_done = False
     refusal: ProblemError | None = None
     pause_s = PAUSE_S
     while True:
-        left_s = max(deadline - nodes.now(), 0.001)
+        sent_at = nodes.now()
+        left_s = max(deadline - sent_at, 0.001)
         node = nodes.choose(tried)
         if call.brief_body is not None and nodes.now() < node.brief_until:
             call = replace(call, body=call.brief_body, brief_body=None)
-        reply = yield Send(node, call, min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s, left_s)
+        silence_s = min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s
+        addresses = nodes.all if nodes is configured else nodes.all + configured.all
+        reply = yield Send(node, call, silence_s, left_s, addresses, is_first)
         assert reply is not None
         error = error_of(reply, call, node)
         if call.brief_body is not None and isinstance(error, UnknownField):
@@ -248,10 +299,16 @@ def _retried(
         if error.code.status == HTTPStatus.TOO_MANY_REQUESTS:
             wait_s = _retry_after_s(reply)
         else:
+            if isinstance(reply, Broken) and reply.is_silence:
+                is_first = False
+                if node.health.heard_at < sent_at:
+                    node.health.fell_silent(nodes.now())
             if error.code.code not in OTHER_SHARD_CODES:
                 nodes.failed(node)
             tried.add(node)
-            if len(tried) == len(nodes.all):
+            if nodes is configured and nodes.are_exhausted(tried):
+                yield from _revive(nodes, pause_s, deadline)
+            if nodes.are_exhausted(tried):
                 tried.clear()
                 if nodes is configured:
                     wait_s, pause_s = pause_s * (1 + nodes.chance()) / 2, min(pause_s * 2, PAUSE_S_MAX)
@@ -264,6 +321,37 @@ def _retried(
             raise _given_up(error, refusal, may_be_done=may_be_done, timeout_s=timeout_s) from refusal
         if wait_s:
             yield Pause(wait_s)
+
+
+def _greet(nodes: Nodes, timeout_s: float) -> Steps[None]:
+    """Moves to an address that responds promptly. The call then uses the probe's connection."""
+    if nodes.now() < nodes.greeted_at + KNOWN_S:
+        while nodes.now() < min(nodes.greeting_until, nodes.greeted_at + timeout_s / 2):
+            yield Pause(GREETING_LOOK_S)
+        return
+    patience_s = min(GREETING_S, timeout_s * GREETING_SHARE)
+    nodes.greeted_at = nodes.now()
+    nodes.greeting_until = nodes.greeted_at + GREETINGS_MAX * patience_s + GREETING_LOOK_S
+    passed: list[Node] = []
+    node = nodes.choose()
+    for _ in range(GREETINGS_MAX):
+        reply = yield Probe(node, LIVE, patience_s, patience_s)
+        if isinstance(reply, Reply):
+            break
+        # So short a time proves nothing on a slow link, so it does not count as a failure.
+        passed.append(node)
+        node = nodes.choose(passed)
+    nodes.greeting_until = -math.inf
+
+
+def _revive(nodes: Nodes, pause_s: float, deadline: float) -> Steps[None]:
+    """Probes a silent node, because all others have failed. The probe gets more time as the call's pauses grow."""
+    if (node := nodes.next_to_revive()) is not None:
+        patience_s = max(node.health.patience_s, 2 * pause_s)
+        left_s = min(2 * patience_s, (deadline - nodes.now()) / 2)
+        if left_s > 0:
+            node.health.fell_silent(nodes.now() + patience_s)  # Other calls leave the probe to this one.
+            yield Probe(node, LIVE, min(patience_s, left_s), left_s)
 
 
 def _probe(configured: Nodes, home: Home | None) -> Steps[None]:

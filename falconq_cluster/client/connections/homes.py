@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 
-from falconq_cluster.client.connections.nodes import PROBE_EVERY_S, Node, Nodes
+from falconq_cluster.client.connections.nodes import BACKOFF_S_MAX, PROBE_EVERY_S, Node, Nodes
 
 HOME, CLUSTER = "falconq-home", "falconq-cluster"
 TOPICS_MAX = 10_000
@@ -45,6 +45,10 @@ class Home:
     def next_to_prove(self) -> Node | None:
         """Returns an address that is due for a probe. The pause between its probes doubles."""
         now = self._configured.now()
+        if self._proven is not None and self._proven.are_exhausted(()):  # All are silent, and must respond again.
+            for node in self._proven.all:
+                node.failure_count, node.avoided_until = 0, now + BACKOFF_S_MAX
+            self._unproven, self._proven = [*self._unproven, *self._proven.all], None
         for node in self._unproven:
             if node.avoided_until <= now:
                 node.avoided_until = now + min(PROBE_EVERY_S * 2 ** min(node.failure_count, 10), PROBE_EVERY_S_MAX)
@@ -60,9 +64,11 @@ class Home:
         self._proven = Nodes((*known, node), now=self._configured.now, chance=self._configured.chance)
 
     def usable(self) -> Nodes | None:
-        """Returns the proven members, unless all of them have failed recently."""
+        """Returns the proven members, unless all of them are silent or have failed recently."""
         nodes, now = self._proven, self._configured.now()
-        return nodes if nodes and any(node.avoided_until <= now for node in nodes.all) else None
+        if nodes and any(node.avoided_until <= now and not node.health.is_silent for node in nodes.all):
+            return nodes
+        return None
 
 
 class Homes:

@@ -4,8 +4,9 @@ Rules:
 - A client stays with one node while that node works, so it reuses connections and reads its own writes.
 - It moves to the leader when the leader is among its addresses, because a follower has to forward every write. It
   finds the leader's address with probes, so a node that hangs never gets a real request only to be identified.
-- A node that failed is avoided for a time that doubles with each failure. If all have failed, the one whose backoff
-  ends first is used: a call never waits for a backoff.
+- A failure moves the client to another node at once. The failed one is avoided for a time that doubles with each
+  failure. If all have failed, the one whose backoff ends first is used: a call never waits for a backoff.
+- A node that has fallen silent gets no request until it has responded to a probe, unless all are silent.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import math
 from base64 import b64encode
 from collections.abc import Callable, Collection, Sequence
 from urllib.parse import quote, unquote, urlsplit
+
+from falconq_cluster.client.connections.health import Health
 
 BACKOFF_S = 0.25
 """The backoff after the first failure. An election takes about this long."""
@@ -51,6 +54,7 @@ class Node:
             self.headers["Authorization"] = f"Basic {b64encode(pair.encode()).decode()}"
         self.id: str | None = None
         """The node id in the last response from this address."""
+        self.health = Health()
         self.failure_count = 0
         self.avoided_until = 0.0
         self.probed_at = -math.inf
@@ -79,14 +83,35 @@ class Nodes:
         # Clients that start together spread over the nodes.
         self._used = self.all[int(chance() * len(self.all)) % len(self.all)]
         self._leader_id: str | None = None
+        self.greeted_at = -math.inf
+        """When a call has last begun to look for a node that responds."""
+        self.greeting_until = -math.inf
+        """Other calls wait for that call until this time."""
 
     def choose(self, tried: Collection[Node] = ()) -> Node:
         """Returns the node for the next request, if possible one that this call has not `tried`."""
-        now = self.now()
-        if self._used.avoided_until > now or self._used in tried:
-            fresh = [node for node in self.all if node not in tried] or self.all
-            self._used = min(fresh, key=lambda node: max(node.avoided_until, now))
+        used = self._used
+        if used.avoided_until > self.now() or used in tried or used.health.is_silent:
+            self._move(tried)
         return self._used
+
+    def _move(self, tried: Collection[Node]) -> None:
+        now = self.now()
+        self._used = min(
+            self.all, key=lambda node: (node.health.is_silent, node in tried, max(node.avoided_until, now))
+        )
+
+    def are_exhausted(self, tried: Collection[Node]) -> bool:
+        """Returns whether a call has `tried` every node that is not silent."""
+        return all(node in tried or node.health.is_silent for node in self.all)
+
+    def next_to_revive(self) -> Node | None:
+        """Returns a silent node that is due for a probe, unless all are silent and therefore get requests."""
+        silent = [node for node in self.all if node.health.is_silent]
+        if not 0 < len(silent) < len(self.all):
+            return None
+        node = min(silent, key=lambda node: node.health.probe_at)
+        return node if node.health.probe_at <= self.now() else None
 
     def next_to_probe(self) -> Node | None:
         """Returns an address that may be the leader's, or None if there is no reason to probe now."""
@@ -119,11 +144,13 @@ class Nodes:
                 each.probed_at = -math.inf
 
     def failed(self, node: Node) -> None:
-        """Avoids the node for a random time between half of its backoff and all of it."""
+        """Leaves the node, and avoids it for a random time between half of its backoff and all of it."""
         backoff_s = min(BACKOFF_S * 2 ** min(node.failure_count, 10), BACKOFF_S_MAX)
         node.failure_count += 1
         node.probed_at = self.now()
         node.avoided_until = self.now() + backoff_s * (1 + self.chance()) / 2
+        if node is self._used:
+            self._move([node])
 
 
 def _bad_address(url: str) -> ValueError:

@@ -3,54 +3,61 @@
 Rules:
 - Several threads may share it. A connection belongs to one of them until the response has been read.
 - A connection is reused only by the process that opened it, and only after a complete response.
+- When a connection fails, the idle ones to its address are closed, because they have most likely died with it.
+- The probes of `silence.py` run in a thread of their own, so that they delay no response.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import ssl
+import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import wait
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
-from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, Steps, exchange
+from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send, Steps, exchange
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
+from falconq_cluster.client.connections.silence import quiet_s
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
     IDLE_S,
     PART_BYTES,
     SILENT_S,
-    ResponseParser,
+    BaseConnection,
     encode_request,
     prepare_socket,
+    wanted_member,
 )
 
+A = TypeVar("A")
 T = TypeVar("T")
 
 FRESH_S = 0.05
 """A connection that was used this recently is reused without checking whether it is still open."""
 
 
-class Connection:
+class Connection(BaseConnection):
     """An open connection to a node."""
 
-    def __init__(self, node: Node, credentials: Credentials, timeout_s: float) -> None:
+    def __init__(self, send: Send, credentials: Credentials, start: Callable[[Steps[None]], None]) -> None:
         """Raises: OSError if the node cannot be reached."""
+        node = send.node
+        super().__init__(node, start)
         tls = credentials.tls if node.is_secure else None
-        self._socket = socket.create_connection((node.host, node.port), min(CONNECT_S, timeout_s))
+        self._socket = socket.create_connection((node.host, node.port), min(CONNECT_S, send.timeout_s, send.connect_s))
         prepare_socket(self._socket)
         if tls is not None:
             self._socket = tls.wrap_socket(self._socket, server_hostname=node.host)
         self._process_id = os.getpid()
-        self._used_at = 0.0
-        self.node = node
-        self.response = ResponseParser()
 
     def is_usable(self) -> bool:
         """Whether it may carry another request. On a closed connection, a request's outcome would be unknown."""
@@ -67,43 +74,64 @@ class Connection:
             return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
         return False
 
-    def request(self, data: bytes, silence_s: float, deadline: float, *, is_stream: bool) -> Reply:
+    def request(self, send: Send, data: bytes, deadline: float, *, is_stream: bool) -> Reply:
         """Returns the response, or only the head of a stream that has opened. Raises: OSError."""
-        response = self.response
+        response, connected = self.response, self._socket
         response.begin()
+        first_s = quiet_s(send)
         # A server that refuses a large body may close the connection early. Its response can still be read.
         with suppress(ConnectionError, ssl.SSLEOFError):
-            for start in range(0, len(data), PART_BYTES):
-                self._socket.settimeout(max(min(silence_s, deadline - time.monotonic()), 0.001))
-                self._socket.sendall(data[start : start + PART_BYTES])
+            start = 0
+            while start < len(data):
+                if start and time.monotonic() >= deadline:
+                    raise TimeoutError
+                start += self._move(connected.send, data[start : start + PART_BYTES], send, first_s, deadline)
         while True:
-            self._receive(max(min(silence_s, deadline - time.monotonic()), 0))
+            response.feed(self._move(connected.recv, PART_BYTES, send, first_s, deadline))
             if is_stream and (head := response.head()).is_success:
+                self._stream = replace(send, timeout_s=SILENT_S)
                 return head
             if response.is_complete:
-                self._used_at = time.monotonic()
                 return response.reply()
+            if time.monotonic() >= deadline:
+                raise TimeoutError
 
-    def parts(self) -> Iterator[bytes]:
-        """Yields the body of a stream as it arrives. Raises: ConnectionError if the connection breaks."""
+    def parts(self, *, is_resumable: bool = False) -> Iterator[bytes]:
+        """Yields the body of a stream as it arrives. One that can be resumed elsewhere leaves a silent node early.
+
+        Raises: ConnectionError if the connection breaks.
+        """
+        send = self._stream
+        assert send is not None
         while True:
             if part := self.response.take_body():
                 yield part
             if self.response.is_complete:
                 return
+            first_s = quiet_s(send, is_stream=True) if is_resumable else math.inf
             try:
-                self._receive(SILENT_S)
+                self.response.feed(self._move(self._socket.recv, PART_BYTES, send, first_s, math.inf))
             except OSError as error:
-                raise ConnectionError(f"the connection to {self.node.name} broke: {error}") from error
+                cause = str(error) or "timed out"
+                raise ConnectionError(f"the connection to {self.node.name} broke: {cause}") from error
 
     def close(self) -> None:
         self._socket.close()
 
-    def _receive(self, timeout_s: float) -> None:
-        if not timeout_s:
-            raise TimeoutError
-        self._socket.settimeout(timeout_s)
-        self.response.feed(self._socket.recv(PART_BYTES))
+    def _move(self, operation: Callable[[A], T], argument: A, send: Send, first_s: float, deadline: float) -> T:
+        """Sends or receives once, and watches the node if that takes longer than `first_s`. Raises: OSError."""
+        moved_at = now = time.monotonic()
+        ends_at, look_at = min(now + send.timeout_s, deadline), now + first_s
+        while True:
+            self._socket.settimeout(max(min(look_at, ends_at) - now, 0.001))
+            try:
+                return operation(argument)
+            except TimeoutError as error:
+                # An error number means that the system has given the connection up.
+                if error.errno is not None or look_at >= ends_at:
+                    raise
+            look_at = self.watch(send).look(moved_at)
+            now = time.monotonic()
 
 
 class Transport:
@@ -132,20 +160,32 @@ class Transport:
                 connection.close()
 
     def close(self) -> None:
-        for idle in list(self._idle.values()):
-            while connection := _pop(idle):
-                connection.close()
+        for node in list(self._idle):
+            self._close_idle(node)
 
-    def _connect(self, send: Send) -> Connection:
+    def _close_idle(self, node: Node) -> None:
+        """Closes the idle connections to an address. Those in use are closed when their requests end."""
+        idle = self._idle.pop(node, None)
+        while idle and (connection := _pop(idle)):
+            connection.close()
+
+    def _connect(self, send: Send, idle: deque[Connection]) -> Connection:
         """Returns an idle connection or a new one. Raises: OSError."""
-        while connection := _pop(self._idle[send.node]):
+        member = wanted_member(send)
+        while connection := _pop(idle) if member is None else _pop_of(idle, member):
             if connection.is_usable():
                 return connection
             connection.close()
-        return Connection(send.node, self.credentials, send.timeout_s)
+        return Connection(send, self.credentials, self._start)
+
+    def _start(self, steps: Steps[None]) -> None:
+        with suppress(RuntimeError):  # An interpreter that is exiting starts no thread.
+            threading.Thread(target=_run, args=(steps, self._send), name="falconq-probe", daemon=True).start()
 
     def _identity(self, send: Send) -> Mapping[str, str]:
         """Raises: OSError if the token function fails."""
+        if send.call.is_anonymous:
+            return {}
         if not callable(self.credentials.token):
             return self.credentials.headers
         called = self.credentials.call_function()
@@ -154,26 +194,40 @@ class Transport:
 
     def _send(self, send: Send, streams: list[Connection] | None = None) -> Reply | Broken:
         """Sends one request. With `streams`, a successful response stays open and is added to that list."""
-        deadline = time.monotonic() + send.left_s
+        deadline, idle = time.monotonic() + send.left_s, self._idle[send.node]
+        is_stream = streams is not None and not isinstance(send, Probe)
         try:
             data = encode_request(send, self._identity(send))
-            connection = self._connect(send)
+            began_at = time.monotonic()
+            connection = self._connect(send, idle)
         except OSError as error:
             return send.broken(error, was_sent=False)
         try:
-            reply = connection.request(data, send.timeout_s, deadline, is_stream=streams is not None)
+            reply = connection.request(send, data, deadline, is_stream=is_stream)
         except BaseException as error:
             connection.close()
             if isinstance(error, OSError):
+                self._close_idle(send.node)
                 return send.broken(error, was_sent=True)
             raise
-        if streams is not None and reply.is_success:
+        connection.heard(send, reply, began_at)
+        if streams is not None and is_stream and reply.is_success:
             streams.append(connection)
-        elif connection.response.keeps_alive:
-            self._idle[send.node].append(connection)
+        elif connection.is_worth_keeping(send) and self._idle.get(send.node) is idle:
+            idle.append(connection)
         else:
             connection.close()
         return reply
+
+
+def _pop_of(idle: deque[Connection], member: str) -> Connection | None:
+    """Takes a connection that leads to this node."""
+    for connection in idle.copy():
+        if connection.last_member == member:
+            with suppress(ValueError):  # Another thread has taken it.
+                idle.remove(connection)
+                return connection
+    return None
 
 
 def _pop(idle: deque[Connection]) -> Connection | None:

@@ -8,14 +8,17 @@ Rules:
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
 import httptools
 
 from falconq_cluster import __version__
-from falconq_cluster.client.connections.exchange import Reply, Send
+from falconq_cluster.client.connections.exchange import Probe, Reply, Send, Steps
+from falconq_cluster.client.connections.nodes import Node
+from falconq_cluster.client.connections.silence import Watch
 
 CONNECT_S = 2.0
 IDLE_S = 30.0
@@ -47,6 +50,49 @@ def encode_request(send: Send, identity: Mapping[str, str]) -> bytes:
     if call.method != "GET":
         head += f"Content-Length: {len(call.body)}\r\n"
     return f"{head}\r\n".encode() + call.body
+
+
+def wanted_member(send: Send) -> str | None:
+    """Returns the node to which the request's connection must lead, or None if any connection will do."""
+    return send.member if isinstance(send, Probe) and not send.node.health.is_proxy else None
+
+
+class BaseConnection:
+    """What both transports know of an open connection."""
+
+    def __init__(self, node: Node, start: Callable[[Steps[None]], None]) -> None:
+        """`start` runs probes in the background."""
+        self.node = node
+        self._start = start
+        self._stream: Send | None = None
+        """The request that has opened a stream on this connection."""
+        self.response = ResponseParser()
+        self.last_member: str | None = None
+        """The node that has last responded on it."""
+        self._used_at = 0.0
+
+    @property
+    def member(self) -> str | None:
+        """The node that gets its next request, if that is known."""
+        return None if self.node.health.is_proxy else self.last_member
+
+    def watch(self, send: Send) -> Watch:
+        """Returns the watch of the request in progress. The head of its response may have named the node."""
+        member = self.response.head().member or self.member
+        return Watch(send, member, self._start, time.monotonic, is_stream=self._stream is not None)
+
+    def heard(self, send: Send, reply: Reply, began_at: float) -> None:
+        """Records the response to a request that began at this monotonic time."""
+        health, member = self.node.health, reply.member
+        if member != self.last_member and member is not None:
+            health.is_proxy |= self.last_member is not None
+            self.last_member = member
+        self._used_at = now = time.monotonic()
+        health.heard(member or self.member, now, now - began_at - send.call.wait_s, is_probe=not send.addresses)
+
+    def is_worth_keeping(self, send: Send) -> bool:
+        """Returns whether it goes back to the pool. Probes that miss their node would fill that with connections."""
+        return self.response.keeps_alive and wanted_member(send) in (None, self.last_member)
 
 
 class ResponseParser:

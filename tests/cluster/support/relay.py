@@ -72,9 +72,12 @@ class _Handler(socketserver.StreamRequestHandler):
                 node.sendall(head + body)
                 yield from iter(lambda: node.recv(65_536), b"")
 
-        self.server.heads.append(head)
+        # A client probes whenever a response is slow, which must not use up the action for its next request.
+        is_probe = b"/livez HTTP/" in head
+        if not is_probe:
+            self.server.heads.append(head)
         with suppress(OSError):
-            for part in self.server.actions.pop(0)(forward) if self.server.actions else forward():
+            for part in self.server.actions.pop(0)(forward) if self.server.actions and not is_probe else forward():
                 self.wfile.write(part)
 
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
-from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, exchange
+from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send, exchange
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.errors import ERROR_CODES
@@ -14,6 +14,7 @@ from falconq_cluster.errors import ERROR_CODES
 T = TypeVar("T")
 
 LOST: Reply | Broken = Broken("the connection broke", was_sent=True)
+SILENCE: Reply | Broken = Broken("timed out", was_sent=True, is_silence=True)
 REFUSED: Reply | Broken = Broken("nobody listens", was_sent=False)
 
 
@@ -39,6 +40,17 @@ class Script:
         self.asked: list[str] = []
         self.sent: list[Send] = []
         self.pauses: list[float] = []
+        self.probed: list[str] = []
+        self.silent: set[str] = set()
+        """The nodes that respond to no probe of their life."""
+
+    def probe(self, probe: Probe) -> Reply | Broken:
+        self.probed.append(name := probe.node.url.removeprefix("http://"))
+        if name in self.silent:
+            self.time += probe.timeout_s
+            return SILENCE
+        probe.node.health.heard(name, self.time, 0.0, is_probe=True)
+        return reply({})
 
     def play(self, call: Call[T], answers: Iterable[Reply | Broken], *, timeout_s: float = 30.0) -> T:
         """The call's result when nodes answer so, one after the other."""
@@ -50,11 +62,13 @@ class Script:
             if isinstance(step, Pause):
                 self.pauses.append(step.seconds)
                 self.time += step.seconds
+            elif isinstance(step, Probe):
+                answer = self.probe(step)
             else:
                 self.asked.append(step.node.url.removeprefix("http://"))
                 self.sent.append(step)
                 answer = next(left)
-                if answer is LOST:
+                if answer is LOST or answer is SILENCE:
                     self.time += step.timeout_s
             try:
                 step = steps.send(answer)

@@ -1,0 +1,140 @@
+"""Decides when a request leaves a node that has fallen silent, without I/O. Both transports follow it.
+
+A slow response alone is no reason to leave, since a second request would add to an overload. So the client asks for
+`/livez` on another connection, which a node answers without its disk or its leader.
+
+Rules:
+- When a request and its node have both been quiet for a while, the address is probed. All requests share that check.
+- A request leaves if the probe stays silent, while another address or another node at this address responds.
+- Behind a load balancer, only the node that may have the request counts. If many probes in a row reach other nodes,
+  the balancer has dropped it.
+- A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
+  more if it is overdue at an address that responds. A pull or a settlement is not, because it might overtake itself.
+- All times grow with the delays that the address has recently shown.
+- A request that is not safe to repeat never leaves.
+
+`clients/typescript/src/silence.ts` has the same rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Generator
+
+from falconq_cluster.client.connections.exchange import LIVE, NODE, Broken, Probe, Reply, Send, Steps
+from falconq_cluster.client.connections.health import DELAYS_PER_PATIENCE, PATIENCE_S, REST_S
+
+QUIET_S, WAITING_QUIET_S = 0.4, 0.6
+"""The silence after which a node is probed. It is longer for a request that waits, whose node is probed all along."""
+SOLE_QUIET_S = 1.2
+"""The same for a client with one address, which most often has no other node to go to."""
+DELAYS_PER_QUIET = 1.5
+TIMEOUT_SHARE = 0.25
+"""The quiet time and the probe each take at most this part of a short timeout, which leaves half for another node."""
+LOOK_S = 0.1
+"""How often a request looks for the result of a check."""
+SAMPLES_MAX = 24
+"""So many probes miss one of three balanced nodes once in 17,000 checks."""
+OVERDUE_S = 2.0
+SLOW_LINK_BYTES_PER_S = 125_000
+
+
+def quiet_s(send: Send, *, is_stream: bool = False) -> float:
+    """Returns how long a request may be silent before its `Watch` begins."""
+    call = send.call
+    if not send.addresses or not call.is_repeatable:
+        return math.inf
+    usual_s = SOLE_QUIET_S if len(send.addresses) == 1 else WAITING_QUIET_S if call.wait_s or is_stream else QUIET_S
+    if not is_stream:
+        usual_s = min(usual_s, max(send.left_s * TIMEOUT_SHARE, LOOK_S))
+    return max(usual_s, DELAYS_PER_QUIET * send.node.health.delay_s)
+
+
+class Watch:
+    """Watches one request, or an open stream, while it is silent."""
+
+    def __init__(
+        self,
+        send: Send,
+        member: str | None,
+        start: Callable[[Steps[None]], None],
+        now: Callable[[], float],
+        *,
+        is_stream: bool = False,
+    ) -> None:
+        """`member` is the node that has the request, if that is known. `start` runs steps in the background."""
+        self._send, self._member, self._start, self._now, self._is_stream = send, member, start, now, is_stream
+        self._health = send.node.health
+
+    def look(self, moved_at: float) -> float:
+        """Takes the time at which a byte has last moved, and returns when to look again.
+
+        Raises: TimeoutError if the request must leave.
+        """
+        health, now = self._health, self._now()
+        if health.was_lost(self._member, moved_at):
+            raise TimeoutError
+        overdue_at = self._overdue_at(moved_at)
+        if now >= overdue_at and health.heard_at > moved_at:
+            # If the node is only slow, the other requests now wait for it.
+            health.response_s = max(health.response_s, now - moved_at)
+            raise TimeoutError
+        due_at = max(moved_at, health.last_heard(self._member)) + quiet_s(self._send, is_stream=self._is_stream)
+        if now >= due_at and now >= health.probe_at:
+            health.probe_at = now + health.patience_s
+            self._start(self._check())
+        next_at = min(due_at, overdue_at)
+        return next_at if next_at > now else now + LOOK_S
+
+    def _overdue_at(self, moved_at: float) -> float:
+        send, call = self._send, self._send.call
+        if self._is_stream or not send.is_first or not (call.method == "GET" or "Idempotency-Key" in call.headers):
+            return math.inf
+        late_s = max(OVERDUE_S, 2 * self._health.response_s) + len(call.body) / SLOW_LINK_BYTES_PER_S
+        # The second request must have as much time as the first.
+        return moved_at + call.wait_s + late_s if 2 * (call.wait_s + late_s) <= send.left_s else math.inf
+
+    def _check(self) -> Steps[None]:
+        """Probes the address until the request's node has responded, or is known to be lost."""
+        node, health, began_at = self._send.node, self._health, self._now()
+        share_s = PATIENCE_S if self._is_stream else max(self._send.left_s * TIMEOUT_SHARE, LOOK_S)
+        patience_s = max(min(PATIENCE_S, share_s), DELAYS_PER_PATIENCE * health.delay_s)
+        missing = list(health.members) if self._member is None else [self._member]
+        has_hung = False
+        for _ in range(SAMPLES_MAX):
+            outcome = yield from self._ask(Probe.of(node, LIVE, patience_s, member=next(iter(missing), None)))
+            missing = [each for each in missing if health.last_heard(each) < began_at]
+            if isinstance(outcome, Broken) and outcome.is_silence:
+                if health.heard_at < began_at and (yield from self._responds_elsewhere(patience_s / 2)):
+                    if health.heard_at < began_at:
+                        health.lose(None, self._now())
+                        health.fell_silent(self._now())
+                    return
+                if has_hung and health.heard_at < began_at:
+                    missing = []  # Nothing responds, so there is nowhere to go.
+                has_hung = True
+            elif not isinstance(outcome, Reply) or NODE not in outcome.headers:
+                # A node that stops refuses connections while it ends its requests, and a proxy may hide the route.
+                health.probe_at = self._now() + REST_S
+                return
+            if not missing or (has_hung and health.heard_at >= began_at):
+                break
+        for member in missing:
+            health.lose(member, self._now())
+            if not has_hung:  # Otherwise the balancer still uses it, so the next request may be there too.
+                health.members.pop(member, None)
+        health.probe_at = self._now()
+
+    def _responds_elsewhere(self, patience_s: float) -> Generator[Probe, Reply | Broken | None, bool]:
+        """Returns false if the client itself or its network is at fault, or if all nodes are overloaded."""
+        others = [each for each in self._send.addresses if each is not self._send.node]
+        for other in sorted(others, key=lambda each: (each.health.is_silent, each.failure_count)):
+            outcome = yield from self._ask(Probe.of(other, LIVE, max(patience_s, 2 * other.health.delay_s)))
+            if isinstance(outcome, Reply):
+                return True
+        return False
+
+    def _ask(self, probe: Probe) -> Generator[Probe, Reply | Broken | None, Reply | Broken | None]:
+        # This claim expires by itself, because a fork or the end of an event loop may end the check at any time.
+        self._health.probe_at = self._now() + probe.left_s + LOOK_S
+        return (yield probe)
