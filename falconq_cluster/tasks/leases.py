@@ -18,12 +18,13 @@ import weakref
 from _queue import Empty, SimpleQueue
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache, partial
 
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.queues import next_batch, pull_topics
+from falconq_cluster.client.calls.queues import next_batch, pull_headers, pull_topics
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
 from falconq_cluster.client.workers.leases import Leases, Source, lease_of
@@ -72,7 +73,7 @@ class LeaseKeeper:
         self._header = worker_header()
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
-        self._unanswered: dict[Source, str] = {}
+        self._unanswered: dict[Source | tuple[Source, ...], str] = {}
         """The id of a pull that may have leased messages, although no response has arrived. The next one repeats it."""
 
     def pull(
@@ -88,17 +89,7 @@ class LeaseKeeper:
         if len(sources) == 1:
             pulled = [(sources[0], each) for each in self._ack_and_pull(client, sources[0], count, wait_s)]
         else:
-            names = [f"{source.topic}/{source.consumer}" for source in sources]
-            call = pull_topics(
-                names,
-                sources[0].consumer,
-                count=count,
-                wait_ms=int(wait_s * 1000),
-                lease_ms=self.lease_ms,
-                fair=is_fair,
-            )
-            messages = client.ask(with_header(call, self._header))
-            pulled = [(Source(each.topic or "", each.consumer or ""), each) for each in messages]
+            pulled = self._pull_topics(client, tuple(sources), count, wait_s, is_fair=is_fair)
         if time.monotonic() - started_at > self.lease_ms / 2000:
             # The response may have been waiting while a task blocked this greenlet, and its leases may have expired.
             pulled = [(source, each) for source, each in pulled if self._renew(client, source, each)]
@@ -192,6 +183,22 @@ class LeaseKeeper:
                 if failed or (acks and not lane.idle_ends_at):
                     lane.wakeups.put(None)
         return batch.deliveries
+
+    def _pull_topics(
+        self, client: Client, sources: tuple[Source, ...], count: int, wait_s: float, *, is_fair: bool
+    ) -> list[tuple[Source, Message]]:
+        names, wait_ms = [f"{source.topic}/{source.consumer}" for source in sources], int(wait_s * 1000)
+        call = pull_topics(
+            names, sources[0].consumer, count=count, wait_ms=wait_ms, lease_ms=self.lease_ms, fair=is_fair
+        )
+        if (earlier_id := self._unanswered.pop(sources, None)) is not None:
+            call = replace(call, headers=pull_headers(earlier_id, is_retry=True))
+        try:
+            messages = client.ask(with_header(call, self._header))
+        except Exception:
+            self._unanswered[sources] = call.headers["Pull-Id"]
+            raise
+        return [(Source(each.topic or "", each.consumer or ""), each) for each in messages]
 
     def _renew(self, client: Client, source: Source, message: Message) -> bool:
         return not client.settle(*source, extend=[Extend(lease_of(message), self.lease_ms)]).failed

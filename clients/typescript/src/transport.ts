@@ -4,7 +4,9 @@
  * - A request is retried even if it may have taken effect, unless its call says that it is not safe to repeat.
  * - The client stays with one node while that node works. After a 503 or a broken connection it tries the next at once,
  *   and pauses when it has tried all. After a 429 it waits for `Retry-After`.
- * - An attempt ends when its node is silent for too long. One that is receiving a response goes on until the deadline.
+ * - An attempt leaves a silent node as `silence.ts` decides. One that is receiving a response goes on until the deadline.
+ * - A node that has fallen silent gets no request until it has responded to a probe, unless all are silent. A client that
+ *   knows of no live node probes before it sends.
  * - A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
  */
 
@@ -12,15 +14,16 @@ import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
 import { describe, FalconQError, isTransient, UnknownOutcome, Unreachable } from "./errors.js";
 import { connectionError, readResponse, retryAfterMs } from "./responses.js";
+import { Health, Watch } from "./silence.js";
 import type { CallOptions } from "./types.js";
-import { inRange, sleep, timeoutAt } from "./waiting.js";
+import { inRange, sleep, timeoutAt, waitAtMost } from "./waiting.js";
 
 export interface ClientOptions {
   /** An access token, or a function that returns the current one. The function runs for each call, and is retried if it fails. */
   token?: string | (() => string | Promise<string>);
   /** The time for a call with all its retries. The default is 30,000. */
   timeoutMs?: number;
-  /** How long a node may be silent before the call goes on to the next one. The default is 7,000. */
+  /** The longest silence of a request, even if its node responds to probes. The default is 7,000. */
   silenceMs?: number;
   /** What a message's integers beyond ±(2^53 − 1) become. By default they are numbers, and rounding warns once. */
   largeIntegers?: "bigint" | "number";
@@ -75,10 +78,18 @@ interface Address {
   authorization?: string;
 }
 
+interface Node extends Address {
+  health: Health;
+}
+
 /** A node waits up to 5 s for a leader. */
 const SILENCE_MS = 7000;
 /** `fetch` does not report the progress of an upload, so a request gets the time that it takes at 1 Mbit/s. */
 const UPLOADED_CHARS_PER_MS = 125;
+/** A first call gives so many addresses this long to respond, and each at most this part of its timeout. */
+const GREETING = { count: 2, ms: 200, share: 0.1 };
+/** A call counts as a first call if its node has not been heard for this long. */
+const KNOWN_MS = 30_000;
 const PAUSE_MS = { first: 50, most: 1000 };
 /** These errors are no reason to leave the responding node, which still serves other topics. */
 const OTHER_SHARD_CODES = ["shard_unavailable", "family_moving", "wrong_shard"];
@@ -92,18 +103,30 @@ export function newPullId(): string {
 export class Transport {
   readonly timeoutMs: number;
   readonly #silenceMs: number;
-  readonly #addresses: Address[];
+  readonly #addresses: Node[];
+  readonly #healths: Health[];
   readonly #token: ClientOptions["token"];
   readonly #fetch: ClientOptions["fetch"];
   /** The index of the address at which calls begin. */
   #current: number;
+  #greetedAt = Number.NEGATIVE_INFINITY;
+  /** The search for a node that responds, for which all calls wait. */
+  #greeting: Promise<void> | undefined;
   /** The header with the token that the latest call has used. */
   #credentials: Record<string, string> = {};
 
   constructor(urls: string | readonly string[], options: ClientOptions) {
     const { token, timeoutMs = 30_000, silenceMs = SILENCE_MS, fetch } = options;
     const words = (typeof urls === "string" ? urls.split(",") : (urls ?? [])).map((word) => word.trim());
-    this.#addresses = words.filter(Boolean).map(parseAddress);
+    this.#addresses = words
+      .filter(Boolean)
+      .map(parseAddress)
+      .map((address) => {
+        const init = { method: "GET", headers: headersFor(address, {}), redirect: "manual" } as const;
+        const probe = (signal: AbortSignal) => (fetch ?? globalThis.fetch)(`${address.url}/livez`, { ...init, signal });
+        return { ...address, health: new Health(probe) };
+      });
+    this.#healths = this.#addresses.map(({ health }) => health);
     if (this.#addresses.length === 0) {
       throw new TypeError("no node is named; give addresses such as http://localhost:8081,http://localhost:8082");
     }
@@ -121,7 +144,7 @@ export class Transport {
 
   /** Returns the nodes, beginning with the current one. There are none if requests need the program's own `fetch`. */
   targets(): Target[] {
-    const inOrder = [...this.#addresses.slice(this.#current), ...this.#addresses.slice(0, this.#current)];
+    const inOrder = this.#inOrder(this.#current);
     return this.#fetch ? [] : inOrder.map((each) => ({ url: each.url, headers: headersFor(each, this.#credentials) }));
   }
 
@@ -139,17 +162,19 @@ export class Transport {
     if (idempotencyKey !== undefined) headers["Idempotency-Key"] = headerValue("idempotencyKey", idempotencyKey);
     this.#credentials = await this.#authorize(deadline, lastStart, signal);
     Object.assign(headers, this.#credentials);
-    const count = this.#addresses.length;
-    let index = this.#current;
-    let failureCount = 0;
+    if (this.#needsGreeting()) this.#greeting = this.#greet(timeoutMs);
+    if (this.#greeting !== undefined) await waitAtMost(timeoutMs / 2, this.#greeting);
+    let address = this.#choose();
+    const tried = new Set<Node>();
+    let round = 0;
+    let mayOvertake = methodOf(call) === "GET" || idempotencyKey !== undefined;
     let mayBeDone = false;
     let refusal: FalconQError | undefined;
     while (true) {
       signal?.throwIfAborted();
-      const address = this.#addresses[index] as Address;
       let response: Response | undefined;
       try {
-        const received = await this.#send(address, call, headers, deadline);
+        const received = await this.#send(address, call, headers, deadline, mayOvertake);
         response = received.response;
         const body = readResponse(address.url, response, received.text);
         call.check?.(body, mayBeDone);
@@ -166,11 +191,21 @@ export class Transport {
           if (queue) headers[USE_RESERVE] = queue;
           else pauseMs = retryAfterMs(response);
         } else if (isTransient(error)) {
-          const next = (index + 1) % count;
+          if (!response && error instanceof UnknownOutcome) mayOvertake = false;
+          tried.add(address);
+          const isLeft = (each: Node) => !tried.has(each) && !each.health.isSilent;
+          if (!this.#addresses.some(isLeft)) await this.#revive(round, deadline);
+          const index = this.#addresses.indexOf(address);
+          const inOrder = this.#inOrder(index + 1);
+          address = inOrder.find(isLeft) ?? (inOrder[0] as Node);
           // Concurrent calls that fail at one node move the client only once.
-          if (this.#current === index && !OTHER_SHARD_CODES.includes(error.code)) this.#current = next;
-          index = next;
-          if (++failureCount % count === 0) pauseMs = backoffMs(failureCount / count);
+          if (this.#current === index && !OTHER_SHARD_CODES.includes(error.code)) {
+            this.#current = this.#addresses.indexOf(address);
+          }
+          if (!isLeft(address)) {
+            tried.clear();
+            pauseMs = backoffMs(++round);
+          }
         }
         if (mayBeDone && call.isRepeatable === false) throw error;
         if (pauseMs > 0 && call.mayPause === false) throw mayBeDone ? asUnknown(error, idempotencyKey) : error;
@@ -182,6 +217,48 @@ export class Transport {
         if (refusal && refusal !== error) error.message += `; an earlier response was: ${refusal.message}`;
         throw mayBeDone ? asUnknown(error, idempotencyKey) : error;
       }
+    }
+  }
+
+  /** Returns the addresses from this index on, with the silent ones last. */
+  #inOrder(start: number): Node[] {
+    const all = [...this.#addresses.slice(start), ...this.#addresses.slice(0, start)];
+    return all.sort((a, b) => Number(a.health.isSilent) - Number(b.health.isSilent));
+  }
+
+  /** Returns the address at which a call begins. */
+  #choose(): Node {
+    if (this.#healths[this.#current]?.isSilent) {
+      this.#current = this.#addresses.indexOf(this.#inOrder(this.#current)[0] as Node);
+    }
+    return this.#addresses[this.#current] as Node;
+  }
+
+  #needsGreeting(): boolean {
+    const knownAt = Math.max(this.#choose().health.heardAt, this.#greetedAt);
+    return this.#addresses.length > 1 && knownAt + KNOWN_MS < performance.now();
+  }
+
+  /** Moves to an address that responds promptly. So short a time proves nothing, so the others don't count as silent. */
+  async #greet(timeoutMs: number): Promise<void> {
+    this.#greetedAt = performance.now();
+    for (let count = 0; count < GREETING.count; count++) {
+      const probed = await this.#choose().health.probe(Math.min(GREETING.ms, timeoutMs * GREETING.share));
+      if (probed === "node" || probed === "proxy") break;
+      this.#current = (this.#current + 1) % this.#addresses.length;
+    }
+    this.#greeting = undefined;
+  }
+
+  /** Probes a silent node, because all others have failed. The probe gets more time with each round. */
+  async #revive(round: number, deadline: number): Promise<void> {
+    const silent = this.#healths.filter(({ isSilent }) => isSilent).sort((a, b) => a.probeAt - b.probeAt);
+    const [health] = silent;
+    if (!health || silent.length === this.#healths.length || health.probeAt > performance.now()) return;
+    health.fellSilent(); // Other calls leave the probe to this one.
+    const patienceMs = Math.max(health.patienceMs(), 2 * backoffMs(round + 1));
+    if ((await health.probe(Math.min(patienceMs, (deadline - performance.now()) / 2))) === "silence") {
+      health.fellSilent();
     }
   }
 
@@ -204,12 +281,14 @@ export class Transport {
     }
   }
 
-  async #send(address: Address, call: Call, headers: Record<string, string>, deadline: number) {
-    const { json, waitMs = 0, signal } = call;
+  async #send(address: Node, call: Call, headers: Record<string, string>, deadline: number, mayOvertake: boolean) {
+    const { json, waitMs = 0, signal, isRepeatable = true } = call;
+    const { health } = address;
     const attempt = new AbortController();
     const abort = () => attempt.abort(new Error("timed out"));
-    const abortAfter = (ms: number) => timeoutAt(Math.min(performance.now() + this.#silenceMs + ms, deadline), abort);
-    let cancel = abortAfter(waitMs + (json?.length ?? 0) / UPLOADED_CHARS_PER_MS);
+    const [all, silenceMs, uploadMs] = [this.#healths, this.#silenceMs, (json?.length ?? 0) / UPLOADED_CHARS_PER_MS];
+    const sentAt = performance.now();
+    const watch = new Watch({ health, all, deadline, silenceMs, waitMs, uploadMs, isRepeatable, mayOvertake }, abort);
     signal?.addEventListener("abort", abort);
     try {
       const response = await (this.#fetch ?? fetch)(address.url + call.path, {
@@ -219,17 +298,15 @@ export class Transport {
         redirect: "manual",
         signal: attempt.signal,
       });
-      const text = await readText(response, () => {
-        if (performance.now() >= deadline) return;
-        cancel();
-        cancel = abortAfter(0);
-      });
+      health.heard(response, performance.now() - sentAt - waitMs);
+      const text = await readText(response, () => watch.moved());
       return { response, text };
     } catch (error) {
       signal?.throwIfAborted();
+      if (attempt.signal.aborted && health.heardAt < sentAt) health.fellSilent();
       throw connectionError(address.url, error);
     } finally {
-      cancel();
+      watch.end();
       signal?.removeEventListener("abort", abort);
     }
   }

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import force_setattr, replace
@@ -19,6 +19,8 @@ from falconq_cluster.client.results import encode_result
 from falconq_cluster.client.tracebacks import TRACEBACK_BYTES_MAX, describe, traceback_of
 from falconq_cluster.client.typed.encoding import checked, encode_json
 from falconq_cluster.client.values import Duration, milliseconds
+
+T = TypeVar("T")
 
 OK = 200
 LEASE_LOST = frozenset({"lease_lost"})
@@ -182,13 +184,18 @@ def pull(
         path("v1", "topics", topic, "consumers", consumer, "pull"),
         read,
         body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level),
-        {**JSON, "Pull-Id": new_key()},
+        pull_headers(),
         retry_headers=_PULL_RETRY,
         wait_s=wait_ms / 1000,
     )
 
 
 _read_batch = reads_messages(Batch, "deliveries")
+
+
+def pull_headers(pull_id: str | None = None, *, is_retry: bool = False) -> dict[str, str]:
+    """A retry gets the leases of an earlier call with its `pull_id`, which has given up without a response."""
+    return {**JSON, "Pull-Id": pull_id or new_key(), **(_PULL_RETRY if is_retry else {})}
 
 
 def next_batch(
@@ -212,7 +219,7 @@ def next_batch(
         path("v1", "topics", topic, "consumers", consumer, "pull"),
         lambda reply: _read_batch(reply) if reply.body else Batch(),
         body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, maxBytes=bytes_max),
-        {**JSON, "Pull-Id": pull_id or new_key(), **(_PULL_RETRY if is_retry else {})},
+        pull_headers(pull_id, is_retry=is_retry),
         retry_headers=_PULL_RETRY,
         wait_s=wait_ms / 1000,
     )
@@ -224,7 +231,12 @@ def next_of_topics(
     """Pulls for a worker of several topics, which take turns."""
     options = {"max": count, "waitMs": wait_ms or None, "leaseMs": lease_ms, "maxBytes": bytes_max}
     data = body(topics=topics, consumer=consumer, order="fair", **options)
-    return Call("POST", path("v1", "pull"), _read_batch, data, JSON, wait_s=wait_ms / 1000)
+    return _pull_of_topics(_read_batch, data, wait_ms)
+
+
+def _pull_of_topics(read: Callable[[Reply], T], data: bytes, wait_ms: float) -> Call[T]:
+    target, wait_s = path("v1", "pull"), wait_ms / 1000
+    return Call("POST", target, read, data, pull_headers(), wait_s, is_of_topics=True, retry_headers=_PULL_RETRY)
 
 
 def pull_topics(
@@ -243,14 +255,8 @@ def pull_topics(
     """
     topics, wait_ms, lease_ms = listed(topics, "topics"), milliseconds(wait_ms), milliseconds(lease_ms)
     order = "fair" if fair else None
-    return Call(
-        "POST",
-        path("v1", "pull"),
-        _pulled,
-        body(topics=topics, consumer=consumer, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, order=order),
-        JSON,
-        wait_s=wait_ms / 1000,
-    )
+    data = body(topics=topics, consumer=consumer, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, order=order)
+    return _pull_of_topics(_pulled, data, wait_ms)
 
 
 def settle(

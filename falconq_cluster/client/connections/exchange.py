@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import errno
 import math
+import re
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -112,6 +113,8 @@ class Call(Generic[T]):
     """How long the node may wait for messages. This time is added to the deadline."""
     is_repeatable: bool = True
     """Whether a retry is harmless after an unknown outcome."""
+    is_of_topics: bool = False
+    """Whether it is a pull from several topics, which only a node of 0.6.0 or later can give to a retry."""
     may_pause: bool = True
     """If this is false, a 429 or a failure of every node ends the call, and its caller decides when to try again."""
     done_codes: frozenset[str] = frozenset()
@@ -201,6 +204,8 @@ Steps = Generator[Send | Pause, Reply | Broken | None, T]
 PROBE: Call[None] = Call("GET", "/readyz", lambda _: None)
 ANONYMOUS_PROBE = replace(PROBE, is_anonymous=True)
 LIVE = replace(ANONYMOUS_PROBE, target="/livez")
+START = replace(ANONYMOUS_PROBE, target="/")
+_BEFORE_0_6 = re.compile(rb'"version": ?"0\.[0-5]\.')
 
 
 def exchange(
@@ -249,9 +254,11 @@ def _retried(
     refusal: ProblemError | None = None
     pause_s = PAUSE_S
     while True:
+        node = nodes.choose(tried)
+        if call.is_of_topics and node.release_known_until < nodes.now():
+            yield from _learn_release(node, nodes.now(), deadline)
         sent_at = nodes.now()
         left_s = max(deadline - sent_at, 0.001)
-        node = nodes.choose(tried)
         if call.brief_body is not None and nodes.now() < node.brief_until:
             call = replace(call, body=call.brief_body, brief_body=None)
         silence_s = min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s
@@ -342,6 +349,17 @@ def _greet(nodes: Nodes, timeout_s: float) -> Steps[None]:
         passed.append(node)
         node = nodes.choose(passed)
     nodes.greeting_until = -math.inf
+
+
+def _learn_release(node: Node, now: float, deadline: float) -> Steps[None]:
+    """Asks a node for its release. It is asked again later unless that is recent, since it may be upgraded."""
+    node.release_known_until = now + BRIEF_S
+    patience_s = max(min(node.health.patience_s, (deadline - now) / 8), 0.001)
+    reply = yield Probe.of(node, START, patience_s)
+    if isinstance(reply, Reply) and reply.is_success:
+        node.ignores_pull_id = _BEFORE_0_6.search(reply.body) is not None
+        if not node.ignores_pull_id:
+            node.release_known_until = math.inf
 
 
 def _revive(nodes: Nodes, pause_s: float, deadline: float) -> Steps[None]:

@@ -58,6 +58,9 @@ class Node:
         self.failure_count = 0
         self.avoided_until = 0.0
         self.probed_at = -math.inf
+        self.ignores_pull_id = False
+        """Whether its release is before 0.6.0, so that the retry of a pull from several topics gets other leases."""
+        self.release_known_until = -math.inf
         self.brief_until = -math.inf
         """Until this time, the node gets the `brief_body` of calls."""
 

@@ -11,7 +11,7 @@ Rules:
 - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
   more if it is overdue at an address that responds. A pull or a settlement is not, because it might overtake itself.
 - All times grow with the delays that the address has recently shown.
-- A request that is not safe to repeat never leaves.
+- A request that is not safe to repeat never leaves, and neither does a pull whose leases a retry would not find.
 
 `clients/typescript/src/silence.ts` has the same rules.
 """
@@ -42,7 +42,7 @@ SLOW_LINK_BYTES_PER_S = 125_000
 def quiet_s(send: Send, *, is_stream: bool = False) -> float:
     """Returns how long a request may be silent before its `Watch` begins."""
     call = send.call
-    if not send.addresses or not call.is_repeatable:
+    if not send.addresses or not call.is_repeatable or (call.is_of_topics and send.node.ignores_pull_id):
         return math.inf
     usual_s = SOLE_QUIET_S if len(send.addresses) == 1 else WAITING_QUIET_S if call.wait_s or is_stream else QUIET_S
     if not is_stream:
@@ -98,14 +98,15 @@ class Watch:
         """Probes the address until the request's node has responded, or is known to be lost."""
         node, health, began_at = self._send.node, self._health, self._now()
         share_s = PATIENCE_S if self._is_stream else max(self._send.left_s * TIMEOUT_SHARE, LOOK_S)
-        patience_s = max(min(PATIENCE_S, share_s), DELAYS_PER_PATIENCE * health.delay_s)
+        least_s, slow_s = min(PATIENCE_S, share_s), DELAYS_PER_PATIENCE * health.delay_s
+        patience_s = max(least_s, slow_s)
         missing = list(health.members) if self._member is None else [self._member]
         has_hung = False
         for _ in range(SAMPLES_MAX):
             outcome = yield from self._ask(Probe.of(node, LIVE, patience_s, member=next(iter(missing), None)))
             missing = [each for each in missing if health.last_heard(each) < began_at]
             if isinstance(outcome, Broken) and outcome.is_silence:
-                if health.heard_at < began_at and (yield from self._responds_elsewhere(patience_s / 2)):
+                if health.heard_at < began_at and (yield from self._responds_elsewhere(max(least_s / 2, slow_s))):
                     if health.heard_at < began_at:
                         health.lose(None, self._now())
                         health.fell_silent(self._now())

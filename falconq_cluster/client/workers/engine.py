@@ -436,7 +436,7 @@ class Engine:
         try:
             pulled = await self._pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id, is_retry=is_retry)
         except ProblemError as error:
-            if host.pull_ended(pull_id) and not self._is_spread and (is_retry or isinstance(error, UnknownOutcome)):
+            if host.pull_ended(pull_id) and (is_retry or isinstance(error, UnknownOutcome)):
                 self._unanswered.append(pull_id)
             raise
         if lease_ms < self.lease_time.ms:  # These leases are shorter than the next, so they are extended at once.

@@ -3,7 +3,8 @@
 This module does no I/O. A driver calls `next_request`, sends the request, passes the result to `complete`, and sleeps
 for `idle_s` when there is none. A worker's engine drives it from a task, and the task brokers drive it from a thread.
 
-Outcomes are retried until the cluster responds, so that an outage causes no needless redelivery.
+Outcomes are retried until the cluster responds, so that an outage causes no needless redelivery. An ack that
+travels with a pull may wait for longer than its lease lasts, so the lease is extended while that pull is overdue.
 
 Progress has requests of its own, so that its refusal can't cost a job its outcome. An outcome waits for the last
 progress of its job, which a node takes only while the lease lasts.
@@ -83,6 +84,8 @@ class Leases:
         self._held: dict[str, Source] = {}
         """Leases whose messages are still being processed."""
         self._forwarding: set[str] = set()
+        self._carried: dict[str, tuple[float, Source, Sequence[str]]] = {}
+        """The acks of each pull in progress, by the first of them, with the time at which they were handed over."""
         self._outcomes: defaultdict[Source, Outcomes] = defaultdict(Outcomes)
         self._unsettled_count = 0
         """Outcomes that are waiting or being sent."""
@@ -134,6 +137,8 @@ class Leases:
         """Extends these leases until `finish` is called for them. They began at the monotonic time `since` or later."""
         with self._lock:
             due_at = (time.monotonic() if since is None else since) + self._interval_s
+            for carried_at, _, _ in self._carried.values():
+                due_at = min(due_at, carried_at + self._interval_s)
             self._extend_at = min(self._extend_at, due_at) if self._held else due_at
             self._held.update(dict.fromkeys(lease_ids, source))
 
@@ -210,7 +215,8 @@ class Leases:
         with self._lock:
             if self._progress and not self._progress.keys().isdisjoint(self._outcomes[source].ack):
                 return []
-            acks = self._outcomes[source].take_acks(only)
+            if acks := self._outcomes[source].take_acks(only):
+                self._carried[acks[0]] = time.monotonic(), source, acks
             if not any(self._outcomes.values()):
                 self._settle_at = math.inf
             return acks
@@ -218,6 +224,8 @@ class Leases:
     def acks_sent(self, source: Source, acks: Sequence[str], *, failed: Sequence[str]) -> None:
         """Ends `take_acks`. Failed acks get a request of their own, which finds out whether their leases are lost."""
         with self._lock:
+            if acks:
+                self._carried.pop(acks[0], None)
             self._unsettled_count -= len(acks) - len(failed)
             self._on_settled(set(acks).difference(failed) if failed else acks)
             if failed:
@@ -279,6 +287,9 @@ class Leases:
         by_source = defaultdict(list)
         for lease_id, source in list(self._held.items()):
             by_source[source].append(lease_id)
+        for carried_at, source, acks in list(self._carried.values()):
+            if time.monotonic() - carried_at >= self._interval_s / 2:
+                by_source[source] += acks
         self._extensions = [
             (source, lease_ids[start : start + LEASES_MAX])
             for source, lease_ids in by_source.items()

@@ -16,7 +16,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Batch
 from falconq_cluster.client.calls.messages import COMPACT
-from falconq_cluster.client.calls.queues import next_batch, next_of_topics
+from falconq_cluster.client.calls.queues import next_batch, next_of_topics, pull_headers
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import problem_of
 from falconq_cluster.client.workers.compact import read_compact
@@ -84,7 +84,7 @@ class Pulls:
     async def pull(
         self, count: int, *, wait_ms: int, ack: Sequence[str] = (), pull_id: str | None = None, is_retry: bool = False
     ) -> Pulled:
-        """Acknowledges these leases, and leases up to `count` jobs. A spread takes neither `ack` nor `pull_id`.
+        """Acknowledges these leases, and leases up to `count` jobs. A spread takes no `ack`.
 
         Raises: ProblemError.
         """
@@ -94,6 +94,7 @@ class Pulls:
             call = next_of_topics(
                 topics, first.consumer, count=count, wait_ms=wait_ms, lease_ms=lease_ms, bytes_max=bytes_max
             )
+            call = replace(call, headers=pull_headers(pull_id, is_retry=is_retry))
         else:
             call = next_batch(
                 *first,

@@ -99,7 +99,8 @@ async function report(worker) {
 /** Returns the leases that have failed, or nothing if no node has responded. */
 async function post(worker, body, { isQuiet } = {}) {
   let cause;
-  for (const { url, headers } of worker.targets) {
+  for (const target of worker.targets) {
+    const { url, headers } = target;
     try {
       const signal = AbortSignal.timeout(Math.max(Math.ceil(worker.leaseMs / 8), 1000));
       const response = await fetch(url, { method: "POST", headers, body, redirect: "manual", signal });
@@ -108,6 +109,7 @@ async function post(worker, body, { isQuiet } = {}) {
       if (failed) return failed;
     } catch (error) {
       cause = error.cause?.message || error.message; // The next node may respond.
+      worker.targets = [...worker.targets.filter((each) => each !== target), target];
     }
   }
   if (isQuiet || now() - (worker.warnedAt ?? -Infinity) < worker.warnAfterMs) return;

@@ -62,6 +62,8 @@ export class Leases {
   readonly #held = new Set<Lease>();
   /** Those of them that a forward may have settled. */
   readonly #forwarding = new Set<Lease>();
+  /** The leases of jobs that have succeeded, until the cluster knows that. */
+  readonly #succeeded = new Set<Lease>();
   readonly #progress: Progress;
   /** The outcomes that wait for a request, oldest first. */
   #outcomes: Outcome[] = [];
@@ -230,11 +232,10 @@ export class Leases {
     const { signal } = this.#closed;
     const intervalMs = Math.ceil(this.#leaseMs / EXTENSIONS_PER_LEASE);
     const timeoutMs = Math.min(Math.max(intervalMs, PAUSE_MS), this.#queue.timeoutMs);
-    // Large results can wait for longer than a lease lasts.
-    const completed = this.#outcomes.filter(({ settlement }) => settlement.complete).map(({ lease }) => lease);
+    // Large results, and acks that a slow node holds, can wait for longer than a lease lasts.
     const due = [...this.#held]
       .filter(({ isOpen }) => isOpen)
-      .concat(completed)
+      .concat([...this.#succeeded])
       .filter((lease) => this.#isDue(lease));
     while (due.length > 0 && !signal.aborted) await this.#extend(due.splice(0, LEASES_MAX), { timeoutMs, signal });
   }
@@ -333,12 +334,14 @@ export class Leases {
   #count(lease: Lease, settlement: Settlement): Outcome {
     const bytes = settlement.ack ? 0 : byteLength(toJson(settlement));
     this.#unsettledCount++;
+    if (settlement.ack || settlement.complete) this.#succeeded.add(lease);
     if (settlement.complete) this.#resultBytes += bytes;
     return { lease, settlement, bytes, requestBytesMax: REQUEST_BYTES_MAX };
   }
 
   #forget(outcome: Outcome): void {
     outcome.lease.forget();
+    this.#succeeded.delete(outcome.lease);
     this.#uncount(outcome);
   }
 
