@@ -30,7 +30,7 @@ from falconq_cluster.client.job_info import JobError, JobFailed, JobInfo, JobSte
 log = logging.getLogger("falconq.client")
 
 POLL_MS = 10_000
-"""A node that falls silent holds a caller for this long and a few seconds more."""
+"""The wait of one long poll."""
 GRACE_S = 5.0
 """How long after the deadline the last response may arrive. A wait of no time must still get one."""
 INTERVAL_S = 0.2

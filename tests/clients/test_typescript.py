@@ -267,6 +267,7 @@ def test_a_response_that_keeps_arriving_is_not_given_up(script, client, topic):
     text = """
     let requestCount = 0;
     async function trickle(url, init) {
+      if (url.endsWith("/livez")) return await fetch(url, init);
       requestCount++;
       const response = await fetch(url, { ...init, signal: undefined });
       const bytes = [...new Uint8Array(await response.arrayBuffer())];
@@ -336,7 +337,8 @@ def test_a_dead_or_silent_node_is_passed_over_and_no_call_outlives_its_timeout_o
       assert.rejects(connect(silent).publish(topic, 4, { timeoutMs: 500 }), { name: "UnknownOutcome" }),
       assert.rejects(connect(silent).publish(topic, 5, { signal: AbortSignal.timeout(500) }), { name: "TimeoutError" }),
     ]);
-    assert.deepEqual(asked.map((each) => each.startsWith(url)), [false, false, true, true]);
+    const published = asked.filter((each) => !each.endsWith("/livez"));
+    assert.deepEqual(published.map((each) => each.startsWith(url)), [true, true]);
     """
     script(text, dead=f"127.0.0.1:{port}")
     assert stored(client, topic) == [1, 2]
@@ -615,7 +617,7 @@ def test_pulls_carry_the_acks_that_have_no_order_and_quick_ones_are_not_compress
     const [paths, encodings] = [new Set(), new Set()];
     function record(url, init) {
       if (init.body?.includes('"ack"')) paths.add(url.split("/").at(-1));
-      encodings.add(init.headers["Accept-Encoding"]);
+      if (!url.endsWith("/livez")) encodings.add(init.headers["Accept-Encoding"]);
       return fetch(url, init);
     }
     let count = 0;

@@ -77,17 +77,20 @@ export class Health {
     this.#pooledCount = Math.max(this.#pooledCount, this.#requestCount);
   }
 
-  /** Records a response. `lateMs` is negative if the request ended before its wait, which shows no delay. */
-  heard({ headers }: Response, lateMs: number, isProbe = false): void {
+  /** Records a response. One that came before the end of its wait only shows what the delay is at most. */
+  heard({ headers }: Response, tookMs: number, waitMs: number, isProbe = false): void {
     this.heardAt = performance.now();
     this.isSilent = false;
     // A relayed response names a node of another shard.
     const id = headers.has("FalconQ-Home") ? null : headers.get("FalconQ-Node");
     if (this.#members.size >= MEMBERS_MAX) this.#members.clear();
     if (id) this.#members.set(`${headers.get("FalconQ-Shard")}/${id}`, this.heardAt);
-    if (lateMs < 0) return;
-    this.delayMs = Math.max(lateMs, this.delayMs / 2);
-    if (!isProbe) this.responseMs = Math.max(lateMs, this.responseMs / 2);
+    if (tookMs < waitMs) {
+      this.delayMs = Math.min(this.delayMs, Math.max(tookMs, this.delayMs / 2));
+      return;
+    }
+    this.delayMs = Math.max(tookMs - waitMs, this.delayMs / 2);
+    if (!isProbe) this.responseMs = Math.max(tookMs - waitMs, this.responseMs / 2);
   }
 
   fellSilent(): void {
@@ -111,7 +114,7 @@ export class Health {
     const ask = async (): Promise<Probed> => {
       const response = await this.#send(attempt.signal);
       await response.text();
-      this.heard(response, performance.now() - sentAt, true);
+      this.heard(response, performance.now() - sentAt, 0, true);
       return response.headers.has("FalconQ-Node") ? "node" : "proxy";
     };
     const failed = (error: unknown): Probed =>

@@ -298,7 +298,7 @@ export class Transport {
         redirect: "manual",
         signal: attempt.signal,
       });
-      health.heard(response, performance.now() - sentAt - waitMs);
+      health.heard(response, performance.now() - sentAt, waitMs);
       const text = await readText(response, () => watch.moved());
       return { response, text };
     } catch (error) {

@@ -42,8 +42,8 @@ class Health:
         """How long a probe may be silent. It grows on a slow link and in an overload."""
         return max(PATIENCE_S, DELAYS_PER_PATIENCE * self.delay_s)
 
-    def heard(self, member: str | None, now: float, late_s: float, *, is_probe: bool) -> None:
-        """Records a response. `late_s` is negative if the request ended before its wait, which shows no delay."""
+    def heard(self, member: str | None, now: float, took_s: float, *, wait_s: float = 0.0, is_probe: bool) -> None:
+        """Records a response. One that came before the end of its wait only shows what the delay is at most."""
         self.heard_at, self.is_silent = now, False
         if member is not None:
             if len(self.members) >= MEMBERS_MAX:
@@ -52,10 +52,12 @@ class Health:
         if self.lost_at:
             self.lost_at.pop(None, None)
             self.lost_at.pop(member, None)
-        if late_s >= 0:
-            self.delay_s = max(late_s, self.delay_s / 2)
-            if not is_probe:
-                self.response_s = max(late_s, self.response_s / 2)
+        if took_s < wait_s:
+            self.delay_s = min(self.delay_s, max(took_s, self.delay_s / 2))
+            return
+        self.delay_s = max(took_s - wait_s, self.delay_s / 2)
+        if not is_probe:
+            self.response_s = max(took_s - wait_s, self.response_s / 2)
 
     def last_heard(self, member: str | None) -> float:
         """Returns since when the member is silent. A request whose member is unknown may be at any of them."""

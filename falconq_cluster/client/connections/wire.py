@@ -88,7 +88,7 @@ class BaseConnection:
             health.is_proxy |= self.last_member is not None
             self.last_member = member
         self._used_at = now = time.monotonic()
-        health.heard(member or self.member, now, now - began_at - send.call.wait_s, is_probe=not send.addresses)
+        health.heard(member or self.member, now, now - began_at, wait_s=send.call.wait_s, is_probe=not send.addresses)
 
     def is_worth_keeping(self, send: Send) -> bool:
         """Returns whether it goes back to the pool. Probes that miss their node would fill that with connections."""

@@ -1,5 +1,7 @@
 """The bookkeeping of a worker's leases."""
 
+import time
+
 import pytest
 
 from falconq_cluster.client import Progress, Unreachable
@@ -23,6 +25,21 @@ def test_leases_that_fail_for_the_same_reason_share_one_warning(caplog):
         "A message of topic jobs may be redelivered (and 298 more): expired",
         "A message of topic jobs may be redelivered: purged",
     ]
+
+
+def test_a_lease_is_extended_while_its_ack_waits_in_a_pull(monkeypatch):
+    now = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    leases = Leases(4_000)
+    leases.hold(SOURCE, ["a"])
+    leases.acknowledge(SOURCE, ["a"])
+    acks = leases.take_acks(SOURCE)
+    assert leases.next_request() is None
+    now += 1.1
+    assert leases.next_request().extended == ["a"]
+    leases.acks_sent(SOURCE, acks, failed=[])
+    now += 1.1
+    assert leases.next_request() is None
 
 
 def test_only_successive_leases_of_one_pull_become_a_range():

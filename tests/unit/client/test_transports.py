@@ -7,14 +7,16 @@ import json
 import socket
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, UnknownOutcome, Unreachable
-from falconq_cluster.client.connections import exchange
+from falconq_cluster.client.connections import exchange, silence
+from tests.clients.balancer import balancer
 from tests.clients.workers.link import link
 
 
@@ -27,6 +29,7 @@ class Server:
         self.tokens: list[str] = []
         self.is_silent = False
         self.padding = ""
+        self.together: asyncio.Barrier | None = None
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connection_count += 1
@@ -35,8 +38,11 @@ class Server:
                 lines = head.decode().lower().split("\r\n")
                 length = next((int(line.split(":")[1]) for line in lines if line.startswith("content-length:")), 0)
                 await reader.readexactly(length)
-                self.requests.append(lines[0])
+                if "/livez" not in lines[0]:
+                    self.requests.append(lines[0])
                 self.tokens += [line for line in lines if line.startswith("authorization:")]
+                if self.together is not None:
+                    await self.together.wait()
                 if self.is_silent:
                     continue
                 body = json.dumps({"topic": "t", "count": 1, "padding": self.padding}).encode()
@@ -125,10 +131,32 @@ async def test_a_request_whose_bytes_move_is_not_given_up(monkeypatch: pytest.Mo
             server.padding = "" if is_upload else large
             with link(int(url.rpartition(":")[2]), bits_per_second=16e6) as slow:
                 await publish_with(kind, slow.url, large if is_upload else 1)
-            return server.connection_count
+            return len(server.requests)
 
     cases = [transfer(kind, is_upload=is_upload) for kind in (Client, AsyncClient) for is_upload in (False, True)]
     assert await asyncio.gather(*cases) == [1] * 4
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_one_dead_connection_closes_the_other_idle_ones(kind: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exchange, "TRY_S", 3600.0)
+    monkeypatch.setattr(silence, "OVERDUE_S", 0.1)
+    monkeypatch.setattr(silence, "SOLE_QUIET_S", 0.1)
+    async with serving() as (server, url):
+        with balancer([int(url.rpartition(":")[2])]) as nat:
+            client = kind(nat.url, timeout_s=3600)
+
+            async def call(method: Callable[..., Any], *arguments: object) -> None:
+                await (method(*arguments) if kind is AsyncClient else asyncio.to_thread(method, *arguments))
+
+            server.together = asyncio.Barrier(4)
+            await asyncio.gather(*(call(client.purge_topic, "t") for _ in range(4)))
+            server.together = None
+            nat.forget()
+            async with asyncio.timeout(60):
+                await call(client.publish, "t", 1)
+            await call(client.close)
+        assert len(server.requests) == 5
 
 
 async def test_a_response_that_arrived_while_the_event_loop_was_blocked_is_read() -> None:

@@ -1,0 +1,165 @@
+"""When a request leaves a silent node, and when it stays."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from dataclasses import replace
+
+import pytest
+
+from falconq_cluster.client import errors
+from falconq_cluster.client.calls import messages, queues, topics
+from falconq_cluster.client.connections.exchange import Reply, Send
+from falconq_cluster.client.connections.silence import Watch, quiet_s
+from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
+
+PUBLISH, PULL = messages.publish("t", 1), queues.pull("t", "c")
+PUBLISHED = reply({"topic": "t"}, status=201)
+
+
+class Scene(Script):
+    """Requests are silent at the address a, whose probes get what `at_a` yields: a node's id, or an outcome."""
+
+    def __init__(self, at_a, *, address_count=3):
+        super().__init__()
+        self.a, self.at_a = self.nodes.all[0], itertools.cycle(at_a)
+        self.addresses = self.nodes.all[:address_count]
+        self.a.health.heard("n1", self.time, 0.0, is_probe=False)
+
+    def probe(self, probe):
+        if probe.node is not self.a:
+            return super().probe(probe)
+        self.probed.append("a")
+        outcome = next(self.at_a)
+        self.time += probe.timeout_s if outcome is SILENCE else 0.001
+        if isinstance(outcome, str | Reply):
+            self.a.health.heard(outcome if isinstance(outcome, str) else None, self.time, 0.001, is_probe=True)
+        return reply({}) if isinstance(outcome, str) else outcome
+
+    def check(self, steps):
+        try:
+            step = next(steps)
+            while True:
+                step = steps.send(self.probe(step))
+        except StopIteration:
+            pass
+
+    def silence_s(self, call, *, member="n1", timeout_s=30.0):
+        """Returns after how long the request leaves, or infinity if it stays for six seconds."""
+        send = Send(self.a, call, 7.0, timeout_s, self.addresses, is_first=True)
+        watch, sent_at = Watch(send, member, self.check, lambda: self.time), self.time
+        self.time += quiet_s(send)
+        while self.time < sent_at + 6:
+            try:
+                look_at = watch.look(sent_at)
+            except TimeoutError:
+                return self.time - sent_at
+            self.time = max(self.time, look_at)
+        return math.inf
+
+
+@pytest.mark.parametrize(("timeout_s", "most_s"), [(30, 1.0), (1, 0.6)])
+def test_a_request_leaves_a_silent_node_if_another_responds(timeout_s, most_s):
+    scene = Scene([SILENCE])
+    assert scene.silence_s(PULL, timeout_s=timeout_s) <= most_s
+    assert scene.probed == ["a", "b"]
+
+
+def test_a_request_stays_if_no_node_responds():
+    scene = Scene([SILENCE])
+    scene.silent = {"b", "c"}
+    assert scene.silence_s(PUBLISH) == math.inf
+
+
+@pytest.mark.parametrize("outcome", ["n1", REFUSED, Reply(404, {}, b"")], ids=["alive", "stopping", "hidden"])
+def test_a_pull_stays_with_a_node_that_may_be_alive(outcome):
+    assert Scene([outcome]).silence_s(PULL) == math.inf
+
+
+def test_a_request_that_is_not_safe_to_repeat_never_leaves():
+    assert Scene([SILENCE]).silence_s(topics.purge_topic("t")) == math.inf
+
+
+def test_a_node_that_has_been_slow_gets_more_time():
+    scene = Scene([SILENCE])
+    scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
+    assert scene.silence_s(PULL) == pytest.approx(4.0)
+
+
+def test_pulls_that_end_before_their_wait_show_that_a_node_is_prompt_again():
+    scene = Scene([SILENCE])
+    scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
+    for took_s in (0.1, 0.1, 15.0, 0.1):
+        scene.a.health.heard("n1", scene.time, took_s, wait_s=20.0, is_probe=False)
+    assert scene.silence_s(PULL) <= 1
+
+
+def test_all_requests_share_one_check():
+    scene, checks = Scene([SILENCE]), []
+    send, sent_at = Send(scene.a, PULL, 7.0, 30.0, scene.addresses), scene.time
+    watches = [Watch(send, "n1", checks.append, lambda: scene.time) for _ in range(100)]
+    scene.time += quiet_s(send)
+    for watch in watches:
+        watch.look(sent_at)
+    (check,) = checks
+    scene.check(check)
+    for watch in watches:
+        with pytest.raises(TimeoutError):
+            watch.look(sent_at)
+
+
+@pytest.mark.parametrize("member", ["n1", None])
+@pytest.mark.parametrize(
+    ("reached", "leaves"),
+    [(["n2", "n3"], True), (["n2", SILENCE], True), (["n2", "n3", "n2", "n1"], False), ([SILENCE], False)],
+    ids=["dropped", "paused", "healthy", "all silent"],
+)
+def test_behind_a_balancer_only_the_node_with_the_request_counts(member, reached, leaves):
+    silence_s = Scene(reached, address_count=1).silence_s(PULL, member=member)
+    assert silence_s < 2 if leaves else silence_s == math.inf
+
+
+def test_an_overdue_publish_is_repeated_and_the_next_one_waits_longer():
+    scene = Scene(["n1"])
+    assert [scene.silence_s(PUBLISH), scene.silence_s(PUBLISH)] == pytest.approx([2, 4], abs=0.2)
+    assert Scene(["n1"]).silence_s(PUBLISH, timeout_s=3) == math.inf, "the second request would have less time"
+
+
+@pytest.mark.parametrize(("release", "leaves"), [("0.5.0", False), ("0.6.0", True), ("0.10.0", True)])
+def test_a_pull_from_several_topics_leaves_only_a_node_whose_leases_a_retry_finds(release, leaves):
+    scene, call = Scene([SILENCE]), queues.pull_topics(["t"], "c")
+    scene.probe = lambda _: reply({"version": release})
+    scene.play(call, [LOST, reply({"deliveries": []})])
+    first, second = (send.call.headers for send in scene.sent)
+    assert second == {**first, "Pull-Retry": "true"}
+    del scene.probe
+    assert (scene.silence_s(call) < math.inf) == leaves
+
+
+def test_the_next_call_does_not_return_to_a_node_that_took_a_whole_deadline():
+    script = Script()
+    with pytest.raises(errors.UnknownOutcome):
+        script.play(PUBLISH, [LOST], timeout_s=5)
+    script.time += 11
+    script.play(PUBLISH, [PUBLISHED])
+    assert script.asked == ["a", "b"]
+
+
+def test_a_silent_node_gets_no_request_until_it_has_responded():
+    script, refusals = Script(), [problem("no_leader")] * 20
+    script.play(PUBLISH, [PUBLISHED])
+    script.silent, script.time = {"a"}, script.time + 1
+    script.play(PUBLISH, [SILENCE, *refusals, PUBLISHED])
+    assert "a" not in script.asked[2:]
+    script.silent, script.time = set(), script.time + 2
+    script.play(PUBLISH, [REFUSED, REFUSED, PUBLISHED])
+    assert script.asked[-1] == "a"
+
+
+def test_a_first_call_is_sent_to_a_node_that_responds():
+    script = Script()
+    script.silent = {"a"}
+    for _ in range(2):
+        script.play(replace(PUBLISH, is_repeatable=False), [PUBLISHED], timeout_s=1)
+    assert (script.probed, script.asked, script.time) == (["a", "b"], ["b", "b"], pytest.approx(100.1))
