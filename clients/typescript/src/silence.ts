@@ -33,6 +33,8 @@ const REST_MS = 1000;
 const OVERDUE_MS = 2000;
 /** The most probes that are sent at once. Each then has a connection of its own, and may reach another node. */
 const SAMPLES_MAX = 32;
+/** Other clients of the process share the pool of `fetch`, so it may have more connections than this one has used. */
+const POOLED_MIN = 8;
 const MEMBERS_MAX = 64;
 const NEVER = Number.NEGATIVE_INFINITY;
 
@@ -147,7 +149,7 @@ export class Health {
         if (await respondsElsewhere(others, this.patienceMs(leastMs / 2))) return this.#loseAll(beganAt);
         if (hasHung) return 0; // Nothing responds, so there is nowhere to go.
         // The pooled connections may have died together. A probe that hangs closes the one that it has taken.
-        [count, hasHung, this.#pooledCount] = [Math.min(Math.max(this.#pooledCount, 2), SAMPLES_MAX), true, 0];
+        [count, hasHung, this.#pooledCount] = [Math.min(Math.max(this.#pooledCount, POOLED_MIN), SAMPLES_MAX), true, 0];
         continue;
       }
       hasHung ||= probed.includes("silence");

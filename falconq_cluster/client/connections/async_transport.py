@@ -117,7 +117,7 @@ class AsyncConnection(BaseConnection):
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
-        super().__init__(node, start)
+        super().__init__(node, writer.get_extra_info("socket"), start)
         self._reader, self._writer = reader, writer
 
     def is_usable(self) -> bool:

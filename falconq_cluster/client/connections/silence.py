@@ -9,7 +9,8 @@ Rules:
 - Behind a load balancer, only the node that may have the request counts. If many probes in a row reach other nodes,
   the balancer has dropped it.
 - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
-  more if it is overdue at an address that responds. A pull or a settlement is not, because it might overtake itself.
+  more if it is overdue at an address that responds. A pull or a settlement might overtake itself, so it is sent again
+  only if the system reports that its packets get lost.
 - All times grow with the delays that the address has recently shown.
 - A request that is not safe to repeat never leaves, and neither does a pull whose leases a retry would not find.
 
@@ -61,10 +62,11 @@ class Watch:
         now: Callable[[], float],
         *,
         is_stream: bool = False,
+        is_undelivered: bool = False,
     ) -> None:
         """`member` is the node that has the request, if that is known. `start` runs steps in the background."""
         self._send, self._member, self._start, self._now, self._is_stream = send, member, start, now, is_stream
-        self._health = send.node.health
+        self._health, self._is_undelivered = send.node.health, is_undelivered
 
     def look(self, moved_at: float) -> float:
         """Takes the time at which a byte has last moved, and returns when to look again.
@@ -88,6 +90,8 @@ class Watch:
 
     def _overdue_at(self, moved_at: float) -> float:
         send, call = self._send, self._send.call
+        if self._is_undelivered and not self._is_stream:
+            return moved_at + max(OVERDUE_S, 2 * self._health.patience_s)
         if self._is_stream or not send.is_first or not (call.method == "GET" or "Idempotency-Key" in call.headers):
             return math.inf
         late_s = max(OVERDUE_S, 2 * self._health.response_s) + len(call.body) / SLOW_LINK_BYTES_PER_S

@@ -51,12 +51,12 @@ class Connection(BaseConnection):
     def __init__(self, send: Send, credentials: Credentials, start: Callable[[Steps[None]], None]) -> None:
         """Raises: OSError if the node cannot be reached."""
         node = send.node
-        super().__init__(node, start)
         tls = credentials.tls if node.is_secure else None
         self._socket = socket.create_connection((node.host, node.port), min(CONNECT_S, send.timeout_s, send.connect_s))
         prepare_socket(self._socket)
         if tls is not None:
             self._socket = tls.wrap_socket(self._socket, server_hostname=node.host)
+        super().__init__(node, self._socket, start)
         self._process_id = os.getpid()
 
     def is_usable(self) -> bool:

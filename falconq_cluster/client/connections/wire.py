@@ -8,6 +8,7 @@ Rules:
 from __future__ import annotations
 
 import socket
+import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -27,6 +28,8 @@ SILENT_S = 30.0
 """A stream counts as broken after this long without a byte. An event stream sends a heartbeat every 10 s."""
 PART_BYTES = 65_536
 FINAL_STATUS_MIN = 200
+RETRANSMITS_AT, RETRANSMITS_MIN = 2, 2
+"""Where `tcp_info` counts the timeouts since the last acknowledgement, and how many mean that packets get lost."""
 COMMON_HEADERS = f"User-Agent: falconq-python/{__version__}\r\nAccept-Encoding: identity\r\n"
 
 
@@ -37,6 +40,15 @@ def prepare_socket(connected: Any) -> None:
     # The system would otherwise take megabytes at once, and a slow upload would look like a silent node.
     with suppress(AttributeError, OSError):
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 2 * PART_BYTES)  # type: ignore[attr-defined,unused-ignore]
+
+
+def _loses_packets(connected: Any) -> bool:
+    """Returns whether the system keeps retransmitting. Only Linux tells."""
+    if sys.platform == "linux":
+        with suppress(OSError, IndexError):
+            info: bytes = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, RETRANSMITS_AT + 1)
+            return info[RETRANSMITS_AT] >= RETRANSMITS_MIN
+    return False
 
 
 def encode_request(send: Send, identity: Mapping[str, str]) -> bytes:
@@ -60,10 +72,10 @@ def wanted_member(send: Send) -> str | None:
 class BaseConnection:
     """What both transports know of an open connection."""
 
-    def __init__(self, node: Node, start: Callable[[Steps[None]], None]) -> None:
-        """`start` runs probes in the background."""
+    def __init__(self, node: Node, connected: Any, start: Callable[[Steps[None]], None]) -> None:
+        """`connected` is its socket, and `start` runs probes in the background."""
         self.node = node
-        self._start = start
+        self._connected, self._start = connected, start
         self._stream: Send | None = None
         """The request that has opened a stream on this connection."""
         self.response = ResponseParser()
@@ -79,7 +91,8 @@ class BaseConnection:
     def watch(self, send: Send) -> Watch:
         """Returns the watch of the request in progress. The head of its response may have named the node."""
         member = self.response.head().member or self.member
-        return Watch(send, member, self._start, time.monotonic, is_stream=self._stream is not None)
+        is_stream, is_undelivered = self._stream is not None, _loses_packets(self._connected)
+        return Watch(send, member, self._start, time.monotonic, is_stream=is_stream, is_undelivered=is_undelivered)
 
     def heard(self, send: Send, reply: Reply, began_at: float) -> None:
         """Records the response to a request that began at this monotonic time."""

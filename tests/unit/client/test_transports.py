@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import json
 import socket
+import struct
+import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, UnknownOutcome, Unreachable
+from falconq_cluster.client.calls import queues
 from falconq_cluster.client.connections import exchange, silence
 from tests.clients.balancer import balancer
 from tests.clients.workers.link import link
@@ -29,10 +34,12 @@ class Server:
         self.tokens: list[str] = []
         self.is_silent = False
         self.padding = ""
+        self.sockets: list[Any] = []
         self.together: asyncio.Barrier | None = None
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connection_count += 1
+        self.sockets.append(writer.get_extra_info("socket"))
         try:
             while head := await reader.readuntil(b"\r\n\r\n"):
                 lines = head.decode().lower().split("\r\n")
@@ -113,6 +120,10 @@ async def test_a_node_that_is_silent_does_not_hold_up_a_call_beyond_its_deadline
         assert len(server.requests) == 2
 
 
+async def call(method: Any, *arguments: object) -> None:
+    await (method(*arguments) if isinstance(method.__self__, AsyncClient) else asyncio.to_thread(method, *arguments))
+
+
 async def publish_with(kind: type, url: str, message: object = 1, **options: object) -> None:
     if kind is AsyncClient:
         async with AsyncClient(url, **options) as client:
@@ -144,11 +155,7 @@ async def test_one_dead_connection_closes_the_other_idle_ones(kind: type, monkey
     monkeypatch.setattr(silence, "SOLE_QUIET_S", 0.1)
     async with serving() as (server, url):
         with balancer([int(url.rpartition(":")[2])]) as nat:
-            client = kind(nat.url, timeout_s=3600)
-
-            async def call(method: Callable[..., Any], *arguments: object) -> None:
-                await (method(*arguments) if kind is AsyncClient else asyncio.to_thread(method, *arguments))
-
+            client = kind(nat.url, timeout_s=90)
             server.together = asyncio.Barrier(4)
             await asyncio.gather(*(call(client.purge_topic, "t") for _ in range(4)))
             server.together = None
@@ -157,6 +164,29 @@ async def test_one_dead_connection_closes_the_other_idle_ones(kind: type, monkey
                 await call(client.publish, "t", 1)
             await call(client.close)
         assert len(server.requests) == 5
+
+
+def drop_all_packets(connected: Any) -> None:
+    """Attaches a packet filter to the socket whose only instruction accepts no byte."""
+    return_zero, so_attach_filter = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0)), 26
+    connected.setsockopt(socket.SOL_SOCKET, so_attach_filter, struct.pack("HP", 1, ctypes.addressof(return_zero)))
+
+
+if sys.platform == "linux":
+
+    @pytest.mark.parametrize("kind", [Client, AsyncClient])
+    async def test_a_pull_leaves_a_connection_whose_packets_get_lost(
+        kind: type, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(exchange, "TRY_S", 3600.0)
+        monkeypatch.setattr(silence, "OVERDUE_S", 0.1)
+        async with serving() as (server, url), asyncio.timeout(60):
+            client = kind(url, timeout_s=90)
+            await call(client.publish, "t", 1)
+            drop_all_packets(server.sockets[0])
+            await call(client.ask, replace(queues.pull("t", "c", wait_ms=20_000), read=lambda _: None))
+            await call(client.close)
+            assert len(server.requests) == 2
 
 
 async def test_a_response_that_arrived_while_the_event_loop_was_blocked_is_read() -> None:
