@@ -211,6 +211,7 @@ export class Transport {
         if (pauseMs > 0 && call.mayPause === false) throw mayBeDone ? asUnknown(error, idempotencyKey) : error;
         if (isTransient(error) && performance.now() + pauseMs < lastStart) {
           await sleep(pauseMs, signal);
+          call = waitingAtMost(call, deadline - performance.now() - timeoutMs / 2);
           continue;
         }
         if (isTransient(error)) error.message += ` (gave up; the timeout is ${timeoutMs} ms)`;
@@ -310,6 +311,14 @@ export class Transport {
       signal?.removeEventListener("abort", abort);
     }
   }
+}
+
+/** Shortens the wait of a retry, which the deadline would otherwise cut off with an unknown outcome. */
+function waitingAtMost(call: Call, mostMs: number): Call {
+  if (!call.waitMs || call.waitMs <= mostMs) return call;
+  const waitMs = Math.max(Math.floor(mostMs), 1);
+  const path = call.path.replace(/(?<=[?&]waitMs=)\d+/, String(waitMs));
+  return { ...call, waitMs, path, json: call.json?.replace(/(?<=[{,]"waitMs":)\d+/, String(waitMs)) };
 }
 
 function methodOf({ method, json }: Call): string {

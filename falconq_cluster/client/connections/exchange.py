@@ -328,6 +328,18 @@ def _retried(
             raise _given_up(error, refusal, may_be_done=may_be_done, timeout_s=timeout_s) from refusal
         if wait_s:
             yield Pause(wait_s)
+        if call.wait_s:
+            call = _waiting_at_most(call, deadline - nodes.now() - timeout_s / 2)
+
+
+def _waiting_at_most(call: Call[T], wait_s: float) -> Call[T]:
+    """Shortens the wait of a retry, which the deadline would otherwise cut off with an unknown outcome."""
+    if call.wait_s <= wait_s:
+        return call
+    wait_ms = max(int(wait_s * 1000), 1)
+    target = re.sub(r"(?<=[?&]waitMs=)\d+", str(wait_ms), call.target)
+    body = re.sub(rb'(?<=[{,]"waitMs":)\d+', b"%d" % wait_ms, call.body)
+    return replace(call, target=target, body=body, wait_s=wait_ms / 1000)
 
 
 def _greet(nodes: Nodes, timeout_s: float) -> Steps[None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from dataclasses import replace
 
 import pytest
@@ -155,6 +156,15 @@ def test_a_silent_node_gets_no_request_until_it_has_responded():
     script.silent, script.time = set(), script.time + 2
     script.play(PUBLISH, [REFUSED, REFUSED, PUBLISHED])
     assert script.asked[-1] == "a"
+
+
+@pytest.mark.parametrize("build", [queues.pull, messages.consume])
+def test_the_retry_of_a_waiting_request_ends_before_the_deadline(build):
+    script = Script()
+    script.play(replace(build("t", "c", wait_ms=20_000), read=bool), [LOST, reply(status=204)], timeout_s=10)
+    retry = script.sent[1]
+    assert (retry.call.wait_s, retry.left_s) == (0.001, 3)
+    assert re.search(r'waitMs(=|":)1\b', retry.call.target + retry.call.body.decode())
 
 
 def test_a_first_call_is_sent_to_a_node_that_responds():
