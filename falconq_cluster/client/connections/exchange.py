@@ -147,7 +147,7 @@ class Division(Generic[T]):
     join: Callable[[Sequence[T]], T]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # A frozen one takes three times as long to create.
 class Send:
     """Tells the transport to send the call to the node, and to wait for the response."""
 
@@ -180,7 +180,7 @@ class Send:
         return Broken(f"{self.node.name} did not respond to {_named(self.call)}: {cause}", was_sent, is_silence)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Probe(Send):
     """Tells the transport to find out whether an address responds."""
 

@@ -120,18 +120,21 @@ class Connection(BaseConnection):
 
     def _move(self, operation: Callable[[A], T], argument: A, send: Send, first_s: float, deadline: float) -> T:
         """Sends or receives once, and watches the node if that takes longer than `first_s`. Raises: OSError."""
-        moved_at = now = time.monotonic()
-        ends_at, look_at = min(now + send.timeout_s, deadline), now + first_s
+        moved_at, connected = time.monotonic(), self._socket
+        silence_s = max(min(send.timeout_s, deadline - moved_at), 0.001)
+        wait_s = min(first_s, silence_s)
+        is_last = wait_s == silence_s
         while True:
-            self._socket.settimeout(max(min(look_at, ends_at) - now, 0.001))
+            if connected.gettimeout() != wait_s:  # Setting it costs a system call.
+                connected.settimeout(wait_s)
             try:
                 return operation(argument)
             except TimeoutError as error:
                 # An error number means that the system has given the connection up.
-                if error.errno is not None or look_at >= ends_at:
+                if error.errno is not None or is_last:
                     raise
-            look_at = self.watch(send).look(moved_at)
-            now = time.monotonic()
+            look_at, ends_at = self.watch(send).look(moved_at), moved_at + silence_s
+            wait_s, is_last = max(min(look_at, ends_at) - time.monotonic(), 0.001), look_at >= ends_at
 
 
 class Transport:

@@ -105,7 +105,7 @@ class BaseConnection:
 
     def is_worth_keeping(self, send: Send) -> bool:
         """Returns whether it goes back to the pool. Probes that miss their node would fill that with connections."""
-        return self.response.keeps_alive and wanted_member(send) in (None, self.last_member)
+        return self.response.keeps_alive and (bool(send.addresses) or wanted_member(send) in (None, self.last_member))
 
 
 class ResponseParser:
