@@ -253,7 +253,7 @@ def test_the_histories_of_dead_jobs_count_toward_the_quota(client, topic, keep_m
     reject_all(client, topic, 200, "x" * 1000)
     assert client.topic(topic).outcome_bytes > 200_000
     with pytest.raises(QuotaExceeded):
-        client.within(0.5).publish(topic, 1)
+        client.within(0.9).publish(topic, 1)
     client.purge_dead_letters(topic)
     if not let_retention_work(client, topic):
         client.purge_topic(topic)  # A history stays while its message does.

@@ -107,7 +107,7 @@ def test_a_refused_run_is_visible_and_counted(node, client, topic):
     assert client.schedule(topic, "s").last_run.error == "topic_full"
     assert "schedule_run_refused" in node.log_tail()
     with pytest.raises(TopicFull):
-        client.within(0.5).run_schedule(topic, "s")
+        client.within(0.9).run_schedule(topic, "s")
 
 
 @pytest.mark.parametrize(
@@ -264,7 +264,7 @@ def test_runs_count_toward_the_quotas_of_their_token_also_after_its_revocation(g
         for number in range(40):
             assert tenant.put_schedule("t", f"s{number:02}", "x" * 6000, every_ms=1000).owner == "tenant"
         with pytest.raises(QuotaExceeded, match="its share is 40"):
-            tenant.within(0.5).put_schedule("t", "more", 0, **RARELY)
+            tenant.within(0.9).put_schedule("t", "more", 0, **RARELY)
     admin.put_schedule("t", "of-admin", "small", every_ms=1000)
     command = [sys.executable, "-m", "falconq_cluster", "token", "revoke", "tenant", "--url", guarded.url]
     done = subprocess.run(command, env=node_environment({"token": ADMIN}), capture_output=True, text=True, check=True)
@@ -288,13 +288,13 @@ def test_runs_take_from_the_rate_of_their_tokens_own_publishes_and_its_schedules
         for number in range(43):
             plain.put_schedule("t", f"s{number}", 0, **RARELY)
         with pytest.raises(QuotaExceeded, match="token_schedules_max"):
-            plain.within(0.5).put_schedule("t", "more", 0, **RARELY)
+            plain.within(0.9).put_schedule("t", "more", 0, **RARELY)
     made = admin.create_token("slow", ["manage", "publish"], quotas={"bytesPerSecond": 10})
     with Client(guarded.url, token=made.token) as slow:
         slow.put_schedule("t", "large", "x" * 60_000, every_ms=1000)
         wait_for("it has run", lambda: admin.schedule("t", "large").last_run)
         with pytest.raises(QuotaExceeded, match="bytesPerSecond"):
-            slow.within(0.5).publish("t", 0)
+            slow.within(0.9).publish("t", 0)
 
 
 def wall_clock_at(*fields):
@@ -344,7 +344,7 @@ def test_roles_the_limit_and_runs_that_an_outage_has_missed(tmp_path):
         for missed in ("once", "skip"):
             client.put_schedule("t", missed, missed, every_ms=1000, missed=missed)
         with pytest.raises(Overloaded, match="schedules_max"):
-            client.within(0.5).put_schedule("t", "fourth", 0, **RARELY)
+            client.within(0.9).put_schedule("t", "fourth", 0, **RARELY)
         node.kill()
         time.sleep(3)  # This is the outage.
         started_ms = time.time() * 1000

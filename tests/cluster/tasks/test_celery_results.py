@@ -27,7 +27,7 @@ from celery.contrib.testing.mocks import TaskMessage
 from celery.worker.request import Request
 from kombu import pools
 
-from falconq_cluster.celery.records import recorder
+from falconq_cluster.celery.records import RecordingRequest, recorder
 from falconq_cluster.celery.results import chords
 from falconq_cluster.celery.results.backend import ResultTooLarge
 from falconq_cluster.client import Client
@@ -372,7 +372,7 @@ def test_the_main_process_sends_the_body_at_once_if_the_last_task_has_died_after
     message = TaskMessage(task.name, "1", group="group")
     message.payload = (), {}, {"chord": body}
     message.delivery_info = {"redelivered": how == "deduplicated"}
-    request = Request(message, app=app, task=task)
+    request = type("WorkersRequest", (RecordingRequest, Request), {})(message, app=app, task=task)
     signals.task_received.send(sender=None, request=request)
     with monkeypatch.context() as patch:
         patch.setattr(chords.Chord, step, lambda *_: sys.exit())

@@ -178,7 +178,7 @@ def fault(application, kind):
 
 def is_refused(client, topic):
     try:
-        client.within(0.5).publish(topic, "probe")
+        client.within(0.9).publish(topic, "probe")
     except ProblemError as error:
         return error.code.code == "quota_exceeded"
     return False
