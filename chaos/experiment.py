@@ -84,6 +84,11 @@ class Experiment:
         return duration(self.annotations.get("effect", "200ms"))
 
     @property
+    def pause_seconds(self) -> float:
+        """The pause that the fault may cost a client, if that is more than usual. Otherwise it is 0."""
+        return duration(self.annotations.get("pause", "0s"))
+
+    @property
     def arguments(self) -> str:
         """The words that name it to `python -m chaos run`."""
         return f"{self.path} --role {self.role}" if self.role else str(self.path)

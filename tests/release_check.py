@@ -30,6 +30,8 @@ def checks(seed: int) -> dict[str, list[str]]:
         "soak": ["SECONDS=240", seeded],
         "stress": ["SECONDS=90"],
         "chaos": ["SECONDS=20", seeded],
+        "partitions": [],
+        "controls": [],
         "pipeline": [seeded],
         "power-loss": ["TIMES=15", seeded],
         "rolling-update": [],

@@ -5,6 +5,8 @@ metadata:
   name: slow-link
   annotations:
     chaos.falconq.io/traffic: 3mbit
+    # The node still responds, so its clients stay until it lags by lag_ms_max.
+    chaos.falconq.io/pause: 2500ms
 spec:
   action: bandwidth
   direction: both

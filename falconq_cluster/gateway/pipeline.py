@@ -188,7 +188,7 @@ class Pipeline:
             raise FalconQError("overloaded", text)
         connection.needs_open_client = operation.has_large_responses and operation.changes
         if operation.has_large_responses:
-            if connection.needs_open_client and connection.is_half_closed:
+            if connection.needs_open_client and connection.has_client_closed():
                 text = "the client has closed its sending side; keep the connection open while a request takes messages"
                 raise FalconQError("bad_request", text)
             self._responses.check()

@@ -496,6 +496,8 @@ class RaftDriver:
             self.fitness.is_hung = core.disk_health.is_hung()
             self.handover.step_aside()
             self._observe_and_tell()  # No step runs during a sync.
+        elif core.pace.is_starved:
+            self._tell_leadership()
         self.heartbeats.beat(is_syncing=self._is_busy)
         self.replication.offer_again()
         self.installing.beat()

@@ -46,7 +46,7 @@ class Fitness:
         elif not core.replica.machine.cluster_id or not core.membership.self_counts():
             unfit = NO_DATA
         elif (pace.has_slow_disk or pace.is_starved) and leader != core.node_id:
-            unfit = SLOW_DISK if pace.has_slow_disk else STARVED
+            unfit = STARVED if pace.is_starved else SLOW_DISK  # The syncs of a starved process seem slow too.
         elif self.is_hung:
             unfit = HUNG_DISK
         elif not self._has_caught_up and not self._catches_up():

@@ -88,6 +88,11 @@ class Pace:
             self._stalled_ms -= times.heartbeat_ms
         else:
             self._stall_ms, self._stalled_ms, self._stalls_repeat = 0, 0, False
+        # This can't wait for `judge`, because all heartbeats of a starved process may be late.
+        self.is_starved = self._stalls_repeat and self._is_behind(TURNS_PER_WRITE * self._stall_ms)
+
+    def _is_behind(self, pace_ms: int) -> bool:
+        return self._others is not None and pace_ms >= self._times.slow_margin_ms + 2 * self._others.pace_ms
 
     def judge(self, known_commit_index: int, leader: str | None) -> None:
         """Renews the verdicts, at each heartbeat at which the node has read its sockets. `leader` is the live one."""
@@ -95,12 +100,10 @@ class Pace:
             self._others = self._majority_without(self._membership.node_id)
         self._commits.note(known_commit_index, self._clock.monotonic_ms())
         disk, others = self._disk, self._others
+        self.has_slow_disk = disk.is_suspect and self._is_behind(disk.pace_ms())
         if others is None:
-            self.has_slow_disk = self.is_starved = self.is_lagging = False
+            self.is_lagging = False
             return
-        limit_ms = self._times.slow_margin_ms + 2 * others.pace_ms
-        self.has_slow_disk = disk.is_suspect and disk.pace_ms() >= limit_ms
-        self.is_starved = self._stalls_repeat and TURNS_PER_WRITE * self._stall_ms >= limit_ms
         # A node returns only at half the lag, so that its clients don't come and go.
         limit_ms = self._times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(others)
         lag_ms = self._apply_lag_ms() + (self._round_trip_ms if self._is_outrun else 0)

@@ -88,6 +88,7 @@ const SILENCE_MS = 7000;
 const UPLOADED_CHARS_PER_MS = 125;
 /** A first call gives so many addresses this long to respond, and each at most this part of its timeout. */
 const GREETING = { count: 2, ms: 200, share: 0.1 };
+const RECONNECTS_MAX = 4;
 /** A call counts as a first call if its node has not been heard for this long. */
 const KNOWN_MS = 30_000;
 const PAUSE_MS = { first: 50, most: 1000 };
@@ -168,11 +169,13 @@ export class Transport {
     const tried = new Set<Node>();
     let round = 0;
     let mayOvertake = methodOf(call) === "GET" || idempotencyKey !== undefined;
+    let mayStay = true;
     let mayBeDone = false;
     let refusal: FalconQError | undefined;
     while (true) {
       signal?.throwIfAborted();
       let response: Response | undefined;
+      const sentAt = performance.now();
       try {
         const received = await this.#send(address, call, headers, deadline, mayOvertake);
         response = received.response;
@@ -190,8 +193,13 @@ export class Transport {
           const queue = headers[USE_RESERVE] ? undefined : call.queueOfJob?.();
           if (queue) headers[USE_RESERVE] = queue;
           else pauseMs = retryAfterMs(response);
+        } else if (error instanceof UnknownOutcome && mayStay && "shard" in error.details) {
+          mayStay = false; // This relay has just left a silent member, which another one would have to find first.
         } else if (isTransient(error)) {
           if (!response && error instanceof UnknownOutcome) mayOvertake = false;
+          if (!response && this.#addresses.length === 1 && address.health.heardAt > sentAt) {
+            await connectPastSilence(address.health, deadline - performance.now());
+          }
           tried.add(address);
           const isLeft = (each: Node) => !tried.has(each) && !each.health.isSilent;
           if (!this.#addresses.some(isLeft)) await this.#revive(round, deadline);
@@ -310,6 +318,14 @@ export class Transport {
       watch.end();
       signal?.removeEventListener("abort", abort);
     }
+  }
+}
+
+/** Gets a connection that responds for a retry, because a balancer may send a new one to the silent node again. */
+async function connectPastSilence(health: Health, leftMs: number): Promise<void> {
+  const patienceMs = health.patienceMs();
+  for (let count = Math.min(RECONNECTS_MAX, leftMs / 2 / patienceMs); count >= 1; count--) {
+    if ((await health.probe(patienceMs)) !== "silence") return;
   }
 }
 

@@ -52,6 +52,7 @@ PROBE_S = 0.5
 GREETING_S, GREETING_SHARE, GREETINGS_MAX = 0.2, 0.1, 2
 """A first call gives so many addresses this long to respond, and each at most this part of its timeout."""
 GREETING_LOOK_S = 0.005
+RECONNECTS_MAX = 4
 KNOWN_S = 30.0
 """A call counts as a first call if its node has not been heard for this long."""
 NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
@@ -248,7 +249,7 @@ def _retried(
     nodes = (home and home.usable()) or configured
     if len(nodes.all) > 1 and nodes.choose().health.heard_at + KNOWN_S < nodes.now():
         yield from _greet(nodes, timeout_s)
-    is_first = True
+    is_first = may_stay = True
     tried: set[Node] = set()
     may_be_done = False
     refusal: ProblemError | None = None
@@ -305,11 +306,15 @@ def _retried(
         wait_s = 0.0
         if error.code.status == HTTPStatus.TOO_MANY_REQUESTS:
             wait_s = _retry_after_s(reply)
+        elif is_unknown and may_stay and "shard" in error.details:
+            may_stay = False  # This relay has just left a silent member, which another one would have to find first.
         else:
             if isinstance(reply, Broken) and reply.is_silence:
                 is_first = False
                 if node.health.heard_at < sent_at:
                     node.health.fell_silent(nodes.now())
+                elif len(nodes.all) == 1:
+                    yield from _connect_past_silence(node, deadline - nodes.now())
             if error.code.code not in OTHER_SHARD_CODES:
                 nodes.failed(node)
             tried.add(node)
@@ -361,6 +366,15 @@ def _greet(nodes: Nodes, timeout_s: float) -> Steps[None]:
         passed.append(node)
         node = nodes.choose(passed)
     nodes.greeting_until = -math.inf
+
+
+def _connect_past_silence(node: Node, left_s: float) -> Steps[None]:
+    """Gets a connection that responds for a retry, because a balancer may send a new one to the silent node again."""
+    patience_s = node.health.patience_s
+    for _ in range(min(RECONNECTS_MAX, int(left_s / 2 / patience_s))):
+        reply = yield Probe(node, LIVE, patience_s, patience_s)
+        if not (isinstance(reply, Broken) and reply.is_silence):
+            return
 
 
 def _learn_release(node: Node, now: float, deadline: float) -> Steps[None]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import select
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Any, cast
@@ -110,6 +111,7 @@ class ClientConnection(RequestHandler):
 
     __slots__ = (
         "_bounded",
+        "_closing",
         "_dismissal",
         "has_tls",
         "hop",
@@ -143,6 +145,7 @@ class ClientConnection(RequestHandler):
         self.wait: Wait | None = None
         """These two describe the request that another node has relayed on this connection."""
         self._dismissal: asyncio.TimerHandle | None = None
+        self._closing: select.poll | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -171,6 +174,19 @@ class ClientConnection(RequestHandler):
     def is_for_endpoint(self) -> bool:
         """Whether its request is of another protocol than the native one."""
         return self.source is Source.ENDPOINT or (self.hop is not None and self.hop.signer is not None)
+
+    def has_client_closed(self) -> bool:
+        """Returns whether the client has closed its sending side, even if the loop has not read that far yet.
+
+        A client that has left a paused or busy node would never learn of the messages that its request takes there.
+        """
+        if self._closing is None:
+            connected = self.transport and self.transport.get_extra_info("socket")
+            if connected is None or connected.fileno() < 0:
+                return self.is_half_closed
+            self._closing = select.poll()
+            self._closing.register(connected.fileno(), select.POLLRDHUP)
+        return self.is_half_closed or bool(self._closing.poll(0))
 
     async def drained(self) -> None:
         """Returns when the client has read enough to be written to. Raises: ConnectionError when it is gone."""

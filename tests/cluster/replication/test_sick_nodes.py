@@ -191,3 +191,21 @@ async def test_a_node_that_wakes_from_a_long_pause_carries_out_no_request_that_h
         await client.publish("after", 1)
     assert (await http.get(node, "/topics")).body["topics"] == ["after", "before"]
     assert "stale_connections_closed" in node.log.read_text()
+
+
+@pytest.mark.rule("P31")
+async def test_a_node_that_wakes_from_a_short_pause_leases_nothing_to_a_client_that_has_left(make_cluster, http):
+    cluster = await started(make_cluster, count=1, request_timeout_ms=600_000)
+    [node] = cluster.running
+    head = f"POST {CONSUMER}/pull HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    pull = f"{head}Content-Length: 2\r\n\r\n{{}}".encode()
+    with socket.create_connection(("127.0.0.1", node.http_port), DEADLINE_SECONDS) as left:
+        left.sendall(pull)
+        assert b" 204 " in left.recv(4096)
+        await publish(cluster, node)
+        node.pause()
+        left.sendall(pull)
+    node.resume()
+    await publish(cluster, node, 2)  # Whatever the pull has proposed is applied before this.
+    answer = await http.call("POST", f"{node.url}{CONSUMER}/pull", json={"max": 2})
+    assert [each["message"] for each in answer.body["deliveries"]] == [1, 2]

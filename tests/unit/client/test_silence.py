@@ -173,3 +173,16 @@ def test_a_first_call_is_sent_to_a_node_that_responds():
     for _ in range(2):
         script.play(replace(PUBLISH, is_repeatable=False), [PUBLISHED], timeout_s=1)
     assert (script.probed, script.asked, script.time) == (["a", "b"], ["b", "b"], pytest.approx(100.1))
+
+
+def test_a_call_stays_once_with_a_relay_that_has_lost_a_member_of_another_shard():
+    script, lost = Script(), problem("unknown_outcome", details={"shard": "shard-1"})
+    script.play(PUBLISH, [lost, lost, PUBLISHED])
+    assert script.asked == ["a", "a", "b"]
+
+
+def test_behind_a_balancer_a_retry_first_gets_a_connection_that_responds():
+    scene = Scene([SILENCE, SILENCE, "n2"])
+    scene.nodes.all = scene.nodes.all[:1]
+    scene.play(PUBLISH, [SILENCE, PUBLISHED])
+    assert (scene.probed, scene.asked) == (["a"] * 3, ["a"] * 2)
