@@ -29,6 +29,8 @@ PEEK = f"GET /topic/wide/peek?offset=0&batch=3 HTTP/1.1\r\n{LINES}\r\n".encode()
 STALLED_PUBLISH = f"POST /topic/wide/publish HTTP/1.1\r\n{LINES}Content-Length: {MB}\r\n\r\n".encode() + bytes(MB - 1)
 UNFINISHED_HEAD = f"GET /metrics HTTP/1.1\r\n{LINES}".encode() + (b"X-Padding: " + b"x" * 8000 + b"\r\n") * 95
 UNREAD_GROWTH_MAX = 400 * MB
+TLS_LINK_BYTES = 256 * 1024
+"""The loop allocates this for each TLS connection. It is resident only if the allocator reuses memory for it."""
 REQUESTS_GROWTH_MAX = 200 * MB
 """The budget has 67 MB, and the allocator's gaps take as much again. Without it, each load takes more than 400 MB."""
 
@@ -186,7 +188,7 @@ async def test_a_node_that_relays_for_clients_that_do_not_read_stays_bounded(tmp
             memories = Memory(relay), Memory(home)
             responses = await first_bytes(await crowd.send(relay.http_port, PEEK, 300))
             for memory in memories:
-                check_growth(memory, UNREAD_GROWTH_MAX, unsent_bytes(relay.http_port))
+                check_growth(memory, UNREAD_GROWTH_MAX + has_tls * 300 * TLS_LINK_BYTES, unsent_bytes(relay.http_port))
             assert {"200"} <= statuses(responses) <= {"200", "429"}
             work_once(client, WIDE)
 
