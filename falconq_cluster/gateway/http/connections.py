@@ -181,7 +181,7 @@ class ClientConnection(RequestHandler):
         A client that has left a paused or busy node would never learn of the messages that its request takes there.
         """
         if self._closing is None:
-            connected = self.transport and self.transport.get_extra_info("socket")
+            connected = None if self.transport is None else self.transport.get_extra_info("socket")
             if connected is None or connected.fileno() < 0:
                 return self.is_half_closed
             self._closing = select.poll()
