@@ -66,7 +66,7 @@ def test_a_member_whose_sync_hangs_is_not_ready_and_does_not_count_until_it_reco
     members.hang_disk()
     members.cluster.run(2 * REPORT_MS)
     assert not members.status[members.patient.name].ready()[0]
-    members.assert_both_others_are_needed("is not ready: a write to the disk has not finished")
+    members.assert_both_others_are_needed("is not ready: the disk is stuck")
     assert not members.needed(members.patient)
     members.patient.speed.hung_until_us = 0
     members.cluster.until(lambda: not members.needed(members.leader) and not members.needed(members.healthy))
