@@ -372,6 +372,9 @@ class Settings(FromAllSources):
         10_000, ge=1, description="Open client connections. Further ones get 503, except for probes."
     )
     requests_max: int = Field(10_000, ge=1, description="Requests in progress, not counting probes (429 beyond it).")
+    client_probes_per_second: int = Field(
+        200, ge=1, description="About how often all waiting clients together may probe /livez each second."
+    )
     publishes_max: int = Field(
         0, ge=0, description="Publishes in progress, counted once for each KiB (429 beyond it). 0 means no limit."
     )

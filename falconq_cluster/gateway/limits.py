@@ -20,6 +20,7 @@ class GatewayLimits:
     long_poll_ms_max: int
     connections_max: int
     requests_max: int
+    client_probes_per_second: int
     publishes_max: int
     publish_wait_ms_max: int
     heavy_requests_max: int

@@ -58,6 +58,8 @@ log = structlog.get_logger(__name__)
 
 LEAVE_MS = 300
 """How long a stopping node still serves open connections. A busy client's next request arrives sooner."""
+CROWDED_PROBE_SECONDS = 10
+"""The least time between a waiting client's probes while each needs a new connection."""
 LEAVE_POLL_S = 0.02
 PUBLISHED = "published"
 """The kind of work that responds to a publish without a task."""
@@ -131,6 +133,7 @@ class Gateway:
             limits=limits,
             gate=LoadGate(clock, units=limits.heavy_requests_max),
             is_draining=lambda: self._pipeline.is_draining,
+            advice_to_probes=self._advice_to_probes,
         )
         self.router = Router(
             all_routes(
@@ -210,6 +213,13 @@ class Gateway:
         self._listeners.append(listener)
         self._pauses.check()
         return Address(address.host, listener.port)
+
+    def _advice_to_probes(self) -> dict[str, str]:
+        """Returns the headers that keep the probes of waiting clients from using up this node's CPU or connections."""
+        seconds = len(self._pipeline.busy) // self._limits.client_probes_per_second
+        if self._server is not None and self._server.is_half_full:
+            return {"Retry-After": str(max(seconds, CROWDED_PROBE_SECONDS)), "Connection": "close"}
+        return {"Retry-After": str(seconds)} if seconds else {}
 
     def _drop_connections(self) -> int:
         """Closes all connections without reading them, and returns their number."""

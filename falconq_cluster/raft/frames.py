@@ -130,6 +130,8 @@ class PreVoteReply(Frame, frozen=True, tag=7):
     elapsed_ms: int = 0
     elapsed_term: int = 0
     """See `Vote`."""
+    pace_ms: int = 0
+    """How long the sender's syncs take, so that the candidate waits for its vote (P7)."""
 
 
 NO_ROUND = 0

@@ -127,7 +127,9 @@ class Pace:
     # As a leader.
 
     def reply_received(self, peer: str, frame: KeepaliveReply) -> None:
-        figures = Figures(frame.pace_ms, frame.lag_ms)
+        # A release before 0.6.0 reports nothing. Beside it, a sync is slow from `sync_stall_ms` on, as it was then.
+        assumed_ms = (self._times.sync_stall_ms - self._times.slow_margin_ms) // 2
+        figures = Figures(frame.pace_ms if frame.sent_ms else assumed_ms, frame.lag_ms)
         self._reports[peer] = _Report(figures, frame.sent_ms, self._clock.monotonic_ms())
 
     def forget(self, peer: str) -> None:

@@ -10,7 +10,8 @@
  *   respond again. If many probes reach only the others, the balancer has dropped it.
  * - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
  *   more if it is overdue at an address that responds. A pull or a settlement is not, because it might overtake itself.
- * - All times grow with the delays that the address has recently shown.
+ * - All times grow with the delays that the address has recently shown. A node with many clients asks those that
+ *   wait to probe less often.
  * - A request that is not safe to repeat never leaves.
  *
  * `falconq_cluster/client/connections/silence.py` has the same rules.
@@ -52,6 +53,8 @@ export class Health {
   responseMs = 0;
   /** When a member was last found to be silent. */
   lostAt = NEVER;
+  /** The least time between probes for a request that waits, which a node with many clients has asked for. */
+  probeEveryMs = 0;
   /** No request begins to probe before this time, because another is doing so or just has. */
   probeAt = NEVER;
   /** When each member has last responded. */
@@ -117,6 +120,7 @@ export class Health {
       const response = await this.#send(attempt.signal);
       await response.text();
       this.heard(response, performance.now() - sentAt, 0, true);
+      this.probeEveryMs = Number(response.headers.get("Retry-After")) * 1000 || 0;
       return response.headers.has("FalconQ-Node") ? "node" : "proxy";
     };
     const failed = (error: unknown): Probed =>
@@ -263,7 +267,7 @@ export class Watch {
     const { health, all, waitMs, isRepeatable } = this.#request;
     if (!isRepeatable) return Number.POSITIVE_INFINITY;
     const usualMs = all.length === 1 ? QUIET_MS.sole : waitMs > 0 ? QUIET_MS.waiting : QUIET_MS.usual;
-    return Math.max(this.#within(usualMs), DELAYS_PER.quiet * health.delayMs);
+    return Math.max(this.#within(usualMs), DELAYS_PER.quiet * health.delayMs, waitMs > 0 ? health.probeEveryMs : 0);
   }
 
   #overdueAt(): number {

@@ -34,6 +34,8 @@ class Health:
         """How late responses have recently been. It rises at once, and halves with each prompt response."""
         self.response_s = 0.0
         """The same without probes, which need no disk."""
+        self.probe_every_s = 0.0
+        """The least time between probes for a request that waits, which a node with many clients has asked for."""
         self.probe_at = -math.inf
         """No request begins to probe before this time, because another is doing so or just has."""
 

@@ -11,7 +11,8 @@ Rules:
 - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
   more if it is overdue at an address that responds. A pull or a settlement might overtake itself, so it is sent again
   only if the system reports that its packets get lost.
-- All times grow with the delays that the address has recently shown.
+- All times grow with the delays that the address has recently shown. A node with many clients asks those that
+  wait to probe less often.
 - A request that is not safe to repeat never leaves, and neither does a pull whose leases a retry would not find.
 
 `clients/typescript/src/silence.ts` has the same rules.
@@ -48,7 +49,8 @@ def quiet_s(send: Send, *, is_stream: bool = False) -> float:
     usual_s = SOLE_QUIET_S if len(send.addresses) == 1 else WAITING_QUIET_S if call.wait_s or is_stream else QUIET_S
     if not is_stream:
         usual_s = min(usual_s, max(send.left_s * TIMEOUT_SHARE, LOOK_S))
-    return max(usual_s, DELAYS_PER_QUIET * send.node.health.delay_s)
+    health = send.node.health
+    return max(usual_s, DELAYS_PER_QUIET * health.delay_s, health.probe_every_s if call.wait_s or is_stream else 0)
 
 
 class Watch:
@@ -122,6 +124,9 @@ class Watch:
                 # A node that stops refuses connections while it ends its requests, and a proxy may hide the route.
                 health.probe_at = self._now() + REST_S
                 return
+            else:
+                asked = outcome.headers.get("retry-after", "")
+                health.probe_every_s = float(asked) if asked.isdecimal() else 0.0
             if not missing or (has_hung and health.heard_at >= began_at):
                 break
         for member in missing:

@@ -62,8 +62,13 @@ class BoundedServer(web.Server):
         self.respond_to_unparsed = respond_to_unparsed
         self._free = {False: connections_max, True: OPERATORS_MAX}
         """The number of connections that may still be opened, by whether they are for operators."""
+        self._connections_max = connections_max
         self._spare: dict[ClientConnection, asyncio.TimerHandle] = {}
         """The spare connections that have sent no request yet, oldest first, with the timers that close them."""
+
+    @property
+    def is_half_full(self) -> bool:
+        return 2 * self._free[False] < self._connections_max
 
     def __call__(self) -> RequestHandler:
         """Creates the handler of a new connection."""

@@ -46,6 +46,7 @@ class Backend:
     limits: GatewayLimits
     gate: LoadGate
     is_draining: Callable[[], bool]
+    advice_to_probes: Callable[[], dict[str, str]]
 
 
 class Routes(ABC):

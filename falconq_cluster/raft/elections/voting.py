@@ -23,6 +23,8 @@ SLOW_TIMEOUTS = 3
 """A slow node lets this many timeouts pass without a leader before it campaigns."""
 ELECTION_SYNCS = 5
 """Candidate and voter each finish a running sync and then sync their vote. One more is a margin."""
+VOTER_SYNCS = 3
+"""The same for a voter alone."""
 
 
 class Voting:
@@ -39,6 +41,10 @@ class Voting:
         """When this node last campaigned, voted or granted a pre-vote."""
         self._has_yielded = False
         """Whether a pre-vote has made it wait since it last asked. A node behind a one-way link asks for ever."""
+        self._voter_pace_ms = 0
+        """The slowest pace among the members that have granted a pre-vote since this node last asked."""
+        self._votes_due = (0, 0)
+        """The term of this node's last campaign, and when its slowest voter should have answered."""
 
     # Asking.
 
@@ -62,7 +68,7 @@ class Voting:
         if is_installing or self._holds_back() or not self._may_campaign():
             core.election.let_pass()
             return
-        self._has_yielded = False
+        self._has_yielded, self._voter_pace_ms = False, 0
         term = core.library.term + 1
         round_number = core.election.ask(term=term)
         if self._granted(core.node_id, round_number, term):
@@ -70,10 +76,13 @@ class Voting:
         core.send_to_others(PreVote(term, core.journal.last_index, core.journal.last_term, round_number))
 
     def _holds_back(self) -> bool:
-        """Whether this node is slow, and a faster one or an election that is under way should get more time."""
+        """Whether a faster node than this one, or an election that waits for a slow disk, should get more time."""
         core, disk = self._core, self._core.disk_health
         if len(core.membership.voters) == 1:
             return False
+        term, due_ms = self._votes_due
+        if term == core.library.term and core.clock.monotonic_ms() < due_ms:
+            return True
         if (disk.is_suspect or core.pace.is_slow) and core.election.passed_count < SLOW_TIMEOUTS:
             return True
         sync_ms = min(disk.pace_ms(), HUNG_STALLS * core.times.sync_stall_ms)
@@ -93,6 +102,7 @@ class Voting:
         if core.library.leads or not core.membership.counts(peer):
             return
         if frame.term == core.library.term + 1:
+            self._voter_pace_ms = max(self._voter_pace_ms, frame.pace_ms)
             self._granted(peer, frame.round, frame.term)
 
     def _granted(self, voter: str, round_number: int, term: int) -> bool:
@@ -102,6 +112,9 @@ class Voting:
             return False
         core.election.round_is_over()
         self._election_ms = core.clock.monotonic_ms()
+        if self._voter_pace_ms >= core.times.slow_margin_ms:
+            sync_ms = min(self._voter_pace_ms, HUNG_STALLS * core.times.sync_stall_ms)
+            self._votes_due = term, self._election_ms + VOTER_SYNCS * sync_ms
         core.counters.campaigns += 1
         core.log("campaign_started", term=term, last_index=core.journal.last_index)
         core.library.campaign()
@@ -148,7 +161,7 @@ class Voting:
         term = frame.term if granted else core.library.term
         log_time = core.log_time
         readings = log_time.now_ms(), log_time.counted_ms(), log_time.term
-        core.network.send(peer, PreVoteReply(term, frame.round, granted, *readings))
+        core.network.send(peer, PreVoteReply(term, frame.round, granted, *readings, core.disk_health.pace_ms()))
 
     def request_received(self, peer: str, frame: RequestVote) -> None:
         """Pass a vote request to the library, unless membership or a live leader forbids a vote."""

@@ -117,6 +117,7 @@ request_timeout_ms: {"expected": "a whole number of at least 100, or a duration 
 long_poll_ms_max: {"expected": "a whole number from 0 to 60000, or a duration with a unit", "min": 0, "max": 60000, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 connections_max: {"expected": "a whole number of at least 1", "min": 1, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 requests_max: {"expected": "a whole number of at least 1", "min": 1, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
+client_probes_per_second: {"expected": "a whole number of at least 1", "min": 1, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 publishes_max: {"expected": "a whole number of at least 0", "min": 0, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 publish_wait_ms_max: {"expected": "a whole number of at least 0, or a duration with a unit", "min": 0, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 heavy_requests_max: {"expected": "a whole number from 1 to 1000", "min": 1, "max": 1000, "pattern": "[-+]?[0-9_]+(\\.0*)?"}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
@@ -209,3 +209,21 @@ async def test_a_node_that_wakes_from_a_short_pause_leases_nothing_to_a_client_t
     await publish(cluster, node, 2)  # Whatever the pull has proposed is applied before this.
     answer = await http.call("POST", f"{node.url}{CONSUMER}/pull", json={"max": 2})
     assert [each["message"] for each in answer.body["deliveries"]] == [1, 2]
+
+
+async def test_the_probes_of_waiting_clients_leave_a_node_its_connections(make_cluster, http):
+    cluster = await started(make_cluster, count=1, connections_max=40, client_probes_per_second=2)
+    [node] = cluster.running
+    await publish(cluster, node, delayMs=3_600_000)
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(AsyncClient(node.url)) for _ in range(24)]
+        pulls = asyncio.gather(*(client.pull("t", "c", wait_ms=20_000) for client in clients))
+        stack.callback(pulls.cancel)
+
+        async def all_were_told():
+            return all(client._transport.nodes.all[0].health.probe_every_s >= 10 for client in clients)
+
+        await until("each client has probed", all_were_told)
+        async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as client:
+            await client.publish("other", 1)
+        assert await cluster.metric(node, "falconq_http_open_connections") < 30

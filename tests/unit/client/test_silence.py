@@ -186,3 +186,10 @@ def test_behind_a_balancer_a_retry_first_gets_a_connection_that_responds():
     scene.nodes.all = scene.nodes.all[:1]
     scene.play(PUBLISH, [SILENCE, PUBLISHED])
     assert (scene.probed, scene.asked) == (["a"] * 3, ["a"] * 2)
+
+
+def test_only_a_request_that_waits_probes_as_seldom_as_a_crowded_node_asks():
+    scene = Scene([reply({}, headers={"retry-after": "5"})])
+    scene.silence_s(PULL)
+    waiting = queues.pull("t", "c", wait_ms=20_000)
+    assert [quiet_s(Send(scene.a, call, 7.0, 30.0, scene.addresses)) for call in (waiting, PUBLISH)] == [5, 0.4]

@@ -118,7 +118,11 @@ LIVE = HttpOperation(
     is_probe=True,
     is_open=True,
     replies=(
-        HttpReply(text="The process works.", body=LiveAnswer),
+        HttpReply(
+            text="The process works. With `Retry-After`, a busy node asks waiting clients to probe less often.",
+            body=LiveAnswer,
+            headers=("Retry-After",),
+        ),
         HttpReply(text="The process does not work: restart it.", status=503, body=LiveAnswer),
     ),
 )
@@ -230,7 +234,7 @@ class ClusterRoutes(Routes):
 
     def __init__(self, backend: Backend, metrics: Metrics) -> None:
         super().__init__(backend)
-        self._metrics = metrics
+        self._metrics, self._advice_to_probes = metrics, backend.advice_to_probes
         self._scrapes: SharedReads[bytes] = SharedReads()
         """Two scrapes at a time would mix their consumer metrics."""
 
@@ -248,7 +252,7 @@ class ClusterRoutes(Routes):
 
     async def livez(self, _request: Request) -> Response:
         is_live = self._node.live()
-        return Response(encode(LiveAnswer(is_live)), status=200 if is_live else 503)
+        return Response(encode(LiveAnswer(is_live)), status=200 if is_live else 503, headers=self._advice_to_probes())
 
     async def readyz(self, _request: Request) -> Response:
         """Returns 503 with the reasons if the node accepts no requests, which includes while it stops."""
