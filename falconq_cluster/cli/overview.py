@@ -20,6 +20,8 @@ NODE_S = 1.0
 ERRORS_MAX = 20
 """The last error is fetched for this many consumers that have failures."""
 
+NOT_READY = "not ready"
+
 
 @dataclass(frozen=True, slots=True)
 class NodeRow:
@@ -114,6 +116,8 @@ def node_rows(best: Cluster, views_by_node: Mapping[str, Cluster]) -> list[NodeR
         own = views_by_node.get(member.id)
         is_here = own is not None or member.connected
         state = (own.state if own else member.state) or "follower"
+        if member.report is not None and member.report.reasons:
+            state = NOT_READY
         rows.append(
             NodeRow(
                 member.id,

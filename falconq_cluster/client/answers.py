@@ -390,6 +390,8 @@ class MemberReport(Answer, frozen=True):
     """Each member's replication lag. Only the leader reports it."""
     check: DataCheck | None = None
     """The check of its data, or None before release 0.5.0."""
+    reasons: list[str] = []
+    """Why it is not ready. The list is empty if it is."""
 
 
 class Member(Answer, frozen=True):

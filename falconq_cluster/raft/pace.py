@@ -51,6 +51,8 @@ class Pace:
         self._reports: dict[str, _Report] = {}
         self._others: Figures | None = None
         """What a majority reaches without this node. It is None if there is no such majority."""
+        self._compared_ms = 0
+        """When a leader was last known. Without one, nobody renews the others' figures."""
         self._cpu_ms = clock.cpu_ms()
         self._stall_ms = self._stalled_ms = 0
         """The last stall of the process, and the sum of the recent ones, which each punctual heartbeat reduces."""
@@ -98,7 +100,12 @@ class Pace:
         """Renews the verdicts, at each heartbeat at which the node has read its sockets. `leader` is the live one."""
         if leader == self._membership.node_id:
             self._others = self._majority_without(self._membership.node_id)
-        self._commits.note(known_commit_index, self._clock.monotonic_ms())
+        now_ms = self._clock.monotonic_ms()
+        if leader is not None:
+            self._compared_ms = now_ms
+        elif now_ms - self._compared_ms >= self._times.lag_ms_max:
+            self._others = None
+        self._commits.note(known_commit_index, now_ms)
         disk, others = self._disk, self._others
         self.has_slow_disk = disk.is_suspect and self._is_behind(disk.pace_ms())
         if others is None:

@@ -58,6 +58,9 @@ def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Conn
         for each in found.nodes
     ]
     table(("node", "state", "release", "address", "index", "lag ms", "checked"), rows)
+    for each in found.nodes:
+        if each.connected and each.report is not None and each.report.reasons:
+            echo(f"{each.id} is not ready: {'; '.join(each.report.reasons)}")
     data_check.tell_repairs(found)
 
 

@@ -17,6 +17,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.options import duration_option
 from falconq_cluster.cli.output import EXIT_USAGE, echo, stop
+from falconq_cluster.cli.overview import NOT_READY
 from falconq_cluster.cli.tables import fill_text, layout, terminal_width
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.text import printable
@@ -180,7 +181,11 @@ def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[st
     lines = [(f"cluster {name}, leader {leader}, term {cluster.term}, index {cluster.commit_index}", "")]
     lines += [(f"{shard} does not respond, so its topics are missing", "red") for shard in seen.silent_shards]
     for columns, rows, alarms in (
-        (("node", "state", "term", "lag ms", "disk free"), nodes, [row.state == "unreachable" for row in seen.nodes]),
+        (
+            ("node", "state", "term", "lag ms", "disk free"),
+            nodes,
+            [row.state in ("unreachable", NOT_READY) for row in seen.nodes],
+        ),
         (topic_columns, topics, [bool(row.attention) for row in seen.topics]),
         (consumer_columns, consumers, [row.needs_attention for row in seen.consumers]),
     ):

@@ -495,5 +495,7 @@ def _given_up(
     if refusal is not None and refusal is not error:
         text += f"; the last response was: {refusal.message}"
     if may_be_done:
-        return UnknownOutcome(text)
+        return UnknownOutcome(
+            text if isinstance(error, UnknownOutcome) else f"a try may have taken effect; then: {text}"
+        )
     return type(error)(text, code=error.code, details=error.details)
