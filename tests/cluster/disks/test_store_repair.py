@@ -134,9 +134,9 @@ async def test_a_member_under_repair_sends_clients_of_a_sharded_cluster_to_the_o
 
         async def refusal() -> dict | None:
             body = (await http.get(node, "/v1/topics")).body
-            return body if "shard-0" in body["detail"] else None
+            return body if "repairing its store" in body["detail"] else None
 
-        assert (await until("shard-1 has asked the member for the directory", refusal))["code"] == "not_ready"
+        assert (await until("the member has begun its repair", refusal))["code"] == "not_ready"
         assert (await http.get(node, "/v1/shards")).body["code"] == "not_ready"
         words = ["cluster", "check", "--shard", "shard-0", "--url", node.url]
         checking = await asyncio.create_subprocess_exec(sys.executable, "-m", "falconq_cluster", *words, stderr=PIPE)

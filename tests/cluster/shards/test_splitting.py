@@ -38,7 +38,12 @@ async def test_a_split_moves_families_with_their_leases_and_keys_and_can_be_abor
         await shards.until_ok("POST", "/v1/shards/shard-1/split", split)
         shards.make("shard-1", backup=outdated).start()
         assert (await shards["shard-1"].readiness(shards.node("shard-1"))).status == 503
-        assert (await publish(shards, "other", "refused", through="shard-1")).body["code"] == "shard_unavailable"
+
+        async def refusal_of_publish() -> str | None:
+            code = (await publish(shards, "other", "refused", through="shard-1")).body["code"]
+            return None if code == "not_ready" else str(code)
+
+        assert await until("the new shard has started", refusal_of_publish) == "shard_unavailable"
 
         async def refusal() -> str | None:
             detail = (await shards.call(node, "POST", "/v1/shards/shard-1/accept")).body["detail"]
