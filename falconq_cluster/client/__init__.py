@@ -3,6 +3,7 @@
 from falconq_cluster.client.answers import (
     Changed,
     Consumer,
+    Crashes,
     DeadLetter,
     KeyBacklog,
     Keys,
@@ -54,6 +55,7 @@ __all__ = (
     "Completion",
     "ConnectedWorker",
     "Consumer",
+    "Crashes",
     "DeadLetter",
     "Extend",
     "HandlersStuck",

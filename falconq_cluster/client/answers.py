@@ -72,6 +72,17 @@ class Published(Answer, frozen=True):
     """`created`, `kept` or `replaced` if it has a `unique_key`. Unless it is `created`, `id` is an earlier job's."""
 
 
+class Crashes(Answer, frozen=True):
+    """What the earlier deliveries of a job say about whether it ends its worker's process."""
+
+    lost_count: int = 0
+    """The leases that expired while other jobs may have run beside it. They use up no `maxDeliveries`."""
+    count: int = 0
+    """How often its process ended while it ran alone."""
+    must_run_alone: bool = False
+    """Whether it is a suspect, which a worker runs with no other job."""
+
+
 class Lease(Answer, frozen=True, gc=False):
     """The right to work on a message until `expires_at`, by the cluster's clock."""
 
@@ -110,6 +121,8 @@ class Message(_WithBody, frozen=True):
     """Whether it was published with `keep_outcome_ms`, so that its acknowledgement can store a result."""
     progress: Any = None
     """The last progress that an earlier delivery has reported, or None."""
+    crashes: Crashes | None = None
+    """What is known of processes that have ended during its earlier deliveries. Only a worker's jobs have this."""
 
     @property
     def job_id(self) -> str:

@@ -17,9 +17,10 @@ VALUE_BYTES_MAX = 128
 """Even if each byte is escaped, the header stays below the 1,024 bytes that nodes take."""
 
 
-def worker_header(name: str | None = None) -> dict[str, str]:
-    """Returns the header for a new worker in this process."""
+def worker_header(name: str | None = None, *, isolates: bool = False) -> dict[str, str]:
+    """Returns the header for a new worker in this process. With `isolates`, it promises to run suspects alone."""
     values = {"id": secrets.token_hex(8), "host": socket.gethostname(), "pid": str(os.getpid()), "name": name}
+    values["isolates"] = "true" if isolates else None
     return {"Worker-Info": "; ".join(f"{key}={_escaped(text)}" for key, text in values.items() if text)}
 
 

@@ -32,6 +32,7 @@ from falconq_cluster.machine.stored_settings import (
 )
 from falconq_cluster.machine.times import DurationMs
 from falconq_cluster.machine.versions import (
+    CRASHES_VERSION,
     DEFAULT_PRIORITY_VERSION,
     FIRST_VERSION,
     KEY_QUEUES_VERSION,
@@ -39,6 +40,7 @@ from falconq_cluster.machine.versions import (
     WORK_QUEUES_VERSION,
 )
 
+CRASHES_MAX = 1000
 Mistake = tuple[str, str]
 """The name of a setting, and a sentence about what is wrong with it."""
 
@@ -116,6 +118,8 @@ class LaterTopicSettings(LaterSettings, frozen=True):
         DurationMs | None, Declared("keepOutcomeMs", WORK_QUEUES_VERSION, 0, (0, KEEP_MS_MAX))
     ] = None
     """How long the outcome of a message is kept if its publish names no time."""
+    crashes_max: Annotated[int | None, Declared("maxCrashes", CRASHES_VERSION, 3, (0, CRASHES_MAX))] = None
+    """A job is dead once it has ended its worker's process this often while it ran alone. With 0 there is no limit."""
 
 
 class LaterConsumerSettings(LaterSettings, frozen=True):

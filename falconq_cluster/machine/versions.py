@@ -159,6 +159,8 @@ OWN_TIMES_VERSION = 12
 """An outcome and an expired message free their room at their own time, whatever lies beside them."""
 IDLE_CONSUMERS_VERSION = 12
 """With `retention.acked`, an unused consumer expires only after another one has worked for a week without it."""
+CRASHES_VERSION = 12
+"""A message remembers the deliveries that ended with their worker's process (machine/delivery/crashes.py)."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

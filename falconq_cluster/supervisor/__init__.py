@@ -7,8 +7,9 @@ leases in shared memory, which the supervisor reads when the child has frozen or
 |---|---|---|
 | `command`, `probes` | the supervisor | the options, and the health probes |
 | `supervisor` | the supervisor | how many children there are, and when the command ends |
-| `child` | the supervisor | when one child is killed, and which of its jobs is to blame |
-| `history` | the supervisor | which jobs must run alone or were excused, and how long a start takes |
+| `child` | the supervisor | when one child is killed |
+| `verdict` | the supervisor | which of its jobs is to blame, and whether it is replaced |
+| `history` | the supervisor | how long a start takes, and the suspects that an older cluster can't keep |
 | `stand_in` | the supervisor | the requests for the leases of a child that can't send them |
 | `processes` | the supervisor | what differs between operating systems |
 | `backstop` | a process of its own | the end of a child whose supervisor was killed |

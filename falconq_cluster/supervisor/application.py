@@ -9,7 +9,9 @@ import logging
 import signal
 import sys
 import warnings
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, suppress
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -30,9 +32,10 @@ def run(program: Program, descriptor: int, supervisor_id: int) -> int:
     """Returns the exit code. The modules that exist have been imported, outside any event loop, as Django demands."""
     host = SupervisedHost(program, Shared(descriptor), supervisor_id)
     try:
-        with asyncio.Runner(loop_factory=_event_loop) as runner:
+        with asyncio.Runner(loop_factory=_event_loop) as runner, ExitStack() as ends:
             context = contextvars.copy_context()
-            workers = list(dict.fromkeys(each for name in program.names for each in _load(name, runner, context)))
+            make = partial(_call_factory, runner, context, ends)
+            workers = list(dict.fromkeys(each for name in program.names for each in _load(name, make)))
             _set_up_log(program.log_level)
             runner.run(run_workers(workers, (signal.SIGINT, signal.SIGTERM), host=host), context=context)
     except NoWorker as error:
@@ -68,7 +71,23 @@ def _set_up_log(level: str) -> None:
         handler.setFormatter(logging.Formatter(LOG_FORMAT))
 
 
-def _load(name: str, runner: asyncio.Runner, context: contextvars.Context) -> list[BaseWorker[Any]]:
+def _call_factory(runner: asyncio.Runner, context: contextvars.Context, ends: ExitStack, factory: Any) -> Any:
+    """A function that yields its workers goes on once they have ended, so that it can close what they use."""
+    if inspect.isasyncgenfunction(factory):
+        steps = factory()
+        ends.callback(lambda: runner.run(_next_step(steps), context=context))
+        return runner.run(_next_step(steps), context=context)
+    if inspect.isgeneratorfunction(factory):
+        ends.callback(context.run, next, steps := factory(), None)
+        return context.run(next, steps, None)
+    return runner.run(factory(), context=context) if inspect.iscoroutinefunction(factory) else context.run(factory)
+
+
+async def _next_step(steps: AsyncIterator[object]) -> object:
+    return await anext(steps, None)
+
+
+def _load(name: str, make: Callable[[Any], Any]) -> list[BaseWorker[Any]]:
     """Raises: NoWorker."""
     module_name, _, attribute = name.partition(":")
     if (module := sys.modules.get(module_name)) is None:
@@ -80,7 +99,7 @@ def _load(name: str, runner: asyncio.Runner, context: contextvars.Context) -> li
         advice = f"its workers are {', '.join(known)}" if known else "create it there with client.worker(...)"
         raise NoWorker(f"module {module_name} has no {attribute}; {advice}") from None
     if _takes_no_arguments(found):
-        found = runner.run(found(), context=context) if inspect.iscoroutinefunction(found) else context.run(found)
+        found = make(found)
     workers = list(found) if isinstance(found, list | tuple) else [found]
     if not workers:
         raise NoWorker(f"{name} gives no worker, because its {type(found).__name__} is empty")

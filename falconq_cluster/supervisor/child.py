@@ -4,15 +4,6 @@ Every end takes the same path, whether the child has stopped, asked to be killed
 all of its processes are killed, and only then are the leases in its ledger settled. So no job overlaps its retry.
 Only a child that has finished its jobs and exited leaves its processes, since a job may have started them on purpose.
 If another child follows it, only those stay that have detached, or else each replacement would add to them.
-
-| the job | its lease |
-|---|---|
-| has succeeded | is acknowledged. |
-| has hung while an older job hung too, perhaps for that one's lock | is released, unless both were excused before. |
-| was given up by the child | gets the outcome that the child has reported. |
-| was the only one that ran when the child crashed or passed a time limit | fails. |
-| was one of several that ran then | is released, and the job runs alone next time. |
-| is any other | is released. |
 """
 
 from __future__ import annotations
@@ -27,29 +18,18 @@ import signal
 import time
 from functools import partial
 
-from falconq_cluster import exit_codes
 from falconq_cluster.client.tracebacks import OWN_FOLDER, Frame, format_frames
-from falconq_cluster.client.workers.engine import SETTLE_S
 from falconq_cluster.client.workers.leases import EXTENSIONS_PER_LEASE
 from falconq_cluster.client.workers.options import WARN_AFTER_S
-from falconq_cluster.client.workers.outcomes import Failed
-from falconq_cluster.client.workers.watch import CANCEL_S, NAMED_MAX, time_limit_failure
+from falconq_cluster.client.workers.outcomes import Crashed
+from falconq_cluster.client.workers.stopping import SETTLE_S
+from falconq_cluster.client.workers.watch import CANCEL_S, NAMED_MAX
 from falconq_cluster.supervisor import processes
-from falconq_cluster.supervisor.history import History, Suspect
+from falconq_cluster.supervisor.history import History
 from falconq_cluster.supervisor.program import STACKS_SIGNAL, Program
-from falconq_cluster.supervisor.shared import (
-    LINGER_S,
-    POLL_S,
-    PULLING,
-    RUNNING,
-    SIZE,
-    SUCCEEDED,
-    Entry,
-    Orders,
-    Report,
-    Shared,
-)
+from falconq_cluster.supervisor.shared import LINGER_S, POLL_S, PULLING, RUNNING, SIZE, Entry, Orders, Report, Shared
 from falconq_cluster.supervisor.stand_in import StandIn, for_each_queue
+from falconq_cluster.supervisor.verdict import End, Outcomes, judge, limit_at
 
 log = logging.getLogger("falconq.supervisor")
 
@@ -57,8 +37,6 @@ SILENT_S = 1.0
 """A child that has not reported for this long is not ready, and the supervisor keeps its leases."""
 STACKS_S = 0.2
 """How long a child gets to write its stacks."""
-FLUSH_FAILED = 120
-"""Python exits with this code if it can't write its last output, as when the reader of a pipe has gone."""
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 
@@ -128,7 +106,8 @@ class Child:
         """Returns when it has ended and its leases are settled: None if it is to be replaced, or else its exit code."""
         keeping = asyncio.create_task(self._keep_leases())
         try:
-            is_frozen = await self._wait_for_end()
+            is_at_limit = await self._wait_for_end()
+            frozen_s = 0.0 if self._is_aborted else self._silent_s()
             own_code = self._process.poll()
             self._exchange()
             has_exited = own_code is not None and own_code >= 0
@@ -141,19 +120,14 @@ class Child:
             keeping.cancel()
             self._file.close()
         self._exchange()
-        report = self._report
-        if report is None:
-            return 0 if own_code == -signal.SIGTERM else _exit_code(own_code)
-        crash = _fate(own_code) if own_code is not None and report.exit_code is None else None
-        if crash:
-            log.error("Worker process %d %s.", self.id, crash)
-        had_jobs = await self._settle(report, crash)
-        if crash and had_jobs and not self._must_stop:
-            return None
-        if own_code == FLUSH_FAILED and not crash:
-            own_code = 0
-        code = _exit_code(own_code) or report.exit_code or 0
-        return None if not code and (is_frozen or report.is_retiring or report.is_spent) else code
+        entries = self._shared.entries()
+        end = End(own_code, time.monotonic(), frozen_s, is_at_limit, self._must_stop, next(iter(self._stacks), []))
+        verdict = judge(self._report, entries, end)
+        if verdict.crash:
+            log.error("Worker process %d %s.", self.id, verdict.crash)
+        if self._report is not None:
+            await self._settle(self._report, entries, verdict.outcomes)
+        return verdict.exit_code
 
     async def clean_up(self, *, is_followed: bool) -> None:
         """Deals with the processes that are left after `watch`, depending on whether another child will start."""
@@ -168,7 +142,7 @@ class Child:
     # Watching.
 
     async def _wait_for_end(self) -> bool:
-        """Returns when it has exited or must be killed, and whether that is because it has frozen."""
+        """Returns when it has exited or must be killed, and whether it has frozen until a time limit."""
         logged_at = -math.inf
         while self._process.poll() is None and not self._is_aborted:
             self._exchange()
@@ -193,7 +167,7 @@ class Child:
 
     def _exchange(self) -> None:
         now = time.monotonic()
-        self._shared.orders.write(Orders(now, self._must_stop, self._history.suspects))
+        self._shared.orders.write(Orders(now, self._must_stop, list(self._history.suspects)))
         if (report := self._shared.reports.read()) is not None and self._report is None:
             self._history.add_start(now - self._started_at)
         self._report = report
@@ -211,7 +185,7 @@ class Child:
         """Returns when a silent child is killed: after the first time limit of its jobs, and the time to clean up."""
         if self._report is None or self._silent_s() < SILENT_S:
             return math.inf
-        limits = [_limit_at(self._report, each) for each in self._shared.entries() if each.state == RUNNING]
+        limits = [limit_at(self._report, each) for each in self._shared.entries() if each.state == RUNNING]
         return max(min(limits, default=math.inf), self._report.at) + CANCEL_S
 
     def _stop_deadline(self) -> float:
@@ -265,78 +239,31 @@ class Child:
         if not have_ended:
             log.error("Worker process %d, or one that it has started, outlives its SIGKILL.", self.id)
 
-    async def _settle(self, report: Report, crash: str | None) -> bool:
-        """Settles what is left in the ledger. Returns whether a job was running."""
-        entries, began_at = self._shared.entries(), time.monotonic()
-        running = [each for each in entries if each.state == RUNNING]
-        failures, suspects = self._blame(report, running, crash)
-        for each in running:
-            if (failure := failures.get(each.id)) is not None:
-                log.error(
-                    "Message %s of topic %s has failed: %s", each.detail, report.queues[each.queue].topic, failure
-                )
+    async def _settle(self, report: Report, entries: list[Entry], outcomes: Outcomes) -> None:
+        began_at, suspects = time.monotonic(), []
+        for each in entries:
+            if isinstance(outcome := outcomes.get(each.id), Crashed) and not outcome.is_alone:
+                suspects.append(report.queues[each.queue].job(each))
+            elif outcome is not None:
+                topic = report.queues[each.queue].topic
+                log.error("Message %s of topic %s has failed: %s", each.detail, topic, outcome)
         if suspects:
-            self._history.add_suspects([_suspect(report, each) for each in suspects])
+            text = "The cause is not known, so %d jobs are released and will run alone: %s."
+            log.warning(text, len(suspects), _listed([name for _, _, name in suspects]))
+            self._history.suspects += suspects
             await asyncio.sleep(3 * POLL_S)  # The other children learn of them before they can get them.
-        outcomes = {each.id: None for each in entries if each.state == SUCCEEDED} | failures
-        settling = asyncio.create_task(
-            for_each_queue(report.queues, entries, partial(StandIn.settle, outcomes=outcomes))
-        )
+        settle = partial(StandIn.settle, outcomes=outcomes)
+        settling = asyncio.create_task(for_each_queue(report.queues, entries, settle))
         while not (await asyncio.wait([settling], timeout=POLL_S))[0]:
             if self._must_stop and time.monotonic() > max(began_at, self._stopping_since) + SETTLE_S:
                 settling.cancel()
                 log.warning("The leases of worker process %d were not all settled, and will expire.", self.id)
-                return bool(running)
+                return
         settling.result()
-        return bool(running)
-
-    def _blame(self, report: Report, running: list[Entry], crash: str | None) -> tuple[dict[str, Failed], list[Entry]]:
-        """Returns the failures by lease, and the jobs that must run alone, as the table above says."""
-        verdicts, now = report.verdicts, time.monotonic()
-        failures = {name: Failed(each.error, traceback=each.traceback) for name, each in verdicts.items() if each.error}
-        hung = [(each.at, _suspect(report, each), each.id) for each in running if each.id in failures]
-        for _, (topic, _, name), lease_id in self._history.excuse(hung):
-            log.warning("Message %s of topic %s is released, because an older job may have held it up.", name, topic)
-            del failures[lease_id]
-        unjudged = [each for each in running if each.id not in verdicts]
-        if not any(crash or now > _limit_at(report, each) for each in unjudged):
-            return failures, []
-        [first, *others] = running
-        if others:
-            names = ", ".join(each.detail for each in unjudged[:NAMED_MAX])
-            text = "The cause is not known, so %d jobs are released and will run alone, among them %s."
-            log.warning(text, len(unjudged), names)
-        elif crash:
-            failures[first.id] = Failed(f"the worker's process {crash}")
-        else:
-            limit_s = report.queues[first.queue].time_limit_s or 0
-            failures[first.id] = time_limit_failure(limit_s, self._stacks[0] if self._stacks else [])
-        return failures, unjudged
-
-
-def _suspect(report: Report, entry: Entry) -> Suspect:
-    queue = report.queues[entry.queue]
-    return queue.topic, queue.consumer, entry.detail
 
 
 def _listed(names: list[str]) -> str:
     return ", ".join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")
-
-
-def _limit_at(report: Report, entry: Entry) -> float:
-    return entry.at + (report.queues[entry.queue].time_limit_s or math.inf)
-
-
-def _exit_code(code: int | None) -> int:
-    """Takes None for a process that the supervisor has killed, and a negative code for one that a signal has ended."""
-    return exit_codes.FAILED if code is not None and code < 0 else code or 0
-
-
-def _fate(code: int) -> str:
-    if code >= 0:
-        return f"exited with code {code}"
-    name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
-    return f"was ended by {name}" + (", which often means a lack of memory" if name == "SIGKILL" else "")
 
 
 def _frames(dump: str) -> list[Frame]:

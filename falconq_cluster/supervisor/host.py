@@ -16,7 +16,7 @@ from falconq_cluster import exit_codes
 from falconq_cluster.client import HandlersStuck, ProblemError, Progress
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.job import Job, Work
+from falconq_cluster.client.workers.job import Job, Work, needs_only_ack
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.options import STOP_S
 from falconq_cluster.client.workers.outcomes import Failed
@@ -36,7 +36,6 @@ from falconq_cluster.supervisor.shared import (
     Queue,
     Report,
     Shared,
-    Verdict,
 )
 
 log = logging.getLogger("falconq.client")
@@ -71,6 +70,9 @@ class SupervisedHost(Host[Engine]):
         self._orders_at, self._unanswered_count = 0.0, 0
 
     # The ledger.
+
+    def forked(self) -> None:
+        self._slots = {}  # The ledger is shared, and a fork that returns from its handler has not finished the job.
 
     def consumer_found(self) -> None:
         self._report()  # The supervisor repeats the pulls of a child that dies, and needs their consumer.
@@ -111,8 +113,7 @@ class SupervisedHost(Host[Engine]):
             for job in work:
                 self.ended(job, error)
         elif (slot := self._slots.get(work.lease.id)) is not None:
-            state = work.__dict__
-            is_more = error is not None or work.keeps_outcome or "forwarded" in state or "failure" in state
+            is_more = error is not None or not needs_only_ack(work)
             if work.ordering is not None:  # Its ack must not overtake a lost result of an earlier job of its key.
                 self._has_ordered_results |= work.keeps_outcome
                 is_more = is_more or self._has_ordered_results
@@ -201,8 +202,8 @@ class SupervisedHost(Host[Engine]):
             at=now,
             queues=[_queue(engine, source) for engine in engines for source in engine.sources],
             stop_s=float(max(engine.stop_s for engine in engines)),
-            verdicts={
-                lease_id: Verdict(str(outcome), outcome.traceback) if isinstance(outcome, Failed) else Verdict()
+            given_up={
+                lease_id: (str(outcome), outcome.traceback) if isinstance(outcome, Failed) else None
                 for lease_id, outcome in islice(verdicts, VERDICTS_MAX)
             },
             is_ready=self._spent_at is None and all(engine.is_ready for engine in engines),

@@ -17,6 +17,8 @@ import msgspec
 from falconq_cluster.client.results import PROGRESS_BYTES_MAX
 
 T = TypeVar("T")
+Suspect = tuple[str, str, str]
+"""The topic, consumer and id of a message."""
 
 POLL_S = 0.05
 LINGER_S = 25.0
@@ -69,12 +71,8 @@ class Queue(msgspec.Struct, frozen=True):
     lease_ms: int
     time_limit_s: float | None
 
-
-class Verdict(msgspec.Struct, frozen=True, array_like=True):
-    """The outcome of a job that the child has given up. Without an error, the job is to be released."""
-
-    error: str | None = None
-    traceback: str | None = None
+    def job(self, entry: Entry) -> Suspect:
+        return self.topic, self.consumer, entry.detail
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,8 +81,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     at: float
     queues: list[Queue]
     stop_s: float
-    verdicts: dict[str, Verdict]
-    """The jobs whose work must end before they are settled, by lease."""
+    given_up: dict[str, tuple[str, str | None] | None]
+    """The jobs whose work must end before they are settled, by lease: an error and traceback, or None for a release."""
     is_ready: bool
     is_stopping: bool
     is_retiring: bool
@@ -105,8 +103,7 @@ class Orders(msgspec.Struct, frozen=True):
 
     at: float
     must_stop: bool
-    suspects: list[tuple[str, str, str]]
-    """The topic, consumer and id of each message that must run alone."""
+    suspects: list[Suspect]
 
 
 class Entry(NamedTuple):

@@ -75,9 +75,7 @@ class StandIn:
 
     async def _send(self, outcomes: Outcomes) -> None:
         while part := outcomes.take():
-            await self._ask(
-                settle(self._queue.topic, self._queue.consumer, ack=part.ack, nack=part.nack, release=part.release)
-            )
+            await self._ask(part.call(self._queue.topic, self._queue.consumer))
 
     async def _ask(self, call: Call[T]) -> T | None:
         try:

@@ -44,7 +44,9 @@ def main() -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # A crash or a kill would lose what earlier jobs have printed.
     for each in USER_SIGNALS:
-        signal.signal(each, lambda *_: None)  # Subprocesses would inherit SIG_IGN.
+        signal.signal(each, _ignore)  # Subprocesses would inherit SIG_IGN.
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=_restore_user_signals)
     os.set_inheritable(descriptor, False)
 
     def run_workers() -> int:
@@ -65,6 +67,16 @@ def main() -> None:
         runpy.run_module(module, run_name="__main__", alter_sys=True)
     if resume is not None:
         sys.exit(f"falconq: {module or sys.argv[0]} ran again in a worker process, but did not reach the command")
+
+
+def _ignore(*_: object) -> None:
+    pass
+
+
+def _restore_user_signals() -> None:
+    for each in USER_SIGNALS:
+        if signal.getsignal(each) is _ignore:
+            signal.signal(each, signal.SIG_DFL)
 
 
 def _import_application(start: Start) -> None:

@@ -76,12 +76,15 @@ from falconq_cluster.machine.commands.deliver import (
     PullExisting,
     RetryJobs,
     Settle,
+    SettleCrashes,
     SettleItem,
     SettleJobs,
     SettleKind,
     SettleWithDetails,
     StreamKind,
+    WorkerEach,
     WorkerName,
+    WorkerPull,
 )
 from falconq_cluster.machine.commands.directory import (
     FIRST,
@@ -428,7 +431,7 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     """Yields the time that passes before each entry, and its operations.
 
     A full work queue forwards into its reserve, forgets jobs beside a dead one, and loses a dead letter by its age.
-    Another topic keeps a job whose outcome has had its time.
+    Another topic keeps a job whose outcome has had its time, and in a third a job crashes its worker.
     """
     yield 0, [RaiseVersion(12)]
     given = TopicSettings(retention=Retention(messages=4, acked=True), overflow=REJECT)
@@ -449,6 +452,14 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     yield 0, [SetTopic(0, "work.dead", 0, is_change=True, given=TopicSettings(retention=Retention(ms=1000)))]
     for passed_ms in (0, 1000):
         yield passed_ms, [trim_now(machine, ["work", "work.dead", "history"], machine.log_time_ms + passed_ms)]
+    given, later = TopicSettings(deliveries_max=2, retry=Retry(0, 0)), LaterTopicSettings(crashes_max=2)
+    yield 0, [ConfigureTopic(0, "crashing", 0, False, given, later=later)]
+    yield 0, [AppendMany(0, "crashing", parts, may_create=False)]
+    yield 0, [WorkerEach(0, "crashing", "c", 3_600_000, 0, True, [NONCE] * 2)]
+    for kinds in ([(0, SettleKind.CRASH), (1, SettleKind.CRASH)], [(0, SettleKind.ALONE), (0, SettleKind.CRASH)]):
+        items = [SettleItem(kind, 0, offset, NONCE) for offset, kind in kinds]
+        yield 0, [SettleCrashes(0, "crashing", "c", items, [b""] * 2, {})]
+        yield 0, [WorkerPull(0, "crashing", "c", 1, 1 << 20, 3_600_000, 0, NONCE, 0)]
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

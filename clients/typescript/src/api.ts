@@ -28,6 +28,10 @@ export interface components {
             release?: string[];
             /** @description Messages to redeliver after a delay, without counting as a failed delivery. */
             postpone?: components["schemas"]["PostponeBody"][];
+            /** @description Jobs that run with no other in their process. If such a lease expires, that counts as a crash. */
+            alone?: string[];
+            /** @description Jobs whose process has ended. One that ran `alone` fails, and counts toward `maxCrashes`. Any other is released, and must run alone next. */
+            crash?: components["schemas"]["CrashBody"][];
         };
         /**
          * ActionAnswer
@@ -278,6 +282,30 @@ export interface components {
             progress?: unknown;
         };
         /**
+         * CrashBody
+         * @description A job whose process has ended or frozen while it ran.
+         */
+        CrashBody: {
+            /** @description A lease id from a pull. It may stand for one message or for several. */
+            id: string;
+            /** @description What became of the process. It is stored if the job ran alone. */
+            error?: string | null;
+            /** @description Where it went wrong. Its last 1000 bytes are kept, and the job's lookup shows them. */
+            traceback?: string | null;
+        };
+        /**
+         * CrashesAnswer
+         * @description What the earlier deliveries of a job say about whether it ends its worker's process.
+         */
+        CrashesAnswer: {
+            /** @description Leases that expired beside other jobs. They use up no `maxDeliveries`. */
+            lostCount: number;
+            /** @description How often its process ended while it ran alone. */
+            count: number;
+            /** @description Whether to finish the other jobs, and then send its lease in `alone`. */
+            mustRunAlone: boolean;
+        };
+        /**
          * DeadLetterAnswer
          * @description A message that could not be processed.
          */
@@ -362,6 +390,8 @@ export interface components {
             keepsOutcome?: boolean;
             /** @description The last progress that an earlier delivery has reported, from which to resume; else absent. */
             progress?: unknown;
+            /** @description Present for a worker with `isolates=true` in `Worker-Info`, if a process has ended during the job. */
+            crashes?: components["schemas"]["CrashesAnswer"];
             /**
              * @description The consumer's `ordering`, if it has one. Process the deliveries of one key or partition one after the other, and release the rest if one fails.
              * @enum {unknown}
@@ -1320,6 +1350,8 @@ export interface components {
             maxInFlightPerKey: number;
             /** @description Number of failed deliveries after which a message is dead-lettered; 0 means never. */
             maxDeliveries: number;
+            /** @description A job is dead-lettered once it has ended its worker's process this often while it ran alone. The default is 3. There is no such limit if this or `maxDeliveries` is 0. */
+            maxCrashes?: number;
             /** @description Topic that receives the dead letters. By default it has this topic's name followed by `.dead`. */
             deadLetterTopic: string;
             /** @description Delay before redelivery after a failed delivery, unless the nack sets one. */

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from falconq_cluster.machine.format.rows import Crashes
 from falconq_cluster.machine.views.reading import RecordSlice
 
 REASONS = EMPTY, PAUSED, IN_FLIGHT_FULL, RATE_LIMITED = "empty", "paused", "in_flight_full", "rate_limited"
@@ -54,6 +55,8 @@ class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
     """Whether their publisher has asked for their outcomes. Only a pull or a stream sets this."""
     progress: bytes = b""
     """The last progress of an earlier delivery, as JSON."""
+    crashes: Crashes | None = None
+    """What earlier deliveries have shown. Only the pull of a worker that runs suspects alone sets this."""
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):

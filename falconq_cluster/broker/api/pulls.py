@@ -47,6 +47,8 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The worker that makes the attempt. With a worker, attempt ids are increasing numbers."""
     worker_info: WorkerInfo | None = None
     """The worker, if it has named itself."""
+    is_isolating: bool = False
+    """Whether the worker runs suspects alone (machine/delivery/crashes.py)."""
     pull_id: str = ""
     """A secret of the client, from which the nonce of the leases follows."""
     is_retry: bool = False

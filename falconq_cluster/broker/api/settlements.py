@@ -19,6 +19,8 @@ class ActionKind(IntEnum):
     RELEASE = 4
     REJECT = 5
     PROGRESS = 6
+    ALONE = 7
+    CRASH = 8
 
 
 class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -32,13 +34,13 @@ class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     priority: str | int | None = None
     """NACK: the level in which it is redelivered; None keeps its level."""
     reason: str = ""
-    """REJECT: the reason, stored with the dead letter; NACK: the worker's error."""
+    """REJECT: the reason, stored with the dead letter; NACK and CRASH: the worker's error."""
     result: bytes = b""
     """ACK: the job's result, as JSON."""
     result_error: str = ""
     """ACK: why the job has no result."""
     traceback: str = ""
-    """NACK and REJECT: where the error happened."""
+    """NACK, REJECT and CRASH: where the error happened."""
     progress: bytes = b""
     """PROGRESS: how far the job is, as JSON."""
 
@@ -56,6 +58,8 @@ class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     deadline_ms: int
     has_details: bool = False
     """Whether any action has details."""
+    has_crashes: bool = False
+    """Whether any action is ALONE or CRASH."""
 
 
 class FailedAction(msgspec.Struct, frozen=True, gc=False):

@@ -22,6 +22,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, gc=False):
     pid: int | None
     name: str | None
     tag: bytes
+    isolates: bool = False
+    """Whether it runs suspects alone."""
 
     @classmethod
     def of(cls, worker_id: str, host: str | None = None, pid: int | None = None, name: str | None = None) -> WorkerInfo:

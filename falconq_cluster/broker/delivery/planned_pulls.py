@@ -14,7 +14,14 @@ from falconq_cluster.broker.delivery.polls import Poll
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.batching import cursors_max
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
-from falconq_cluster.machine.commands.deliver import LEASE_BYTES, LeaseEach, LeasePull, LeasePullExisting
+from falconq_cluster.machine.commands.deliver import (
+    LEASE_BYTES,
+    LeaseEach,
+    LeasePull,
+    WorkerEach,
+    WorkerPull,
+    creates_consumer,
+)
 from falconq_cluster.machine.room import NEW_WORK, Claim
 
 POLLS_MAX = 128
@@ -103,8 +110,8 @@ class PullPlanner:
         """Replaces the first poll's pull with an operation for several."""
         waiter, pull = planned.waiter, planned.waiter.operation
         assert isinstance(pull, LeasePull)
-        may_create = not isinstance(pull, LeasePullExisting)
-        waiter.operation = each = LeaseEach(
+        may_create = creates_consumer(pull)
+        waiter.operation = each = (WorkerEach if isinstance(pull, WorkerPull) else LeaseEach)(
             pull.not_after_ms, pull.topic, pull.consumer, pull.lease_ms, pull.level_min, may_create, planned.nonces
         )
         waiter.partitions = cursors_max(each.as_pull(POLLS_MAX), self._engine.views().state.topics.get(pull.topic))

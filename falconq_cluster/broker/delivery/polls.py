@@ -31,6 +31,7 @@ from falconq_cluster.machine.commands.deliver import (
     PullExisting,
     Range,
     StreamKind,
+    WorkerPull,
 )
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import RecordError
@@ -154,10 +155,10 @@ class Poll(Pending[Deliveries | FalconQError]):
 
     def operation(self, version: int) -> ClientOperation:
         """Returns the operation to propose for the admitted poll at this cluster version."""
-        return self._operation(may_create=self.may_create or version < EXISTING_CONSUMER_VERSION)
+        return self._operation(version, may_create=self.may_create or version < EXISTING_CONSUMER_VERSION)
 
     @abstractmethod
-    def _operation(self, *, may_create: bool) -> ClientOperation: ...
+    def _operation(self, version: int, *, may_create: bool) -> ClientOperation: ...
 
     def _reserve_quota(self, _token_quota: TokenQuota) -> None:
         """Holds room for the messages that the poll may put in flight. Raises: quota_exceeded."""
@@ -217,7 +218,7 @@ class ConsumePoll(Poll):
         own, others = self.request.partition, other.request.partition
         return own is None or others is None or own == others
 
-    def _operation(self, *, may_create: bool) -> ClientOperation:
+    def _operation(self, version: int, *, may_create: bool) -> ClientOperation:  # noqa: ARG002
         request = self.request
         return (Pull if may_create else PullExisting)(
             not_after_ms=NO_DEADLINE,
@@ -278,15 +279,18 @@ class LeasePoll(Poll):
         if request.count > 1 or request.auto_commit or request.attempt or request.stream is not None:
             return None
         deadline = request.deadline_ms // SHARED_DEADLINE_MS
-        return self.consumer, request.lease_ms, request.level_min, self.may_create, deadline
+        return self.consumer, request.lease_ms, request.level_min, self.may_create, request.is_isolating, deadline
 
     def _reserve_quota(self, token_quota: TokenQuota) -> None:
         if token_quota.in_flight is not None and not self.request.auto_commit:
             count = self.request.count
             self._quota_count = token_quota.in_flight.reserve(*self.consumer, count=count, level_min=self.level_min)
 
-    def _operation(self, *, may_create: bool) -> ClientOperation:
+    def _operation(self, version: int, *, may_create: bool) -> ClientOperation:
         request = self.request
+        if request.is_isolating and version >= WorkerPull.since and not (request.auto_commit or request.attempt):
+            limits = self._quota_count or request.count, self.bytes_max, request.lease_ms or 0, self.level_min
+            return WorkerPull(NO_DEADLINE, *self.consumer, *limits, self.nonce, 0, may_create=may_create)
         # A stream's pull never creates its consumer: the machine refuses it, which ends the stream.
         return (LeasePull if may_create or self._stream else LeasePullExisting)(
             not_after_ms=NO_DEADLINE,

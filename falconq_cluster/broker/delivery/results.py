@@ -22,6 +22,7 @@ from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.format.rows import TopicRow
+from falconq_cluster.machine.state.state import ConsumerState
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.reading import Order, Searched
 from falconq_cluster.machine.views.topics import TopicView, Views
@@ -77,6 +78,8 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
     kept, progress = views.kept_offsets(name, ranges), views.progress(name, request.consumer, again) if again else {}
     if kept or progress:
         slices = [part for each in slices for part in _marked(each, kept.get(each.stored.partition, ()), progress)]
+    if again and request.is_isolating:
+        slices = [_with_crashes(each, views.state.topics[name].consumers[request.consumer]) for each in slices]
     return Deliveries(
         topic=name,
         consumer=request.consumer,
@@ -86,6 +89,13 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
         ordering=_ordering(views, name, request.consumer),
         first_number=result.first_number,
     )
+
+
+def _with_crashes(delivered: DeliveredSlice, consumer: ConsumerState) -> DeliveredSlice:
+    """Adds the evidence of a redelivered message, which always has a slice of its own."""
+    held = consumer.in_flight.get(delivered.stored.partition, delivered.stored.offset)
+    crashes = None if held is None else held.row.crashes
+    return replace(delivered, crashes=crashes) if crashes and (crashes.lost_count or crashes.reported_in) else delivered
 
 
 def _marked(
@@ -111,7 +121,7 @@ def joined(results: Sequence[Leased]) -> Leased:
         [found] = result.ranges
         partition, level, batch_offset, offset, _ = astuple(found.messages)
         common = partition, level, batch_offset, found.delivery_count, found.acquired_count, found.first_ms
-        if following == (common, offset):
+        if following == (common, offset) and found.acquired_count == 1:  # Redeliveries differ in their histories.
             last = ranges[-1].messages
             ranges[-1] = replace(found, messages=replace(last, count=last.count + 1))
         else:

@@ -19,7 +19,14 @@ from falconq_cluster.broker.engine import SHARED_DEADLINE_MS, BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle, SettleJobs, SettleWithDetails
+from falconq_cluster.machine.commands.deliver import (
+    AckRanges,
+    LeaseSettled,
+    Settle,
+    SettleCrashes,
+    SettleJobs,
+    SettleWithDetails,
+)
 from falconq_cluster.machine.commands.sqs import DELETE, Receipt, SettleReceipts
 from falconq_cluster.machine.format.rows import TopicRow
 
@@ -66,6 +73,9 @@ class Settler:
             return
         try:
             version = views.version
+            if request.has_crashes and version < SettleCrashes.since:
+                text = "crashes are not stored until all nodes have release 0.6.0 or later"
+                raise FalconQError("unknown_field", text)  # Clients then act as they do with an earlier node.
             has_kept = version >= SettleJobs.since and topic.outcomes.message_count > 0
             ranges = as_ranges(request) if version >= AckRanges.since else None
             # Only a `SettleJobs` names the worker, which a kept outcome needs.
@@ -84,13 +94,14 @@ class Settler:
     def _operation(self, request: SettleRequest, settlement: Settlement, version: int, *, has_kept: bool) -> Settle:
         fields = NO_DEADLINE, request.topic, request.consumer, settlement.items.copy()
         # Until all members can store details, a settlement succeeds without them.
-        if not (request.has_details or has_kept) or version < SettleWithDetails.since:
+        if not (request.has_details or request.has_crashes or has_kept) or version < SettleWithDetails.since:
             return Settle(*fields)
         details = details_of(settlement.actions, self._engine)
         if version < SettleJobs.since:
             return SettleWithDetails(*fields, details)
         nonces = (item.nonce for item in settlement.items)
-        return SettleJobs(*fields, details, self._engine.workers.names(request.topic, request.consumer, nonces))
+        kind = SettleCrashes if request.has_crashes else SettleJobs
+        return kind(*fields, details, self._engine.workers.names(request.topic, request.consumer, nonces))
 
     def settle_receipts(
         self, topic: str, receipts: list[Receipt], deadline_ms: int, done: Callable[[ProposalResult], None]

@@ -289,12 +289,14 @@ def settle(
         "complete": listed(complete, "complete"),
         "progress": listed(progress, "progress"),
     }
-    return _settlement(topic, consumer, groups)
+    return settle_groups(topic, consumer, groups)
 
 
-def _settlement(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
+def settle_groups(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
+    """Works like `settle`, and also takes the leases that run `alone`, and a `Nack` for each `crash`."""
+
     def divide(refusal: ProblemError) -> Division[Settled]:
-        return Division([_settlement(topic, consumer, part) for part in after_refusal(groups, refusal)], _joined)
+        return Division([settle_groups(topic, consumer, part) for part in after_refusal(groups, refusal)], _joined)
 
     return Call(
         "POST",
@@ -388,6 +390,11 @@ def _without(entries: Sequence[Any], *names: str) -> list[Any]:
 
 def _older_body(groups: Groups) -> bytes | None:
     """Nodes before 0.3.0 know no errors, and the closest they have to a postponement is a nack with a delay."""
+    if crashes := groups.get("crash"):  # A cluster before 0.6.0 fails a job that ran alone, and releases the others.
+        failed = [each for each in crashes if each.id in groups["alone"]]
+        released = [each.id for each in crashes if each.id not in groups["alone"]]
+        older = {"nack": [*groups["nack"], *failed], "release": [*groups["release"], *released]}
+        return _encode_groups({**groups, **older, "alone": (), "crash": ()})
     nacks, postponements = groups.get("nack", ()), groups.get("postpone", ())
     if not postponements and not any(getattr(each, "error", None) for each in nacks):
         return None

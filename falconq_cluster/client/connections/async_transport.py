@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import socket
 import time
 from collections import defaultdict
@@ -19,7 +20,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TypeVar
+from weakref import WeakSet
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
 from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send, Steps, exchange
@@ -168,6 +171,12 @@ class AsyncConnection(BaseConnection):
     def close(self) -> None:
         self._writer.transport.abort()
 
+    def disown(self) -> None:
+        """Lets go of the socket without telling its peer. Its number stays taken until the transport closes it."""
+        with suppress(OSError, ValueError), Path(os.devnull).open("rb") as nothing:
+            if (descriptor := self._connected.fileno()) >= 0:
+                os.dup2(nothing.fileno(), descriptor, inheritable=False)
+
 
 class _Pool:
     """The connections of one event loop."""
@@ -205,6 +214,12 @@ class AsyncTransport:
         self.homes = Homes(nodes) if direct else None
         self.credentials = credentials
         self._pools: dict[asyncio.AbstractEventLoop, _Pool] = {}
+        self._connections: WeakSet[AsyncConnection] = WeakSet()
+
+    def disown_sockets(self) -> None:
+        """Closes a forked process's copies of all connections, which stay open in its parent."""
+        for connection in self._connections:
+            connection.disown()
 
     async def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
@@ -265,9 +280,11 @@ class AsyncTransport:
                         str(address[0]), node.port, ssl=tls, server_hostname=name, limit=READ_BYTES
                     )
                 prepare_socket(ends[1].get_extra_info("socket"))
-                return AsyncConnection(node, partial(self._start, pool), *ends)
             except OSError as error:
                 failure = error
+            else:
+                self._connections.add(connection := AsyncConnection(node, partial(self._start, pool), *ends))
+                return connection
         raise failure
 
     async def _identity(self, send: Send) -> Mapping[str, str]:

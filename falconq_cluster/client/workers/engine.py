@@ -5,8 +5,8 @@
 - It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
 - It extends a lease while the handler runs, and cancels a handler whose lease is lost or whose job is cancelled.
 - It keeps a job whose forward finds no room, and goes on pulling if that room is in a topic of its own.
-- It runs a job alone if that may be killing its processes.
-- When it stops, it lets handlers finish and releases the other messages, so that none waits for its lease to expire.
+- It runs a job alone if that may be killing its processes (`isolation.py`).
+- When it stops, it lets handlers finish and releases the other messages (`stopping.py`).
 - It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
 """
 
@@ -48,7 +48,8 @@ from falconq_cluster.client.workers.ahead import (
 from falconq_cluster.client.workers.failures import Sweeper, conclude
 from falconq_cluster.client.workers.forwards import Forwards, is_lack_of_room
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.job import Job, jobs_of
+from falconq_cluster.client.workers.isolation import run_alone, screen
+from falconq_cluster.client.workers.job import Job, jobs_of, state_of
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
@@ -58,8 +59,9 @@ from falconq_cluster.client.workers.options import STOP_S, WAIT_MS, WorkerOption
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.client.workers.pulls import Ask, Pulled, Pulls
 from falconq_cluster.client.workers.runners import Duty, Ended, Runner, Tasks, Threads
+from falconq_cluster.client.workers.stopping import finish
 from falconq_cluster.client.workers.suspects import Suspects
-from falconq_cluster.client.workers.watch import CANCEL_S, HandlersStuck, Watch
+from falconq_cluster.client.workers.watch import HandlersStuck, Watch
 
 T = TypeVar("T")
 
@@ -72,13 +74,6 @@ COLLECT_S = 0.001
 """While handlers have a stock of jobs, their outcomes are collected this often, since a switch of threads is costly."""
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""
-SETTLE_S = 2.0
-"""How long a worker whose `stop_s` is over tries to send its last outcomes."""
-FIRST_REPORT_S, REPORT_S = 1.0, 5.0
-"""When a stopping worker says what it waits for."""
-ALONE_WAIT_S = 60.0
-"""A job that must run alone waits this long for the others to end. A job that hangs would otherwise halt the worker."""
-ALONE_LOOK_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,24 +102,24 @@ class Engine:
     def __init__(self, plan: Plan, host: Host[Engine], *, is_draining: bool = False) -> None:
         """Raises: TypeError if the handlers and the middleware don't fit together."""
         topic, options = plan.topic, plan.options
-        self.plan, self._host, self._options, self._is_draining = plan, host, options, is_draining
-        self.header = worker_header(options.name)
+        self.plan, self.host, self._options, self._is_draining = plan, host, options, is_draining
+        self.header = worker_header(options.name, isolates=True)
         self._is_spread, self._takes_batches = isinstance(topic, Spread), plan.handling.takes_batches
-        self._source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer or "")
-        self.sources = [Source(each, self._source.consumer) for each in getattr(topic, "topics", [topic])]
+        self.source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer or "")
+        self.sources = [Source(each, self.source.consumer) for each in getattr(topic, "topics", [topic])]
         """The parts of the engine share this list. Its consumer is empty until it is found, if the plan names none."""
 
         handle, is_async = plan.handling.chained()
         if not self._takes_batches:
-            handle = in_trace_of_message(handle, lambda: self._source, is_async=is_async)
-        self._suspects = Suspects(self._ask, host, self._source_of)
-        self._reserve_headers = headers_for(None if self._is_spread else self._source)
+            handle = in_trace_of_message(handle, lambda: self.source, is_async=is_async)
+        self.suspects = Suspects(self._ask, host, self._source_of)
+        self._reserve_headers = headers_for(None if self._is_spread else self.source)
         self._unanswered: list[str] = []
         """The ids of pulls that may have leased jobs, although no response has arrived. The next ones repeat them."""
         duty = Duty(
             handle=handle,
-            conclude=partial(conclude, self._source.topic, self._suspects),
-            on_ended=partial(self._call, self._collect),
+            conclude=partial(conclude, self.source.topic, self.suspects),
+            on_ended=partial(self._call, self.collect),
             host=host,
             count=options.concurrency,
             has_time_limit=options.time_limit_s is not None,
@@ -134,7 +129,7 @@ class Engine:
         # A thread can't be cancelled, so giving up on it cuts its job off at any point, without cleaning up.
         default_stop_s = STOP_S if is_async or host.is_supervised else math.inf
         self.stop_s = default_stop_s if options.stop_s is None else options.stop_s
-        self.watch = Watch(self.runner, host, self._source.topic, options)
+        self.watch = Watch(self.runner, host, self.source.topic, options)
         self._sweeper = Sweeper()
         self.lease_time = LeaseTime(plan.ask, self.sources, options.lease_ms)
         self._order = KeyOrder(self.lease_time.ms)
@@ -147,21 +142,21 @@ class Engine:
         self._ahead = Ahead(plan.ask, self.sources, concurrency=options.concurrency, is_enabled=may_lease_ahead)
         # One of several pulls could not tell whether the others are about to bring more work.
         self._pull_count = 1 if is_draining else math.ceil(options.concurrency / options.pull_max)
-        self._timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s
-        self._pulls = Pulls(
+        self.timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s
+        self.pulls = Pulls(
             self._ask,
             self.sources,
             is_spread=self._is_spread,
             lease_ms=self.lease_time.ms,
-            timeout_s=self._timeout_s,
+            timeout_s=self.timeout_s,
             parallel_count=self._pull_count,
             on_no_room=partial(self._ahead.pause, REFUSED_S),
             on_progress=self._report,
         )
-        self._forwards = Forwards(
+        self.forwards = Forwards(
             self._ask,
             {each.topic for each in self.sources},
-            timeout_s=self._timeout_s,
+            timeout_s=self.timeout_s,
             send_progress=self._send_progress,
             on_wait=self._forward_waits,
             on_ended=self._forward_ended,
@@ -181,13 +176,13 @@ class Engine:
         self._has_backlog = False
         """Whether the last pull got all that it asked for."""
         self._has_outcomes = asyncio.Event()
-        self._has_moved = asyncio.Event()
+        self.has_moved = asyncio.Event()
         """This is set when a handler ends or leases are settled."""
         self._gathering: asyncio.TimerHandle | None = None
         self._overdue: asyncio.TimerHandle | None = None
         self._collecting: asyncio.TimerHandle | None = None
         self._stopped = asyncio.Event()
-        self._is_aborted = False
+        self.is_aborted = False
         self._is_connected = False
         self.has_finished = False
         """Whether it waits for no handler and no outcome any more."""
@@ -210,20 +205,33 @@ class Engine:
     @property
     def is_busy(self) -> bool:
         """Whether a job is unfinished, or the cluster has yet to learn an outcome."""
-        return bool(self._unfinished) or not self._is_settled
+        return bool(self._unfinished) or not self.is_settled
 
     @property
     def is_working(self) -> bool:
         """Like `is_busy`, without the jobs that are set aside, which may end only after further pulls."""
-        return self._placed_count > 0 or not self._is_settled
+        return self._placed_count > 0 or not self.is_settled
+
+    @property
+    def unfinished_count(self) -> int:
+        return len(self._unfinished)
+
+    @property
+    def held_count(self) -> int:
+        """The number of its leases, including those whose outcomes are on their way."""
+        return sum(map(len, self._leases.values()))
+
+    def is_handling(self, job: Job) -> bool:
+        """Returns whether the job waits for a handler or runs. One whose forward waits for room has run."""
+        return job.lease.id in self._unfinished and not self.forwards.is_waiting(job.lease.id)
 
     @property
     def _placed_count(self) -> int:
         """The number of unfinished jobs that count toward the concurrency, or are leased ahead."""
-        return len(self._unfinished) - self._forwards.aside_count
+        return len(self._unfinished) - self.forwards.aside_count
 
     @property
-    def _is_settled(self) -> bool:
+    def is_settled(self) -> bool:
         return all(leases.is_settled for leases in self._leases.values())
 
     def stop(self) -> None:
@@ -233,9 +241,9 @@ class Engine:
 
     def abort(self) -> None:
         """Stops without waiting for the handlers."""
-        self._is_aborted = True
+        self.is_aborted = True
         self.stop()
-        self._call(self._has_moved.set)
+        self._call(self.has_moved.set)
 
     async def _ask(self, call: Call[T], timeout_s: float) -> T:
         return await self.plan.ask(with_header(call, self.header), timeout_s)
@@ -249,7 +257,7 @@ class Engine:
         """Raises: ProblemError for an error that a retry can't fix, and HandlersStuck."""
         self._loop = asyncio.get_running_loop()
         if self.runner.is_stopped:
-            log.info("The worker of topic %s does not start, because it was stopped before.", self._source.topic)
+            log.info("The worker of topic %s does not start, because it was stopped before.", self.source.topic)
             self.has_finished = True
             return
         greeting = asyncio.create_task(self._greet())
@@ -264,9 +272,9 @@ class Engine:
         """Returns False if the worker is stopped first, or if a drain finds no topic."""
         finding = find_consumer(
             self._ask,
-            self._source.topic,
+            self.source.topic,
             [each.topic for each in self.sources],
-            drain_timeout_s=self._timeout_s if self._is_draining else None,
+            drain_timeout_s=self.timeout_s if self._is_draining else None,
             on_look=partial(setattr, self, "_is_connected"),
         )
         found, stopped = asyncio.create_task(finding), asyncio.create_task(self._stopped.wait())
@@ -280,15 +288,15 @@ class Engine:
         if (consumer := found.result()) is None:
             await greeting  # It explains why there was nothing to do.
             return False
-        self._source = self._source._replace(consumer=consumer)
+        self.source = self.source._replace(consumer=consumer)
         self._leases = {each._replace(consumer=consumer): leases for each, leases in self._leases.items()}
         self.sources[:] = self._leases
-        self._reserve_headers |= headers_for(None if self._is_spread else self._source)
-        self._host.consumer_found()
+        self._reserve_headers |= headers_for(None if self._is_spread else self.source)
+        self.host.consumer_found()
         return True
 
     async def _work(self, greeting: asyncio.Task[None]) -> None:
-        name, options = "The worker of topic {} and consumer {}".format(*self._source), self._options
+        name, options = "The worker of topic {} and consumer {}".format(*self.source), self._options
         log.info("%s has started with concurrency %d at %s.", name, options.concurrency, self.plan.cluster)
         following = asyncio.create_task(self.lease_time.follow(self._follow_lease_time))
         following.add_done_callback(lambda _: self.lease_time.is_read.set())
@@ -297,16 +305,16 @@ class Engine:
         others = (self._watch_handlers(), self._ahead.follow_settings(), self._stopped.wait())
         tasks = [following, *pulls, *keeping, *map(asyncio.create_task, others)]
         for task in tasks:
-            task.add_done_callback(lambda _: self._has_moved.set())
+            task.add_done_callback(lambda _: self.has_moved.set())
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if self._is_draining and not self.done_count and not self.runner.is_stopped:
                 await greeting  # It may explain why there was nothing to do.
-            await self._finish(pulls, keeping)
+            await finish(self, pulls, keeping)
         finally:
             self.has_finished = True
             self.runner.close()
-            self._forwards.release_all()
+            self.forwards.release_all()
             for task in (greeting, *tasks):
                 task.cancel()
         log.info("%s has stopped after %d successful jobs.", name, self.done_count)
@@ -320,7 +328,7 @@ class Engine:
         """Warns of a wrong address or topic, since a pull takes long to fail for the one and works for the other."""
         topic = self.sources[0].topic
         try:
-            await self._ask(topics.topic(topic), min(GREETING_S, self._timeout_s))
+            await self._ask(topics.topic(topic), min(GREETING_S, self.timeout_s))
         except TopicNotFound:
             text = "Topic %s does not exist at %s. Unless its name is mistyped, the first publish will create it."
             log.warning(text, topic, self.plan.cluster)
@@ -331,7 +339,7 @@ class Engine:
     def _follow_lease_time(self) -> None:
         lease_ms = self.lease_time.ms
         self._order.lease_s = lease_ms / 1000
-        self._pulls.lease_for(lease_ms)
+        self.pulls.lease_for(lease_ms)
         for leases in self._leases.values():
             leases.extend_by(lease_ms)
         self._has_outcomes.set()
@@ -344,20 +352,20 @@ class Engine:
         while not self.runner.is_stopped:
             count, ahead_count = self._room()
             if not count:
-                await self._wait_for_move()
+                await self.wait_for_move()
                 continue
             was_idle = self._is_idle
             self._requested_count += count
             try:
                 last = await self._next_jobs(last, count, is_ahead=ahead_count > 0)
-                jobs, suspect = await self._screen(last.jobs)
+                jobs, suspect = await screen(self, last.jobs)
             except ProblemError as error:
                 self._is_connected = False
                 if self.plan.consumer is None and isinstance(error, ConsumerNotFound):
-                    raise no_consumer(self._source.topic) from error
+                    raise no_consumer(self.source.topic) from error
                 if self._is_draining or not is_transient(error):
                     raise
-                log.warning("A pull from topic %s failed, and will be retried: %s", self._source.topic, error)
+                log.warning("A pull from topic %s failed, and will be retried: %s", self.source.topic, error)
                 await asyncio.sleep(PAUSE_S)
                 continue
             finally:
@@ -367,18 +375,18 @@ class Engine:
             if had_backlog and not last.jobs:
                 self._gather()  # No further pull is about to take the acks along.
             if suspect is not None:
-                await self._run_alone(suspect)
+                await run_alone(self, suspect)
             elif last.jobs:
-                self._receive(jobs, is_ahead=ahead_count > 0)
-                self._has_moved.clear()
+                self.receive(jobs, is_ahead=ahead_count > 0)
+                self.has_moved.clear()
                 self._gather()
-                await self._has_moved.wait()  # Quick handlers end meanwhile, and then the next pull carries their acks.
+                await self.has_moved.wait()  # Quick handlers end meanwhile, and then the next pull carries their acks.
             elif was_idle:  # Otherwise a handler or an outcome may have made more messages available since.
                 self._ahead.pace.forget()  # The next jobs may be of another kind, and other workers are idle too.
                 if self._is_draining and not last.is_rate_limited:
                     return
             elif self._is_draining and not last.is_rate_limited and not self._is_idle:
-                await self._wait_for_move(self._options.wait_ms / 1000)
+                await self.wait_for_move(self._options.wait_ms / 1000)
 
     @property
     def _is_idle(self) -> bool:
@@ -390,13 +398,13 @@ class Engine:
         count = options.concurrency + ahead_count - self._placed_count - self._requested_count
         # It pulls when half of what it leased ahead has started. The rest keeps the handlers busy until the response.
         is_enough = count >= min(ahead_count // 2, options.pull_max)
-        if self._host.is_isolating or self._forwards.is_full:
+        if self.host.is_isolating or self.forwards.is_full:
             is_enough = False
         for leases in self._leases.values():
             # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
             if leases.is_congested and not (leases.is_failing and self._is_spread):
                 is_enough = False
-        return min(count, options.pull_max, self._host.jobs_left) if is_enough else 0, ahead_count
+        return min(count, options.pull_max, self.host.jobs_left) if is_enough else 0, ahead_count
 
     async def _next_jobs(self, last: Pulled, count: int, *, is_ahead: bool) -> Pulled:
         """Pulls, with the acks of the last jobs if all have just succeeded. Leasing ahead, it takes any acks along."""
@@ -423,18 +431,18 @@ class Engine:
             return pulled
         finally:
             leases.acks_sent(source, done, failed=done if has_failed else ())
-            self._has_moved.set()
+            self.has_moved.set()
             if has_failed:
                 self._has_outcomes.set()
 
     async def _lease(self, count: int, *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
         """Sends one pull, and holds its leases. The host knows of them at any moment, at first by the pull's id."""
-        host, sent_at, lease_ms, is_retry = self._host, time.monotonic(), self.lease_time.ms, bool(self._unanswered)
+        host, sent_at, lease_ms, is_retry = self.host, time.monotonic(), self.lease_time.ms, bool(self._unanswered)
         pull_id = self._unanswered.pop() if is_retry else new_key()
         if not self._is_spread:
-            host.pull_sent(self, self._source, pull_id, count)
+            host.pull_sent(self, self.source, pull_id, count)
         try:
-            pulled = await self._pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id, is_retry=is_retry)
+            pulled = await self.pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id, is_retry=is_retry)
         except ProblemError as error:
             if host.pull_ended(pull_id) and (is_retry or isinstance(error, UnknownOutcome)):
                 self._unanswered.append(pull_id)
@@ -450,44 +458,8 @@ class Engine:
             self._leases[source].hold(source, lease_ids, since=sent_at)
         if host.pull_ended(pull_id):
             return pulled
-        self._release_now(pulled.jobs)
+        self.release_now(pulled.jobs)
         return Pulled(has_failed_acks=pulled.has_failed_acks)
-
-    async def _screen(self, jobs: Sequence[Job]) -> tuple[Sequence[Job], Job | None]:
-        """Returns the jobs that may begin, or else one that must run alone. It releases the others."""
-        try:
-            suspect = await self._suspects.first_of(jobs)
-        except asyncio.CancelledError:
-            self._release_now(jobs)
-            raise
-        if self._host.is_isolating:
-            suspect = None
-        elif suspect is None:
-            return jobs, None
-        self._release_now([job for job in jobs if job is not suspect])
-        return (), suspect
-
-    async def _run_alone(self, job: Job) -> None:
-        """Waits until the process holds no other lease, and keeps it so until the job has ended."""
-        host, deadline = self._host, time.monotonic() + ALONE_WAIT_S
-        text = "Message %s of topic %s runs alone, because it may have crashed or frozen a process."
-        log.warning(text, job.id, self._source.topic)
-        host.is_isolating = True
-        try:
-            while any(engine.is_working for engine in host.engines) and not self.runner.is_stopped:
-                if time.monotonic() > deadline:
-                    break
-                await asyncio.sleep(ALONE_LOOK_S)
-            self._receive([job], is_ahead=False)
-            while job.lease.id in self._unfinished and not self.runner.is_stopped:
-                if self._forwards.is_waiting(job.lease.id):  # Its handler has ended, and others may free the room.
-                    break
-                await self._wait_for_move()
-            self._suspects.clear(job)
-        finally:
-            host.is_isolating = False
-            for engine in host.engines:
-                engine.wake()
 
     def _gather(self) -> None:
         """Wakes the pulls and the settlement when all handlers have ended, or after `GATHER_S`.
@@ -502,7 +474,7 @@ class Engine:
         elif is_ahead:
             self._has_outcomes.set()
             if count:
-                self._has_moved.set()
+                self.has_moved.set()
         elif self._gathering is None:
             self._gathering = asyncio.get_running_loop().call_later(GATHER_S, self.wake)
 
@@ -512,22 +484,22 @@ class Engine:
             self._gathering.cancel()
             self._gathering = None
         self._flush()
-        self._has_moved.set()  # The pull wakes first, so that it can carry the acks.
+        self.has_moved.set()  # The pull wakes first, so that it can carry the acks.
         self._has_outcomes.set()
 
     def _flush(self) -> None:
         for leases in self._leases.values():
             leases.flush()
 
-    async def _wait_for_move(self, timeout_s: float | None = None) -> None:
-        self._has_moved.clear()
+    async def wait_for_move(self, timeout_s: float | None = None) -> None:
+        self.has_moved.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._has_moved.wait()
+                await self.has_moved.wait()
 
     # Handling.
 
-    def _receive(self, jobs: Sequence[Job], *, is_ahead: bool) -> None:
+    def receive(self, jobs: Sequence[Job], *, is_ahead: bool) -> None:
         if not jobs:
             return
         if jobs[0].ordering is not None:
@@ -548,16 +520,16 @@ class Engine:
         if suspects := [job for job in jobs if job.delivery_count >= suspect_count]:
             self._ahead.pause(SUSPECT_S)
             if is_ahead:
-                self._release_now(suspects)
+                self.release_now(suspects)
                 return [job for job in jobs if job.delivery_count < suspect_count]
         return jobs
 
     def _source_of(self, job: Job) -> Source:
-        return self._source._replace(topic=str(job.topic)) if self._is_spread else self._source
+        return self.source._replace(topic=str(job.topic)) if self._is_spread else self.source
 
     def _by_source(self, jobs: Sequence[Job]) -> Mapping[Source, Sequence[Job]]:
         if not self._is_spread:
-            return {self._source: jobs} if jobs else {}
+            return {self.source: jobs} if jobs else {}
         groups: defaultdict[Source, list[Job]] = defaultdict(list)
         for job in jobs:
             groups[self._source_of(job)].append(job)
@@ -571,10 +543,10 @@ class Engine:
             return
         now = time.monotonic()
         self._unfinished.update(dict.fromkeys([job.lease.id for job in jobs], now))
-        count = 0 if self.runner.is_stopped else min(len(jobs), self._host.jobs_left)
-        self._host.jobs_left -= count
+        count = 0 if self.runner.is_stopped else min(len(jobs), self.host.jobs_left)
+        self.host.jobs_left -= count
         if count < len(jobs):
-            self._ended([(job, Released()) for job in jobs[count:]])
+            self.record([(job, Released()) for job in jobs[count:]])
             if not (jobs := jobs[:count]):
                 return
         self._ahead.pace.begun(now)
@@ -586,14 +558,19 @@ class Engine:
         for job in jobs:
             self._leases_of(job).finish(lease_of(job), Released())
 
-    def _release_now(self, jobs: Iterable[Job]) -> None:
+    def release_now(self, jobs: Iterable[Job]) -> None:
         self._release(jobs)
         self._flush()
         self._has_outcomes.set()
 
+    def release_waiting(self) -> None:
+        """Releases every job that has not started."""
+        self._release(self._order.take_all_waiting())
+        self.record([(work, Released()) for work in self.runner.take_waiting()])
+
     def _release_overdue(self) -> None:
         """Releases the jobs that were leased ahead if the first of them has waited for too long."""
-        self._collect()
+        self.collect()
         self._overdue = None
         ahead_count = self._placed_count - self._options.concurrency
         try:
@@ -606,33 +583,33 @@ class Engine:
             self._overdue = asyncio.get_running_loop().call_later(left_s, self._release_overdue)
         else:
             self._ahead.pace.forget()
-            self._ended([(work, Released()) for work in self.runner.take_waiting(ahead_count)])
+            self.record([(work, Released()) for work in self.runner.take_waiting(ahead_count)])
 
-    def _collect(self) -> None:
+    def collect(self) -> None:
         if self._collecting is not None:
             self._collecting.cancel()
         has_stock = self.runner.has_stock
-        self._collecting = asyncio.get_running_loop().call_later(COLLECT_S, self._collect) if has_stock else None
+        self._collecting = asyncio.get_running_loop().call_later(COLLECT_S, self.collect) if has_stock else None
         if ended := self.runner.take_ended(will_return=has_stock):
             is_busy = bool(self.runner.waiting or self.runner.running)
             self._ahead.pace.ended(len(ended), time.monotonic(), is_busy=is_busy)
-            self._ended(ended)
+            self.record(ended)
         if self.watch.given_up and (ended := self.watch.take_ended()):
-            self._ended(ended)
+            self.record(ended)
 
-    def _ended(self, ended: Iterable[Ended]) -> None:
+    def record(self, ended: Iterable[Ended]) -> None:
         """Records the outcomes of handlers, and begins the jobs that have waited for them."""
         if self._takes_batches:
             ended = [(job, error) for work, error in ended for job in jobs_of(work)]
-        topic = self._source.topic
+        topic = self.source.topic
         acks: defaultdict[str | None, list[str]] = defaultdict(list)
         following: list[Job] = []
         for job, raised in ended:
-            state = job.__dict__  # Its properties would cost as much as the rest of this loop.
+            state = state_of(job)  # Its properties would cost as much as the rest of this loop.
             lease_id, error = job.lease.id, state.get("failure", raised)
             if error is None and "forwarded" in state and lease_id in self._leases_of(job):
                 # The job is unfinished until the response, so that the next message of its key waits for it.
-                self._forwards.begin(job, self._source_of(job), self._leases_of(job))
+                self.forwards.begin(job, self._source_of(job), self._leases_of(job))
                 continue
             del self._unfinished[lease_id]
             if job.ordering is not None:
@@ -648,7 +625,7 @@ class Engine:
                 self._leases_of(job).finish(lease_id, error)
                 self._sweeper.is_due |= isinstance(error, Exception)
         for name, lease_ids in acks.items():
-            source = self._source if name is None else self._source._replace(topic=name)
+            source = self.source if name is None else self.source._replace(topic=name)
             self._leases[source].acknowledge(source, lease_ids)
             self.done_count += len(lease_ids)
         self._begin(following)
@@ -662,26 +639,26 @@ class Engine:
 
     async def _send_progress(self, job: Job) -> None:
         self._has_outcomes.set()
-        await self._wait_until(lambda: not self._leases_of(job).has_progress(job.lease.id), self._timeout_s)
+        await self.wait_until(lambda: not self._leases_of(job).has_progress(job.lease.id), self.timeout_s)
 
     def _forward_waits(self, error: ProblemError, is_aside: bool) -> None:  # noqa: FBT001
         now = time.monotonic()
         self._outage_since = math.inf if is_lack_of_room(error) else min(self._outage_since, now)
-        if self._is_draining and now - self._outage_since >= self._timeout_s:
+        if self._is_draining and now - self._outage_since >= self.timeout_s:
             self._outage = self._outage or error
-            self._forwards.release_all()
+            self.forwards.release_all()
             self.stop()
         if not is_aside:
             self._ahead.pause(BACK_PRESSURE_S)  # However quick the handlers are, more jobs would only wait too.
-        self._has_moved.set()
+        self.has_moved.set()
 
     def _forward_ended(self, job: Job, error: BaseException | None) -> None:
         self._outage_since = math.inf
         if error is not None:
-            self._ended([(job, error)])
+            self.record([(job, error)])
             return
         del self._unfinished[job.lease.id]
-        self._host.settled([job.lease.id])
+        self.host.settled([job.lease.id])
         self._begin(self._following(job, is_done=True))
         self.done_count += 1
         self._gather()
@@ -691,19 +668,19 @@ class Engine:
             await asyncio.sleep(self.watch.interval_s)
             self._sweeper.sweep()
             if due := self.watch.take_ended():
-                self._ended(due)
+                self.record(due)
             self._stop_if_stuck()  # This comes before the look, since handlers need time to end once cancelled.
             due = self.watch.look()
             if self.watch.is_starved:
                 self._stop_if_stuck()  # The job that is released must not return to the same pool.
             if due:
-                self._ended(due)
+                self.record(due)
             if self.runner.is_stopped:
-                self._has_moved.set()  # A stop waits for the clock too, and for other engines.
+                self.has_moved.set()  # A stop waits for the clock too, and for other engines.
 
     def _stop_if_stuck(self) -> None:
         if not self.runner.is_stopped and (stuck := self.watch.stuck()) is not None:
-            fate = " in this process, which will be replaced" if self._host.is_supervised else ""
+            fate = " in this process, which will be replaced" if self.host.is_supervised else ""
             log.error("The worker stops%s, because %s.", fate, stuck)
             self.stuck = stuck
             self.stop()
@@ -725,10 +702,10 @@ class Engine:
                     self._order.extended(request.extended, sent_at=sent_at, lost=lost)
                     if result.cancelled:
                         self._cancel(set(result.cancelled))
-                self._forwards.give_up(lost)
+                self.forwards.give_up(lost)
                 if lost and not self._takes_batches:
                     self._give_up(set(lost))
-                self._has_moved.set()
+                self.has_moved.set()
             self._has_outcomes.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(leases.idle_s()):
@@ -736,120 +713,40 @@ class Engine:
 
     def _give_up(self, lease_ids: Collection[str]) -> None:
         """Cancels the handlers of lost leases, and starts none for those that still wait."""
-        self._release_waiting(lease_ids)
+        self._drop_waiting(lease_ids)
         for running in self.runner.running.copy().values():
             if running[0].lease.id in lease_ids:
                 self.runner.cancel(running)
 
     def _cancel(self, lease_ids: Collection[str]) -> None:
         """Tells the handlers of cancelled jobs, once. A batch is interrupted only if all of its jobs are cancelled."""
-        self._release_now(self._order.take(lease_ids))
-        self._forwards.give_up(lease_ids)
+        self.release_now(self._order.take(lease_ids))
+        self.forwards.give_up(lease_ids)
         if not self._takes_batches:
-            self._release_waiting(lease_ids)
+            self._drop_waiting(lease_ids)
         for running in self.runner.running.copy().values():
             jobs = jobs_of(running[0])
             told = [job for job in jobs if job.lease.id in lease_ids and not job.is_cancelled]
             for job in told:
-                log.info("Message %s of topic %s was cancelled, and its handler is told.", job.id, self._source.topic)
-                vars(job).update(cancel_requested=True, is_cancelled=True)
+                log.info("Message %s of topic %s was cancelled, and its handler is told.", job.id, self.source.topic)
+                state_of(job).update({"cancel_requested": True, "is_cancelled": True})
             if told and all(job.is_cancelled for job in jobs):
                 self.runner.cancel(running)
 
-    def _release_waiting(self, lease_ids: Collection[str]) -> None:
+    def _drop_waiting(self, lease_ids: Collection[str]) -> None:
         waiting = self.runner.take_waiting()
         self.runner.begin([job for job in waiting if job.lease.id not in lease_ids])
-        self._ended([(job, Released()) for job in waiting if job.lease.id in lease_ids])
+        self.record([(job, Released()) for job in waiting if job.lease.id in lease_ids])
 
     def _report(self, job: Job, progress: Progress) -> None:
         """Takes a job's progress, in its handler's thread."""
-        self._host.progressed(progress)
+        self.host.progressed(progress)
         if self._leases_of(job).report(progress):
             self._call(self._has_outcomes.set)
 
-    # Stopping.
-
-    async def _finish(self, pulls: Sequence[asyncio.Task[None]], keeping: Sequence[asyncio.Task[None]]) -> None:
-        """Lets handlers end, releases the jobs of those that take too long, and waits until everything is settled."""
-        self._host.stop()
-        deadline = time.monotonic() + self.stop_s
-        self._release(self._order.take_all_waiting())
-        self._ended([(work, Released()) for work in self.runner.take_waiting()])
-        self.wake()
-        last_pulls = asyncio.create_task(self._end_pulls(pulls, deadline))
-        last_pulls.add_done_callback(lambda _: self._has_moved.set())
-        deadline = await self._wait_for_jobs(deadline)
-        await self._end_handlers()
-        await self._wait_until(lambda: last_pulls.done() or self._is_aborted, math.inf)
-
-        def is_over() -> bool:
-            is_settled = self._is_settled and last_pulls.done() and not self._forwards
-            return is_settled or any(task.done() for task in keeping)
-
-        patience_s = min(deadline + CANCEL_S + SETTLE_S - time.monotonic(), self._timeout_s + PAUSE_S)
-        await self._wait_until(lambda: is_over() or self._is_aborted, patience_s - SETTLE_S)
-        await self._wait_until(is_over, SETTLE_S / 2)
-        self._forwards.release_all()
-        await self._wait_until(is_over, SETTLE_S / 2)
-        last_pulls.cancel()
-        if self._host.is_supervised and not self._is_aborted:
-            # The supervisor settles the rest once it has killed this process. Until then, the leases must last.
-            self.has_finished = True
-            engines = self._host.engines
-            await self._wait_until(
-                lambda: not self.watch.pending_count or all(each.has_finished for each in engines), math.inf
-            )
-        elif count := sum(map(len, self._leases.values())):
-            topic = self._source.topic
-            log.warning("%d messages of topic %s were not settled; their leases will expire.", count, topic)
-
-    async def _end_pulls(self, pulls: Sequence[asyncio.Task[None]], deadline: float) -> None:
-        """Waits for the pulls in progress, because their messages would otherwise be leased to nobody."""
-        _, pending = await asyncio.wait(pulls, timeout=self._options.wait_ms / 1000 + PAUSE_S)
-        while pending and time.monotonic() < min(self._pulls.heard_at + PAUSE_S, deadline + CANCEL_S):
-            _, pending = await asyncio.wait(pending, timeout=PAUSE_S / 4)
-        for task in pending:
-            task.cancel()
-        await asyncio.wait(pulls)
-
-    async def _wait_for_jobs(self, deadline: float) -> float:
-        """Waits for handlers and forwards. Returns the deadline, which it sets if the worker had none."""
-        wait_s = FIRST_REPORT_S
-        while not await self._wait_until(
-            lambda: len(self._unfinished) == self.watch.pending_count or self._is_aborted,
-            min(wait_s, deadline - time.monotonic()),
-        ):
-            running = self.runner.running.copy().values()
-            if self._options.stop_s is None and self._forwards and not running:
-                deadline = min(deadline, time.monotonic() + STOP_S)  # Unlike a thread, a forward can be ended safely.
-            if (left_s := deadline - time.monotonic()) <= 0:
-                break
-            if running or self._forwards:
-                limit = "without a limit, which stop_s would set," if left_s == math.inf else f"up to {left_s:.0f} s"
-                awaited = self.watch.described(running) if running else self._forwards.described()
-                text = "The worker of topic %s is stopping, and waits %s for %s."
-                log.warning(text, self._source.topic, limit, awaited)
-            wait_s = REPORT_S
-        return deadline
-
-    async def _end_handlers(self) -> None:
-        """Cancels the handlers that still run, and releases their jobs, unless a supervisor must end their work."""
-        if running := self.runner.running.copy().values():
-            why = "must end now" if self._is_aborted else f"has waited for its stop_s of {self.stop_s:g} s"
-            text = "The worker of topic %s %s, and releases what still runs: %s."
-            log.warning(text, self._source.topic, why, self.watch.described(running))
-        for each in running:
-            self.has_interrupted_jobs |= self.watch.give_up(each, Released())
-        if self.runner.can_cancel or self._host.is_supervised:
-            await self._wait_until(lambda: not self.watch.is_patient or self._is_aborted, CANCEL_S)
-        if self._is_aborted or not self._host.is_supervised:
-            self._ended(self.watch.take_pending())
-        self._collect()
-        self.wake()
-
-    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         with suppress(TimeoutError):
             async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
                 while not condition():
-                    await self._wait_for_move()
+                    await self.wait_for_move()
         return condition()

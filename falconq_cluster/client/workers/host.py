@@ -37,7 +37,9 @@ class Host(Generic[Engine]):
         self.jobs_left = sys.maxsize
         """How many more jobs may begin."""
         self.suspects: Collection[tuple[str, str, str]] = ()
-        """The topic, consumer and id of each message that was running when an earlier process died or froze."""
+        """The topic, consumer and id of each suspect of the supervisor, which a cluster before 0.6.0 does not know."""
+        self.is_debugged = False
+        """Whether a handler was found in a debugger, so that no time limit holds in this process any more."""
         self.is_isolating = False
         """Whether a job runs alone or waits to do so. Meanwhile no engine takes another."""
 
@@ -57,6 +59,9 @@ class Host(Generic[Engine]):
 
     def run_ended(self, error: BaseException | None) -> None:
         """Is called in the engines' thread after their end, with the first of their errors."""
+
+    def forked(self) -> None:
+        """Is called in a process that a handler has forked, which must not act for the worker."""
 
     def consumer_found(self) -> None:
         """Records that an engine has learnt the consumer of its `sources`, before its first pull."""

@@ -11,7 +11,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 
-from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Nack, Postponement, Reject, after_refusal
+from falconq_cluster.client.answers import Settled
+from falconq_cluster.client.calls.queues import (
+    LEASES_MAX,
+    Completion,
+    Nack,
+    Postponement,
+    Reject,
+    after_refusal,
+    settle_groups,
+)
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.values import Duration, seconds
@@ -22,6 +32,8 @@ REJECTS_MAX, NACKS_MAX = 100, 200
 RESULTS_BYTES_MAX = 256 * 1024
 """The results of one request, unless a single one is larger. A slow link carries this within a part of a lease."""
 _COUNTS_MAX = {
+    "alone": LEASES_MAX,  # These two come first, so that a lease that is in both goes into one request.
+    "crash": NACKS_MAX,
     "ack": LEASES_MAX,
     "nack": NACKS_MAX,
     "reject": REJECTS_MAX,
@@ -77,6 +89,14 @@ class Failed(Exception):
         self.delay_s, self.traceback = delay_s, traceback
 
 
+class Crashed(Failed):
+    """The outcome of a job during which its process has ended."""
+
+    def __init__(self, cause: Failed, *, is_alone: bool) -> None:
+        super().__init__(str(cause), traceback=cause.traceback)
+        self.is_alone = is_alone
+
+
 class Rejected(RejectMessage):
     """The outcome of a message that a task library has rejected, with the traceback of the task's exception."""
 
@@ -118,11 +138,21 @@ class Outcomes:
     release: list[str] = field(default_factory=list)
     postpone: list[Postponement] = field(default_factory=list)
     complete: list[Completion] = field(default_factory=list)
+    alone: list[str] = field(default_factory=list)
+    crash: list[Nack] = field(default_factory=list)
+    """Only a supervisor has these two. A lease that is in `alone` is in `crash` too."""
     parts: list[Outcomes] = field(default_factory=list)
     """The parts of a refused request, each of which gets a request of its own."""
 
     def __len__(self) -> int:
-        failed_count = len(self.nack) + len(self.reject) + len(self.release) + len(self.postpone)
+        failed_count = (
+            len(self.nack)
+            + len(self.reject)
+            + len(self.release)
+            + len(self.postpone)
+            + len(self.alone)
+            + len(self.crash)
+        )
         return len(self.ack) + len(self.complete) + failed_count + sum(map(len, self.parts))
 
     @property
@@ -141,6 +171,10 @@ class Outcomes:
 
         Reasons and delays are made valid here, because one invalid value would fail the whole request.
         """
+        if isinstance(error, Crashed):
+            self.alone += [lease_id] * error.is_alone
+            self.crash.append(Nack(lease_id, error=str(error), traceback=error.traceback))
+            return
         if isinstance(error, Exception):
             error = detached(error)
         if error is None:
@@ -174,6 +208,10 @@ class Outcomes:
             setattr(taken, name, group[:count])
             del group[:count]
         return taken
+
+    def call(self, topic: str, consumer: str) -> Call[Settled]:
+        """Returns the request for outcomes that `take` has returned."""
+        return settle_groups(topic, consumer, {name: getattr(self, name) for name in _COUNTS_MAX})
 
     def after_refusal(self, refusal: Exception) -> list[Outcomes]:
         """Returns what to send in place of a request that has failed, or nothing if smaller ones can't help."""

@@ -19,6 +19,7 @@ from collections.abc import Coroutine, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
+from weakref import WeakSet
 
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
@@ -34,6 +35,7 @@ EXIT_S = 4.0
 """How long a program may take to exit after its worker got stuck, or was stopped by a signal and has left work."""
 POLL_S = 0.25
 """Python runs a signal's handler only while the main thread is awake, and another thread may have got the signal."""
+_hosts: WeakSet[Host[Engine]] = WeakSet()
 
 
 async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()) -> None:
@@ -69,6 +71,7 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
         if numbers and not host.is_supervised:
             _exit_if_stuck(engines, is_ending=handler.has_come or any(engine.stuck for engine in engines))
 
+    _hosts.add(host)
     with handling(numbers, handler):
         in_context = contextvars.copy_context().run
         threading.Thread(target=in_context, args=(work,), name="falconq-worker", daemon=True).start()
@@ -84,6 +87,19 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
             waiting.cancel()
     if (error := ended.result()) is not None:
         raise error
+
+
+def _forked() -> None:
+    """A copy of a socket would keep a dead worker's pull waiting, and the node would lease jobs to nobody."""
+    for host in _hosts:
+        host.forked()
+        for engine in host.engines:
+            if engine.plan.transport is not None and not engine.ended.done():
+                engine.plan.transport.disown_sockets()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forked)
 
 
 async def _until_done(future: asyncio.Future[BaseException | None]) -> None:

@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager
 
 REPEAT_S = 0.5
 """A signal this soon after the first is the same one: `timeout` and `uv run` pass on what their group got as well."""
+_handled: list[int] = []
+"""The signals that a block of `handling` has now."""
 
 
 class StopSignals:
@@ -17,7 +19,6 @@ class StopSignals:
 
     def __init__(self, stop: Callable[[], None], abort: Callable[[], None]) -> None:
         self._stop, self._abort = stop, abort
-        self._process_id = os.getpid()
         self._first_at: float | None = None
         self.first: int | None = None
         self.second: int | None = None
@@ -29,10 +30,7 @@ class StopSignals:
         return self._first_at is not None
 
     def __call__(self, number: int, _frame: object) -> None:
-        if os.getpid() != self._process_id:  # A process that a handler has forked must end as any other does.
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
-        elif self._first_at is None:
+        if self._first_at is None:
             self._first_at, self.first = time.monotonic(), number
             self._stop()
         elif time.monotonic() - self._first_at > REPEAT_S:
@@ -47,4 +45,18 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[[int, object],
         for number in numbers:
             before = signal.signal(number, handler)
             handlers.callback(signal.signal, number, signal.SIG_DFL if before is None else before)
+            _handled.append(number)
+            handlers.callback(_handled.remove, number)
         yield
+
+
+def _restore_defaults() -> None:
+    """Python's handlers can't run during a native call, so `terminate()` would not end a fork that has them."""
+    for number in _handled:
+        signal.signal(number, signal.SIG_DFL)
+    if _handled:
+        signal.set_wakeup_fd(-1)  # Otherwise this process's signals would reach its parent's event loop.
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_restore_defaults)

@@ -1,8 +1,8 @@
 """Finds the jobs that may be killing their processes. Such a job runs alone, so that no other shares its failures.
 
-The cluster does not say why a job's earlier deliveries have failed. But a worker reports an error with each failure,
-and a process that dies reports nothing. So a job that keeps returning and has no error is a suspect. Its neighbours
-of those deliveries are suspects too, and succeed once they run alone.
+The cluster keeps the evidence, and marks a suspect when it delivers it. One before 0.6.0 does not. But a worker reports
+an error with each failure, and a process that dies reports nothing, so there a job that keeps returning without an
+error is a suspect. Its neighbours of those deliveries are suspects too, and succeed once they run alone.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from typing import Any
 
 from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import topics
-from falconq_cluster.client.errors import ProblemError
+from falconq_cluster.client.calls.queues import settle_groups
+from falconq_cluster.client.errors import ProblemError, UnknownField
 from falconq_cluster.client.workers.ahead import SETTINGS_S, suspect_count
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Job
@@ -50,17 +51,17 @@ class Suspects:
     def delivery_of(self, job: Job) -> str:
         """Returns which delivery of the job this is, for the log of its failure. Any thread may call it."""
         most = self._deliveries_max.get(job.topic)
-        text = f"delivery {job.delivery_count}" + (f" of {most}" if most else "")
+        text = f"delivery {_try_of(job)}" + (f" of {most}" if most else "")
         return f"{text}, so it becomes a dead letter" if self.is_last(job) else text
 
     def is_last(self, job: Job) -> bool:
         """Returns whether a failure of this delivery is known to make a dead letter. Any thread may call it."""
-        return 0 < self._deliveries_max.get(job.topic, 0) <= job.delivery_count
+        return 0 < self._deliveries_max.get(job.topic, 0) <= _try_of(job)
 
     async def first_of(self, jobs: Sequence[Job]) -> Job | None:
         """Returns a job of this pull that must run alone, if there is one."""
         limits, known = self._deliveries_max, self._host.suspects
-        has_retries = bool([job for job in jobs if job.delivery_count > 1])
+        has_retries = bool([job for job in jobs if job.delivery_count > 1 or job.crashes])
         is_spread = bool(jobs) and jobs[0].topic is not None
         for job in {job.topic: job for job in (jobs if is_spread else jobs[:1])}.values():
             if has_retries or limits.get(job.topic, 1) == 1:
@@ -70,8 +71,10 @@ class Suspects:
         heads: dict[object, Job] = {}  # A job can't run before an earlier one of its ordered key.
         for job in jobs:
             heads.setdefault(ordering_key(job) or job.id, job)
+        if marked := next((job for job in heads.values() if job.crashes and job.crashes.must_run_alone), None):
+            return marked
         cleared = set(self._cleared)
-        candidates = [job for job in heads.values() if (job.topic, job.id) not in cleared]
+        candidates = [job for job in heads.values() if not job.crashes and (job.topic, job.id) not in cleared]
         for job in candidates:
             if (*self._source_of(job), job.id) in known:
                 return job
@@ -83,6 +86,13 @@ class Suspects:
                     if any(found := await asyncio.gather(*map(self._has_no_error, part))):
                         return part[found.index(True)]
         return None
+
+    async def announce(self, job: Job, timeout_s: float) -> bool:
+        """Tells the cluster that the job now runs alone. If this returns False, it must not run."""
+        try:
+            return (await self._ask(settle_groups(*self._source_of(job), {"alone": [job.lease.id]}), timeout_s)).ok > 0
+        except ProblemError as error:
+            return isinstance(error, UnknownField)
 
     async def _read_limit(self, job: Job) -> None:
         if time.monotonic() - self._read_at.get(job.topic, -math.inf) < SETTINGS_S:
@@ -98,3 +108,8 @@ class Suspects:
             return not (await self._ask(of_jobs.job(topic, job.id, consumer=consumer, fresh=False), LOOKUP_S)).error
         except ProblemError:
             return False
+
+
+def _try_of(job: Job) -> int:
+    """Returns the number of this delivery among those that count toward `maxDeliveries`."""
+    return job.delivery_count - (job.crashes.lost_count if job.crashes else 0)

@@ -8,12 +8,13 @@ delivery fails at its time limit, and the work is counted for as long as it goes
 from __future__ import annotations
 
 import logging
+import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import PurePath
-from traceback import StackSummary
+from traceback import StackSummary, walk_stack
 from typing import Any
 
 from falconq_cluster.client.tracebacks import Frame, format_frames
@@ -89,7 +90,7 @@ class Watch:
             if not any(isinstance(one, Future) and not one.done() for one in left.copy()):
                 del leftovers[key]
         due: list[Ended] = []
-        if limit_s is not None and running:
+        if limit_s is not None and running and not self._is_debugged(running.values(), now - limit_s):
             is_blocked = self._runner.blocked_s() > limit_s / 2
             for each in running.values():
                 if now - each[1] >= limit_s:
@@ -156,6 +157,17 @@ class Watch:
             for each in oldest[:NAMED_MAX]
         ]
         return "; ".join(texts) + (f"; and {len(oldest) - NAMED_MAX} more" if len(oldest) > NAMED_MAX else "")
+
+    def _is_debugged(self, running: Collection[Running], due_before: float) -> bool:
+        """Looks for a debugger when a call is due. A breakpoint may also hold up the others, so it spares them all."""
+        if not self._host.is_debugged and "bdb" in sys.modules and any(each[1] <= due_before for each in running):
+            frames = (frame for top in sys._current_frames().values() for frame, _ in walk_stack(top))  # noqa: SLF001
+            if any(
+                frame.f_globals.get("__name__") == "pdb" and frame.f_code.co_name == "interaction" for frame in frames
+            ):
+                self._host.is_debugged = True
+                log.warning("A handler waits in the debugger, so this process has no time limits from now on.")
+        return self._host.is_debugged
 
     def _log_long(self, running: dict[int, Running], now: float) -> None:
         """A call is logged again each time its age has doubled."""

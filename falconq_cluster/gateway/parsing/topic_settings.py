@@ -256,6 +256,14 @@ _DECLARED = (
         attribute="deliveries_max",
     ),
     Setting(
+        "maxCrashes",
+        _later_number("crashes_max"),
+        "A job is dead-lettered once it has ended its worker's process this often while it ran alone. The default is "
+        "3. There is no such limit if this or `maxDeliveries` is 0.",
+        is_always_shown=False,  # Earlier releases refuse it.
+        attribute="crashes_max",
+    ),
+    Setting(
         "deadLetterTopic",
         values.text({"anyOf": [NAME_SCHEMA, {"const": ""}]}, "the name of a topic, or empty for the default"),
         "Topic that receives the dead letters. By default it has this topic's name followed by `.dead`.",

@@ -8,6 +8,8 @@ from __future__ import annotations
 from functools import lru_cache
 from urllib.parse import unquote
 
+from msgspec.structs import replace
+
 from falconq_cluster.broker.api.workers import WorkerInfo
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import Text
@@ -18,7 +20,8 @@ PID_DIGITS_MAX = 10
 WORKER_INFO = Text(
     name="Worker-Info",
     text="Names the worker in the lists of workers and jobs: `id`, and optionally `host`, `pid` and `name`. The values "
-    f"are percent-encoded, and their first {VALUE_CHARS_MAX} characters are kept.",
+    f"are percent-encoded, and their first {VALUE_CHARS_MAX} characters are kept. With `isolates=true`, the worker "
+    "promises to honour `crashes.mustRunAlone`. Its leases that expire beside other jobs then use up no try.",
     example="id=5f0c2a9e; host=web-1; pid=4242; name=billing",
 )
 
@@ -42,9 +45,10 @@ def _read(header: str) -> WorkerInfo:
         raise bad_field(WORKER_INFO.name, f"header '{WORKER_INFO.name}' needs an id, as in: {WORKER_INFO.example}")
     pid = values.get("pid", "")
     is_pid = pid.isascii() and pid.isdigit() and len(pid) <= PID_DIGITS_MAX
-    return WorkerInfo.of(
+    worker = WorkerInfo.of(
         values["id"], values.get("host") or None, int(pid) if is_pid else None, values.get("name") or None
     )
+    return replace(worker, isolates=values.get("isolates") == "true")
 
 
 def _printable(text: str) -> str:

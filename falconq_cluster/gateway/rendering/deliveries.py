@@ -27,6 +27,7 @@ _MESSAGE = (
 _LEASE = b',"lease":{"id":"%d.%%d.%%b","expiresAt":"%b"}'
 _KEPT = b',"keepsOutcome":true'
 _PROGRESS = b',"progress":'
+_CRASHES = b',"crashes":{"lostCount":%d,"count":%d,"mustRunAlone":%b}'
 _KEY = b',"partitionKey":'
 _BARE = b"null" + _KEY + b"null"
 _GROUP = struct.Struct("<IIIQQIQIQ16sB")
@@ -42,6 +43,8 @@ def json_messages(deliveries: Deliveries, *, shows_leases: bool, shows_consumer:
     texts: list[bytes] = []
     for each in deliveries.slices:
         own = _PROGRESS + each.progress + names if each.progress else names
+        if (crashes := each.crashes) is not None:
+            own += _CRASHES % (crashes.lost_count, crashes.count, b"true" if crashes.is_suspect else b"false")
         texts += _json_objects(each, _KEPT + own if each.keeps_outcome else own, shows_leases=shows_leases)
     return texts
 

@@ -66,6 +66,7 @@ SETTLEMENTS = {
     ActionKind.NACK: "nack",
     ActionKind.REJECT: "reject",
     ActionKind.RELEASE: "release",
+    ActionKind.CRASH: "crash",
 }
 
 STATE_MEMBERS_MAX = 32

@@ -64,8 +64,11 @@ from falconq_cluster.machine.commands.deliver import (
     PullExisting,
     RetryJobs,
     Settle,
+    SettleCrashes,
     SettleJobs,
     SettleWithDetails,
+    WorkerEach,
+    WorkerPull,
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged, RedriveInOrder, RedrivenInOrder
@@ -111,9 +114,12 @@ ClientOperation = (
     | LeasePull
     | LeasePullExisting
     | LeaseEach
+    | WorkerPull
+    | WorkerEach
     | Settle
     | SettleWithDetails
     | SettleJobs
+    | SettleCrashes
     | AckRanges
     | AckAndAppend
     | AckAndAppendKept

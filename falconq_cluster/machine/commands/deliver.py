@@ -11,6 +11,7 @@ from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.machine.commands.base import KeysWritten, PullReach, Refused, TopicRequest
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.versions import (
+    CRASHES_VERSION,
     EXISTING_CONSUMER_VERSION,
     JOB_FACTS_VERSION,
     JOBS_VERSION,
@@ -132,6 +133,14 @@ class LeasePullExisting(LeasePull, frozen=True, tag=37):
     since: ClassVar[int] = EXISTING_CONSUMER_VERSION
 
 
+class WorkerPull(LeasePull, frozen=True, tag=192):
+    """A `LeasePull` of a worker that runs suspects alone, so that a lost lease uses up no try."""
+
+    since: ClassVar[int] = CRASHES_VERSION
+    may_create: bool = True
+    """Whether a missing consumer is created."""
+
+
 class LeaseEach(TopicRequest, frozen=True, tag=38):
     """Lease one message for each nonce. It does the work of that many pulls of one consumer, and chooses only once."""
 
@@ -157,6 +166,22 @@ class LeaseEach(TopicRequest, frozen=True, tag=38):
         return self.as_pull(len(self.nonces)).keys_written(partitions)
 
 
+class WorkerEach(LeaseEach, frozen=True, tag=193):
+    """A `LeaseEach` for `WorkerPull`s."""
+
+    since: ClassVar[int] = CRASHES_VERSION
+
+    def as_pull(self, count: int) -> LeasePull:
+        limits = count, _NO_BYTE_LIMIT, self.lease_ms, self.level_min
+        names = self.topic, self.consumer
+        return WorkerPull(self.not_after_ms, *names, *limits, self.nonces[0], 0, may_create=self.may_create)
+
+
+def creates_consumer(pull: LeasePull) -> bool:
+    """Returns whether the pull creates its consumer if that is missing."""
+    return pull.may_create if isinstance(pull, WorkerPull) else not isinstance(pull, LeasePullExisting)
+
+
 class SettleKind(IntEnum):
     """How a lease ends, or goes on."""
 
@@ -169,6 +194,10 @@ class SettleKind(IntEnum):
     """Never delivered again: goes to the dead letters."""
     PROGRESS = 6
     """The lease goes on, and the job has this progress. Only a `SettleJobs` has such items."""
+    ALONE = 7
+    """The lease goes on, and its worker runs no other job meanwhile. Only a `SettleCrashes` has this and the next."""
+    CRASH = 8
+    """The worker's process has ended during the job."""
 
 
 class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -184,7 +213,7 @@ class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     priority: int = -1
     """NACK: the level for redelivery; -1 leaves it."""
     reason: str = ""
-    """REJECT: why, for people; NACK: the worker's error. Both are stored with the message."""
+    """REJECT: why, for people; NACK and CRASH: the worker's error. Both are stored with the message."""
 
 
 class Settle(TopicRequest, frozen=True, tag=21):
@@ -204,7 +233,7 @@ class Settle(TopicRequest, frozen=True, tag=21):
         A dead message adds a record batch, its partition and a mark; all together both topics and a consumer.
         """
         del partitions
-        dead_count = sum(item.kind in (SettleKind.NACK, SettleKind.REJECT) for item in self.items)
+        dead_count = sum(item.kind in (SettleKind.NACK, SettleKind.REJECT, SettleKind.CRASH) for item in self.items)
         return KeysWritten(2 * len(self.items) + 1 + 3 * min(dead_count, _MOVED_MAX) + (3 if dead_count else 0))
 
 
@@ -241,6 +270,12 @@ class SettleJobs(SettleWithDetails, frozen=True, tag=181):
 
     def size_bytes(self) -> int:
         return SettleWithDetails.size_bytes(self) + _WORKER_BYTES * len(self.workers)
+
+
+class SettleCrashes(SettleJobs, frozen=True, tag=194):
+    """A `SettleJobs` that may have the kinds ALONE and CRASH. The detail of a CRASH is a traceback."""
+
+    since: ClassVar[int] = CRASHES_VERSION
 
 
 class RetryJobs(TopicRequest, frozen=True, tag=154):

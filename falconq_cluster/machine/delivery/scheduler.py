@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, Range
 from falconq_cluster.machine.delivery.consumers import add_in_flight, leave_run, note_ranges
+from falconq_cluster.machine.delivery.crashes import before_delivery
 from falconq_cluster.machine.delivery.facts import note_success, note_try
 from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
@@ -501,7 +502,8 @@ class _KeyChoice(_Choice):
         """Sends a message that was to go out of turn, such as a released one, to the retries of its key."""
         row = held.row
         count_failures(self.tx, self.topic, self.consumer, bool(row.nonce))
-        later = replace(row, nonce=b"", until_ms=until_ms, failed_count=row.failed_count + bool(row.nonce))
+        later = replace(row, crashes=before_delivery(self.tx, self.topic, self.consumer, row))
+        later = replace(later, nonce=b"", until_ms=until_ms, failed_count=row.failed_count + bool(row.nonce))
         later = replace(later, is_postponed=True, is_released=False, is_blocked=False, number=0, stream_before=None)
         add_in_flight(self.tx, self.topic, self.consumer, (held.partition, held.offset), later)
         self.tx.events.append(InFlightChanged(self.topic.name, self.consumer.name))

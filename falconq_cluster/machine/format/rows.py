@@ -660,6 +660,8 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     """The later settings that have no field above, and differ from their defaults."""
     resumed_ms: ElapsedMsOrZero = 0
     """When it was created, or was used again after a long pause, if its topic had `retention.acked` then."""
+    solved_crash: int = 0
+    """The `Crashes.reported_in` of the last job that has crashed alone, which clears its neighbours of that crash."""
 
     @property
     def later_settings(self) -> LaterConsumerSettings:
@@ -726,6 +728,23 @@ class AttemptRow(Row, frozen=True):
     """The elapsed time at which the pull's leases end, or 0 if it took none."""
 
 
+class Crashes(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a message's deliveries say about whether it ends its worker's process (machine/delivery/crashes.py)."""
+
+    lost_count: int = 0
+    """The leases that expired while other jobs may have run beside it. They are among its failed deliveries."""
+    count: int = 0
+    """How often its process ended while it ran alone."""
+    is_suspect: bool = False
+    """Whether it must run alone."""
+    is_alone: bool = False
+    """Whether it runs alone under its present lease."""
+    is_last_try: bool = False
+    """Whether a nack of its present lease makes it dead. The row's `is_last` then says so only of the lease's end."""
+    reported_in: int = 0
+    """The entry in which a supervisor reported its first crash, with those of its neighbours. It is -1 after that."""
+
+
 class InFlightRow(Row, frozen=True):
     """A message in flight: leased and not settled, waiting for redelivery, or blocked by its ordering key."""
 
@@ -778,6 +797,7 @@ class InFlightRow(Row, frozen=True):
     """Whether it has a row in `keys.PROGRESS`, which takes no memory."""
     is_cancelled: bool = False
     """Anything but an acknowledgement ends the job, without a dead letter. `is_last` is then set too."""
+    crashes: Crashes | None = None
 
     @property
     def first_ms(self) -> int:

@@ -2,11 +2,5 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: shop
 resources:
-  - deployment.yaml
+  - plain
   - scaledobject.yaml
-configMapGenerator:
-  - name: billing
-    files: [worker.py]
-images:
-  - name: falconq-cluster
-    newTag: "0.6.0.dev0"

@@ -7,8 +7,12 @@ delivery of the job, or with another job of its key, is seen. Each start is a li
 import asyncio
 import ctypes
 import fcntl
+import hashlib
 import json
+import logging
+import multiprocessing
 import os
+import pdb  # noqa: T100
 import re
 import signal
 import socket
@@ -107,6 +111,42 @@ def fork():
     assert os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1]) == 3
 
 
+def terminate_native_call():
+    """Ends a forked process in a call during which Python's signal handlers can't run."""
+    forked = multiprocessing.get_context("fork").Process(target=hash_for_ever)
+    forked.start()
+    while not Path("hashing").exists():
+        time.sleep(0.02)
+    note("sockets", sum(str(each.resolve()).split("/")[-1] in tcp_sockets() for each in fds_of(forked.pid)))
+    forked.terminate()
+    forked.join()
+
+
+def hash_for_ever():
+    note("hashing", "yes")
+    hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)
+
+
+def fds_of(process_id):
+    return Path(f"/proc/{process_id}/fd").iterdir()
+
+
+def tcp_sockets():
+    return {f"socket:[{line.split()[9]}]" for line in Path("/proc/net/tcp").read_text().splitlines()[1:]}
+
+
+def kill_all():
+    """Ends the supervisor with this process, as the kernel ends a container that lacks memory."""
+    os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def stop_service():
+    """Stops the supervisor, as systemd does when the kernel has killed one of a service's processes."""
+    os.kill(os.getppid(), signal.SIGTERM)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 def with_shared_lock(function):
     with SHARED_LOCK:
         function()
@@ -136,6 +176,11 @@ def act(kind, lock):
         "fill the log": fill_log,
         "share memory": share_memory,
         "fork": fork,
+        "terminate a native call": terminate_native_call,
+        "kill all": kill_all,
+        "stop the service": stop_service,
+        "breakpoint": lambda: pdb.Pdb(stdin=open("commands"), nosigint=True).set_trace(),  # noqa: SIM115, PTH123
+        "log": lambda: logging.getLogger("shop").info("an order was shipped"),
         "own timeout": lambda: THREADS.submit(in_lock).result(0.05),
         "hang with the lock": lambda: with_shared_lock(in_lock),
         "use the lock": lambda: with_shared_lock(int),

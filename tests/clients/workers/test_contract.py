@@ -227,8 +227,9 @@ def test_a_chosen_retry_is_logged_if_it_makes_a_dead_letter(stage):
     worker.wait_for("it is logged", lambda: worker.logged(job_id, "dead letter"))
 
 
-def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage):
-    stage.declare({"maxDeliveries": 3, "retry": {"minMs": 0, "maxMs": 0}})
+@pytest.mark.parametrize("deliveries_max", [1, 20])
+def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage, deliveries_max):
+    stage.declare({"maxDeliveries": deliveries_max, "retry": {"minMs": 0, "maxMs": 0}})
     stage.publish(["sleep", 300], count=2)
     [killer] = stage.publish(["sleep", 100], ["die"])
     stage.publish(["sleep", 300], count=2)
@@ -243,6 +244,7 @@ def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage):
     wait_for("each job has succeeded or is dead", is_over)
     assert [each.message["name"] for each in stage.client.dead_letters(stage.topic).dead_letters] == ["m2"]
     assert any(each.logged(killer, "alone") for each in workers)
+    assert sum(each.names("started")["m2"] for each in workers) <= 5
 
 
 def test_a_suspect_that_does_no_harm_runs_alone_only_once(stage):

@@ -207,6 +207,18 @@ def test_sqlalchemy_commits_only_the_jobs_that_succeed_and_replaces_lost_connect
     assert (total(database), site.errors().keys()) == (3, {"fails", "slow"})
 
 
+def test_sqlalchemy_does_not_acknowledge_a_cancelled_job_whose_changes_it_discards(site, database):
+    job = site.client.publish(site.topic, "slow", keep_outcome_ms="1h")
+    process = start(site, "threads", SQLALCHEMY, WITH_SQLALCHEMY, lease_ms=3000)
+    site.wait_for_starts(1)
+    site.client.cancel_jobs(site.topic, [job.id])
+    site.wait_for_output("was cancelled")
+    (site.folder / "gate").touch()
+    site.wait_until_settled()
+    site.stop(process)
+    assert (total(database), site.client.job(site.topic, job.id).status) == (0, "cancelled")
+
+
 def test_a_session_that_a_failed_handler_has_left_open_does_not_block_its_retry(site, database):
     site.client.put_topic(site.topic, AT_ONCE | {"maxDeliveries": 2})
     site.client.publish(site.topic, 0)

@@ -8,6 +8,7 @@ import shutil
 import signal
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -185,7 +186,7 @@ def test_a_call_that_holds_the_interpreter_for_longer_than_a_lease_costs_no_job_
     assert (site.errors(), Counter(each[0] for each in site.starts())) == ({}, {"gate": 2, "hold": 1, 1: 1})
 
 
-def test_a_frozen_process_is_not_ready_and_a_stop_kills_it_and_releases_its_job(site):
+def test_a_frozen_process_is_not_ready_and_a_stop_kills_it_and_counts_that_against_its_job(site):
     site.client.publish(site.topic, "expression")
     process = site.start("threads", time_limit_s=3600, stop_s=0.5)
     site.wait_for_starts(1)
@@ -193,7 +194,7 @@ def test_a_frozen_process_is_not_ready_and_a_stop_kills_it_and_releases_its_job(
     assert status(site.port, "/livez") == 200  # Its time limit will end it.
     site.stop(process)
     assert "in_expression" in site.read("output")
-    assert [each.delivery_count for each in site.client.pull(site.topic, "c")] == [1]
+    assert "frozen" in site.errors()["expression"]
 
 
 def test_the_supervisor_settles_the_jobs_of_a_spread(site):
@@ -226,6 +227,35 @@ def test_the_supervisor_uses_the_token_that_a_function_has_given_its_child(site,
 
 
 # A process that dies or leaks.
+
+
+def test_poisonous_jobs_among_a_thousand_sound_ones_become_dead_letters_whatever_they_end(site):
+    poisons = ["crash", "kill all", "stop the service", "expression"]
+    site.client.put_topic(site.topic, AT_ONCE | {"maxDeliveries": 20})
+    messages = list(range(1_000))
+    for number, poison in enumerate(poisons):
+        messages.insert(200 * number + 100, poison)
+    site.client.publish_batch(site.topic, messages)
+    start = partial(site.start, "threads", lease_ms=3000, stop_s=3)
+    start()
+
+    def is_over():
+        """Plays the part of a kubelet, which restarts a container that has ended or is not live."""
+        if site.command.poll() is not None:
+            start()
+        elif status(site.port, "/livez") == 503 and site.starts()[-10:] and not stopped.count(site.command):
+            stopped.append(site.command)
+            site.command.terminate()
+        seen = site.client.consumer(site.topic, "c")
+        return not seen.lag_count + seen.in_flight + seen.returned
+
+    stopped = []
+    wait_for("each job has succeeded or is dead", is_over, timeout=3 * DEADLINE_SECONDS)
+    letters = site.client.dead_letters(site.topic).dead_letters
+    assert {each.message: each.reason.partition(":")[0] for each in letters} == dict.fromkeys(poisons, "maxCrashes")
+    counts = Counter(message for message, _, _ in site.starts())
+    assert counts.keys() == set(messages)
+    assert max(counts[each] for each in poisons) <= 5
 
 
 def test_a_job_that_crashes_its_process_is_found_among_the_jobs_of_several_workers(site):
@@ -404,6 +434,47 @@ def test_a_process_that_a_handler_forks_can_exit(site):
     site.wait_until_settled()
     site.stop(process)
     assert site.errors() == {}
+
+
+def test_a_process_that_a_handler_forks_has_no_connection_and_can_be_terminated_in_a_native_call(site):
+    site.client.publish(site.topic, "terminate a native call")
+    process = site.start("threads")
+    site.wait_until_settled()
+    site.stop(process)
+    assert (site.errors(), site.read("sockets")) == ({}, "0\n")
+
+
+def test_a_handler_at_a_breakpoint_has_no_time_limit(site):
+    os.mkfifo(site.folder / "commands")
+    commands = os.open(site.folder / "commands", os.O_RDWR)
+    site.stack.callback(os.close, commands)
+    site.client.publish(site.topic, "breakpoint")
+    process = site.start("threads", time_limit_s=5)
+    site.wait_for_output("waits in the debugger")
+    os.write(commands, b"continue\n")
+    site.wait_until_settled()
+    site.stop(process)
+    assert site.errors() == {}
+
+
+@pytest.mark.parametrize(("kind", "prefix"), [("threads", ""), ("tasks", "async ")])
+def test_a_function_that_yields_its_worker_goes_on_after_the_last_job(site, kind, prefix):
+    text = f"from application import *\n{prefix}def make():\n    yield {kind}()\n    note('closed', len(open('starts').readlines()))"
+    (site.folder / "closing.py").write_text(text)
+    site.client.publish(site.topic, 1)
+    process = site.start("closing:make")
+    site.wait_until_settled()
+    site.stop(process)
+    assert site.read("closed") == "1\n"
+
+
+def test_the_log_level_holds_although_a_module_logs_while_it_is_imported(site):
+    (site.folder / "logged.py").write_text("from application import *\nlogging.warning('imported')")
+    site.client.publish(site.topic, "log")
+    process = site.start("logged:threads")
+    site.wait_until_settled()
+    site.stop(process)
+    assert "an order was shipped" in site.read("output")
 
 
 def test_a_crash_loses_no_line_that_earlier_jobs_have_printed(site):

@@ -304,8 +304,10 @@ async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_
         counts.append(found)
     assert counts == [0, 1, 0, 0]
 
-    [container] = yaml.safe_load((WORKERS / "deployment.yaml").read_text())["spec"]["template"]["spec"]["containers"]
-    here = {"falconq": "falconq_cluster", "/worker": WORKERS, "0.0.0.0:8000": f"127.0.0.1:{free_ports(1)[0]}"}
+    [container] = yaml.safe_load((WORKERS / "plain/deployment.yaml").read_text())["spec"]["template"]["spec"][
+        "containers"
+    ]
+    here = {"falconq": "falconq_cluster", "/worker": WORKERS / "plain", "0.0.0.0:8000": f"127.0.0.1:{free_ports(1)[0]}"}
     command = (sys.executable, "-B", "-m", *(here.get(word, word) for word in container["command"]))
     worker = await asyncio.create_subprocess_exec(*command, stdout=PIPE, env={**os.environ, "FALCONQ_URL": url})
     try:

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from falconq_cluster.client.workers.ahead import Pace
-from falconq_cluster.client.workers.engine import SETTLE_S
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.options import STOP_S
 from falconq_cluster.client.workers.process import LAST_CHANCE_S
 from falconq_cluster.client.workers.pulls import Pulls
+from falconq_cluster.client.workers.stopping import SETTLE_S
 from falconq_cluster.client.workers.watch import CANCEL_S
 from tests.unit.client.script import Script, delivery, problem, reply
 

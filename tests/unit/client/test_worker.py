@@ -15,7 +15,7 @@ from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader, TopicNotFound
-from falconq_cluster.client.workers import engine
+from falconq_cluster.client.workers import engine, stopping
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.base import run_workers
 from falconq_cluster.client.workers.host import Host
@@ -277,7 +277,7 @@ async def test_by_default_only_the_command_gives_up_on_a_plain_handler(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_supervised: bool, outcomes: set[str]
 ) -> None:
     monkeypatch.setattr(engine, "STOP_S", 0.0)
-    monkeypatch.setattr(engine, "FIRST_REPORT_S", 0.01)
+    monkeypatch.setattr(stopping, "FIRST_REPORT_S", 0.01)
     queue, may_end = Queue(1), threading.Event()
     options = AsyncClient().worker("jobs", "builder", wait_ms=0)._plan.options
     worker = AsyncWorker(without_topic(queue.ask), "jobs", "builder", options, timeout_s=30)

@@ -5,7 +5,13 @@ import { builtin, process } from "./runtime.js";
 /** Returns the header for a new worker. A browser gets none, because a node may not allow it from another origin. */
 export function identityHeader(name: string | undefined): Record<string, string> {
   if (!process) return {};
-  const fields = { id: crypto.randomUUID().replaceAll("-", "").slice(0, 12), host: host(), pid: process.pid, name };
+  const fields = {
+    id: crypto.randomUUID().replaceAll("-", "").slice(0, 12),
+    host: host(),
+    pid: process.pid,
+    name,
+    isolates: true,
+  };
   const pairs = Object.entries(fields)
     .filter(([, value]) => value)
     .map(([key, value]) => `${key}=${encodeURIComponent(String(value).toWellFormed())}`);

@@ -286,6 +286,7 @@ export class Run<T> {
     while ([...runs].some(({ isBusy }) => isBusy) && !signal.aborted && performance.now() < endsAt) {
       await sleep(ALONE_LOOK_MS, signal);
     }
+    if (!(await this.#suspects.announce(job.delivery, signal))) return this.#leases.release(job.lease);
     const otherCount = this.#handlers.count;
     this.#handlers.receive([job], false);
     // A job whose forward waits has run, and other jobs may have to free the room.

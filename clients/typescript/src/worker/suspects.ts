@@ -1,11 +1,12 @@
 /**
  * Finds the jobs that may be killing their processes. Such a job runs alone, so that no other shares its failures.
  *
- * The cluster does not say why a job's earlier deliveries have failed. But a worker reports an error with each failure,
- * and a process that dies reports nothing. So a job that keeps returning and has no error is a suspect. Its neighbours
- * of those deliveries are suspects too, and succeed once they run alone.
+ * The cluster keeps the evidence, and marks a suspect when it delivers it. One before 0.6.0 does not. But a worker
+ * reports an error with each failure, and a process that dies reports nothing, so there a job that keeps returning
+ * without an error is a suspect. Its neighbours of those deliveries are suspects too, and succeed once they run alone.
  */
 
+import { FalconQError } from "../errors.js";
 import type { Delivery } from "../types.js";
 import { orderingKey } from "./lease.js";
 import { SETTINGS_MS, suspectCount } from "./pull-size.js";
@@ -37,18 +38,18 @@ export class Suspects {
 
   /** Returns which delivery of its job this is, for the log of a failure. */
   describe(delivery: Delivery): string {
-    const text = `delivery ${delivery.deliveryCount}${this.#deliveriesMax ? ` of ${this.#deliveriesMax}` : ""}`;
+    const text = `delivery ${tryOf(delivery)}${this.#deliveriesMax ? ` of ${this.#deliveriesMax}` : ""}`;
     return this.isLast(delivery) ? `${text}, so it becomes a dead letter` : text;
   }
 
   /** Whether a failure of this delivery is known to make a dead letter. */
-  isLast({ deliveryCount }: Delivery): boolean {
-    return deliveryCount >= (this.#deliveriesMax || Number.POSITIVE_INFINITY);
+  isLast(delivery: Delivery): boolean {
+    return tryOf(delivery) >= (this.#deliveriesMax || Number.POSITIVE_INFINITY);
   }
 
   /** Returns a job of this pull that must run alone, if there is one. */
   async firstOf<T>(deliveries: Delivery<T>[]): Promise<Delivery<T> | undefined> {
-    const hasRetries = deliveries.some(({ deliveryCount }) => deliveryCount > 1);
+    const hasRetries = deliveries.some(({ deliveryCount, crashes }) => deliveryCount > 1 || crashes);
     if (hasRetries || (this.#deliveriesMax ?? 1) === 1) await this.#readLimit();
     if (!hasRetries) return undefined;
     const heads = new Map<string, Delivery<T>>(); // A job can't run before an earlier one of its ordered key.
@@ -56,9 +57,11 @@ export class Suspects {
       const key = orderingKey(each) ?? each.id;
       if (!heads.has(key)) heads.set(key, each);
     }
+    const marked = [...heads.values()].find(({ crashes }) => crashes?.mustRunAlone);
+    if (marked) return marked;
     const least = suspectCount(this.#deliveriesMax ?? 0);
     const returning = [...heads.values()].filter(
-      ({ id, deliveryCount }) => deliveryCount >= least && !this.#cleared.includes(id),
+      ({ id, deliveryCount, crashes }) => !crashes && deliveryCount >= least && !this.#cleared.includes(id),
     );
     const endsAt = performance.now() + LOOKUP_MS;
     while (returning.length > 0 && performance.now() < endsAt) {
@@ -71,6 +74,15 @@ export class Suspects {
     return undefined;
   }
 
+  /** Tells the cluster that the job now runs alone. Returns false if it must not run, since no crash would count. */
+  async announce({ lease }: Delivery, signal: AbortSignal): Promise<boolean> {
+    try {
+      return (await this.#queue.settle({ alone: [lease.id] }, { signal })).ok > 0;
+    } catch (error) {
+      return error instanceof FalconQError && error.code === "unknown_field";
+    }
+  }
+
   async #readLimit(): Promise<void> {
     if (performance.now() - this.#readAt < SETTINGS_MS) return;
     this.#readAt = performance.now();
@@ -80,4 +92,9 @@ export class Suspects {
       // The pulls report an outage, and the limit stays as it was.
     }
   }
+}
+
+/** Returns the number of this delivery among those that count toward `maxDeliveries`. */
+function tryOf({ deliveryCount, crashes }: Delivery): number {
+  return deliveryCount - (crashes?.lostCount ?? 0);
 }

@@ -5,7 +5,7 @@ Each lease succeeds or fails alone. Those that fail are listed and stay unchange
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Annotated
 
 import msgspec
@@ -119,6 +119,14 @@ class ProgressBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     progress: Annotated[msgspec.Raw, describe("Any JSON of up to `progress_bytes_max` bytes.")]
 
 
+class CrashBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A job whose process has ended or frozen while it ran."""
+
+    id: LeaseId
+    error: Annotated[str | None, describe("What became of the process. It is stored if the job ran alone.")] = None
+    traceback: Traceback = None
+
+
 class AckBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Leases to settle or extend, at most 400 in all; processed in the order of these fields."""
 
@@ -152,6 +160,17 @@ class AckBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     postpone: Annotated[
         Annotated[list[PostponeBody], msgspec.Meta(max_length=LEASES_MAX)],
         describe("Messages to redeliver after a delay, without counting as a failed delivery."),
+    ] = []
+    alone: Annotated[
+        Annotated[list[LeaseId], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("Jobs that run with no other in their process. If such a lease expires, that counts as a crash."),
+    ] = []
+    crash: Annotated[
+        Annotated[list[CrashBody], msgspec.Meta(max_length=LEASES_MAX)],
+        describe(
+            "Jobs whose process has ended. One that ran `alone` fails, and counts toward `maxCrashes`. Any other is "
+            "released, and must run alone next."
+        ),
     ] = []
 
 
@@ -230,7 +249,12 @@ class AckRoutes(Routes):
             each.has_details for each in actions
         )
         settle = SettleRequest(
-            topic=topic, consumer=consumer, actions=actions, deadline_ms=request.deadline_ms, has_details=has_details
+            topic=topic,
+            consumer=consumer,
+            actions=actions,
+            deadline_ms=request.deadline_ms,
+            has_details=has_details,
+            has_crashes=bool(body.alone or body.crash),
         )
         settled = await self._service.settle(settle)
         if settled.failed and not settled.ok_count:
@@ -286,7 +310,15 @@ def _actions(body: AckBody) -> list[LeaseAction]:
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=name) for name in body.release),
         # A release without a delay would go before all other messages, again and again.
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=each.id, ms=max(each.delay_ms, 1)) for each in body.postpone),
+        *(_crash_actions(body) if body.alone or body.crash else ()),
     ]
+
+
+def _crash_actions(body: AckBody) -> Iterator[LeaseAction]:
+    yield from (LeaseAction(kind=ActionKind.ALONE, lease_id=name) for name in body.alone)
+    for each in body.crash:
+        error, traceback = shortened(each.error or ""), each.traceback or ""
+        yield LeaseAction(kind=ActionKind.CRASH, lease_id=each.id, ms=AS_RETRIED, reason=error, traceback=traceback)
 
 
 def failed_leases(settled: Settled) -> list[FailedAnswer]:

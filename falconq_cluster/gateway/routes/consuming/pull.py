@@ -118,6 +118,14 @@ class LeaseAnswer(msgspec.Struct, frozen=True, rename="camel"):
     ]
 
 
+class CrashesAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """What the earlier deliveries of a job say about whether it ends its worker's process."""
+
+    lost_count: Annotated[int, describe("Leases that expired beside other jobs. They use up no `maxDeliveries`.")]
+    count: Annotated[int, describe("How often its process ended while it ran alone.")]
+    must_run_alone: Annotated[bool, describe("Whether to finish the other jobs, and then send its lease in `alone`.")]
+
+
 class DeliveryAnswer(MessageAnswer, frozen=True):
     """A message delivered to the consumer."""
 
@@ -129,6 +137,10 @@ class DeliveryAnswer(MessageAnswer, frozen=True):
     progress: Annotated[
         msgspec.Raw | msgspec.UnsetType,
         describe("The last progress that an earlier delivery has reported, from which to resume; else absent."),
+    ] = msgspec.UNSET
+    crashes: Annotated[
+        CrashesAnswer | msgspec.UnsetType,
+        describe("Present for a worker with `isolates=true` in `Worker-Info`, if a process has ended during the job."),
     ] = msgspec.UNSET
     ordering: Annotated[
         Literal["key", "partition"] | msgspec.UnsetType,
@@ -421,7 +433,8 @@ class PullRoutes(Routes):
             count=count,
             wait_ms=wait_ms,
             wait=request.wait,
-            worker_info=read_worker(request.header(WORKER_INFO.name)),
+            worker_info=(worker_info := read_worker(request.header(WORKER_INFO.name))),
+            is_isolating=worker_info is not None and worker_info.isolates,
             token_quota=request.caller.token_quota,
             is_revoked=request.caller.is_consume_revoked,
             deadline_ms=request.deadline_ms + wait_ms,
@@ -437,8 +450,10 @@ class PullRoutes(Routes):
 
 
 def _fits_compact(taken: Deliveries) -> bool:
-    """The compact form has no place for `ordering`, `keepsOutcome` and `progress`."""
-    return taken.ordering is None and not any(each.keeps_outcome or each.progress for each in taken.slices)
+    """The compact form has no place for `ordering`, `keepsOutcome`, `progress` and `crashes`."""
+    return taken.ordering is None and not any(
+        each.keeps_outcome or each.progress or each.crashes for each in taken.slices
+    )
 
 
 def check_wait(wait_ms: int, most: int) -> None:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_if_trimmed, drop_in_flight
+from falconq_cluster.machine.delivery.crashes import reason_of_crash
 from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.progress import progress_of
 from falconq_cluster.machine.events import DeadLettered, TopicChanged
@@ -37,6 +38,7 @@ from falconq_cluster.machine.format.records import (
     read_headers,
     write_headers,
 )
+from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.dead_letters.history import note_death
 from falconq_cluster.machine.operations.homes import is_foreign
@@ -101,7 +103,7 @@ class DeadLettering:
             self._dead_topic = queue or _dead_topic_of(self._tx, self._topic)
         dead_level = min(held.row.level, len(self._dead_topic.config.levels) - 1)
         record = self._marked(held, stored)
-        last = replace(held.row, reason=held.row.reason or TOO_OFTEN)
+        last = replace(held.row, reason=reason_of(held.row))
         then = partial(note_death, self._tx, self._topic, self._consumer, message, last, progress, self._dead_topic)
         self._mover.add(self._dead_topic, held.partition % len(self._dead_topic.partitions), dead_level, record, then)
         drop_in_flight(self._tx, self._topic, self._consumer, held)
@@ -120,7 +122,7 @@ class DeadLettering:
         row, record = held.row, stored.record
         deliveries = row.try_count
         headers = without_marks(read_headers(record.headers)) | {
-            REASON: row.reason or TOO_OFTEN,
+            REASON: reason_of(row),
             TOPIC: self._topic.name,
             PARTITION: str(held.partition),
             OFFSET: str(held.offset),
@@ -138,6 +140,11 @@ class DeadLettering:
                 headers[sqs.DEDUPLICATION_ID] = headers[sqs.MESSAGE_ID]
                 del headers[sqs.SENT_MS]
         return pack_record(record.message, record.key, write_headers(headers))
+
+
+def reason_of(row: InFlightRow) -> str:
+    """Returns why a message is dead, or will be if its lease ends in a failure."""
+    return row.reason or reason_of_crash(row) or TOO_OFTEN
 
 
 def dead_letter_queue(state: State, topic: TopicState, consumer: ConsumerState) -> TopicState | None:

@@ -25,16 +25,18 @@ from falconq_cluster.machine.commands.deliver import (
     LeasedRange,
     LeaseEach,
     LeasePull,
-    LeasePullExisting,
     LeaseRange,
     LeaseSettled,
     Range,
     Settle,
+    SettleCrashes,
     SettleItem,
     SettleJobs,
     SettleKind,
     SettleWithDetails,
     StreamKind,
+    WorkerPull,
+    creates_consumer,
 )
 from falconq_cluster.machine.delivery.consumers import (
     acknowledge,
@@ -51,6 +53,14 @@ from falconq_cluster.machine.delivery.consumers import (
     used,
     wake_key,
 )
+from falconq_cluster.machine.delivery.crashes import (
+    NO_CRASHES,
+    after_crash,
+    after_return,
+    before_delivery,
+    is_last_try,
+    running_alone,
+)
 from falconq_cluster.machine.delivery.facts import note_reported, note_try, note_worker
 from falconq_cluster.machine.delivery.failures import count_failures, shortened, shortened_traceback
 from falconq_cluster.machine.delivery.progress import drop_progress, progress_of, put_progress
@@ -61,12 +71,13 @@ from falconq_cluster.machine.delivery.retries import due_retry_count, store_idle
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
 from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import InFlightRow
+from falconq_cluster.machine.format.rows import Crashes, InFlightRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     CANCELLED,
     REASON_CHARS_MAX,
     TOO_OFTEN,
     DeadLettering,
+    reason_of,
 )
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import in_flight_left, refusal_of_in_flight
@@ -114,7 +125,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     if topic is None or tx.is_expired(operation.not_after_ms):
         return refused_early(tx, operation.not_after_ms, operation.topic)
     consumer = topic.consumers.get(operation.consumer)
-    if consumer is None and isinstance(operation, LeasePullExisting):
+    if consumer is None and not creates_consumer(operation):
         return Leased(topic.name, operation.consumer, [], operation.nonce, 0)
     if consumer is not None and operation.attempt:
         forget_over(tx, topic, consumer)
@@ -152,7 +163,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     until_ms = 0 if operation.auto_commit else max(tx.elapsed_ms + lease_ms, 1)
     if nonces:
         taken.split()
-    leasing = _Leasing(tx, topic, consumer, until_ms, first_number, taken)
+    leasing = _Leasing(tx, topic, consumer, until_ms, first_number, taken, is_of_worker=type(operation) is WorkerPull)
     ranges = list(map(leasing.deliver, taken.ranges, nonces)) if nonces else leasing.deliver_all(operation.nonce)
     if topic.outcomes.message_count and until_ms:
         for each, nonce in zip(ranges, nonces or repeat(operation.nonce), strict=False):
@@ -220,6 +231,10 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
         mistake = _mistake(item, topic)
         if item.kind is SettleKind.PROGRESS and not (isinstance(operation, SettleJobs) and details[position]):
             mistake = "the progress is missing"
+        if item.kind >= SettleKind.ALONE and (
+            not isinstance(operation, SettleCrashes) or topic.is_queue(consumer.name)
+        ):
+            mistake = "only a worker's lease can run alone or crash"
         if mistake is not None:
             failed.append((position, "bad_request", mistake))
             continue
@@ -342,13 +357,15 @@ class _Leasing:
         until_ms: int,
         number: int,
         taken: Taken,
+        *,
+        is_of_worker: bool,
     ) -> None:
         self._tx, self._topic, self._consumer = tx, topic, consumer
         self._until_ms = until_ms
         """Elapsed time at which the leases end; 0 if the messages are settled at once."""
         self._number = number
         """Number of the next delivery to an event stream; 0 without one."""
-        self._taken = taken
+        self._taken, self._is_of_worker = taken, is_of_worker
         self._is_queue = topic.is_queue(consumer.name)
         self._is_timed = self._is_queue or tx.follows_jobs
         self._retry = retry_of(topic, consumer)
@@ -400,6 +417,8 @@ class _Leasing:
             None,  # stream_before
             self._first_received,
         )
+        if self._is_first_last and self._is_of_worker:
+            row = replace(row, is_last=False, crashes=Crashes(is_last_try=True))
         if found.count == 1:
             put_in_flight(self._tx, self._topic, self._consumer, partition, offset, row)
             self._number += self._number > 0
@@ -440,13 +459,19 @@ class _Leasing:
     def _again(self, before: InFlightRow, nonce: bytes) -> InFlightRow:
         # A lease that expired is a failed delivery.
         failed_count = before.failed_count + (1 if before.nonce else 0)
+        crashes = before_delivery(self._tx, self._topic, self._consumer, before)
+        is_last = self._is_last(failed_count + 1)
+        if is_last and self._is_of_worker:
+            is_last, known = False, crashes or NO_CRASHES
+            crashes = replace(known, is_last_try=self._is_last(failed_count + 1 - known.lost_count))
         return replace(
             before,
             failed_count=failed_count,
             acquired_count=before.acquired_count + 1,
             nonce=nonce,
             until_ms=self._until_ms,
-            is_last=self._is_last(failed_count + 1),
+            is_last=is_last,
+            crashes=crashes,
             number=0,
             is_blocked=False,
             is_released=False,
@@ -469,7 +494,7 @@ def _mistake(item: SettleItem, topic: TopicState) -> str | None:
         return f"a reason has at most {REASON_CHARS_MAX} characters, not {len(item.reason)}"
     if item.kind is SettleKind.EXTEND and not LEASE_MS_MIN <= item.ms <= LEASE_MS_MAX:
         return f"a lease must be extended by {LEASE_MS_MIN} to {LEASE_MS_MAX} ms, not {item.ms}"
-    if item.kind is SettleKind.NACK and not -1 <= item.ms <= RETURN_MS_MAX:
+    if item.kind in (SettleKind.NACK, SettleKind.CRASH) and not -1 <= item.ms <= RETURN_MS_MAX:
         return f"a nack delays a message by 0 to {RETURN_MS_MAX} ms, not {item.ms}"
     if not -1 <= item.priority < level_count:
         return f"the topic has levels 0 to {level_count - 1}, not {item.priority}"
@@ -486,7 +511,7 @@ def _settle_one(
     dead_lettering: DeadLettering,
 ) -> None:
     position, row = (held.partition, held.offset), held.row
-    now_ms, has_details = tx.elapsed_ms, tx.state.cluster.version >= FAILURE_DETAILS_VERSION
+    now_ms = tx.elapsed_ms
     match item.kind:
         case SettleKind.ACK:
             acknowledge(tx, topic, consumer, held, detail)
@@ -496,42 +521,21 @@ def _settle_one(
             put_progress(tx.key_store.rows, topic, consumer, position, detail)
             if not row.has_progress:
                 add_in_flight(tx, topic, consumer, position, replace(row, has_progress=True))
-        case SettleKind.RELEASE | SettleKind.NACK | SettleKind.REJECT if row.is_cancelled:
+        case SettleKind.ALONE:
+            add_in_flight(tx, topic, consumer, position, running_alone(topic, row))
+        case SettleKind.RELEASE | SettleKind.NACK | SettleKind.REJECT | SettleKind.CRASH if row.is_cancelled:
             ended = replace(row, nonce=b"", until_ms=now_ms, failed_count=row.try_count, reason=CANCELLED, number=0)
             if item.reason:
                 ended = replace(ended, error=shortened(item.reason), traceback=shortened_traceback(detail))
             dead_letter(tx, topic, consumer, position, replace(ended, stream_before=None), dead_lettering)
         case SettleKind.RELEASE:
-            released = replace(row, nonce=b"", until_ms=now_ms, number=0, is_postponed=False)
-            if item.ms > 0 and has_details:
-                until_ms = now_ms + min(item.ms, RETURN_MS_MAX)
-                released = replace(released, until_ms=until_ms, is_postponed=True, stream_before=None)
-            elif tx.puts_released_first:
-                released = replace(released, is_released=True)
-            note_try(tx, topic, consumer.name, (*position, 1), row.failed_count, None)
-            _wait_again(tx, topic, consumer, position, released)
-        case SettleKind.NACK:
-            count_failures(tx, topic, consumer, 1, item.reason, position)
-            priority = row.priority if item.priority < 0 else item.priority
-            failed_count = row.failed_count + 1
-            until_ms = now_ms + (retry_of(topic, consumer).wait_ms(failed_count, *position) if item.ms < 0 else item.ms)
-            waiting = replace(
-                row,
-                nonce=b"",
-                until_ms=until_ms,
-                priority=priority,
-                failed_count=failed_count,
-                number=0,
-                stream_before=None,
-                error=(item.reason or row.error) if has_details else "",
-                traceback=shortened_traceback(detail) if item.reason or detail else row.traceback,
+            _release(
+                tx, topic, consumer, position, replace(row, crashes=after_return(row, has_run=item.ms > 0)), item.ms
             )
-            if row.is_last and not topic.is_dead_letters:
-                dead_letter(
-                    tx, topic, consumer, position, replace(waiting, until_ms=now_ms, reason=TOO_OFTEN), dead_lettering
-                )
-            else:
-                _wait_again(tx, topic, consumer, position, waiting)
+        case SettleKind.CRASH if not (row.crashes and row.crashes.is_alone):
+            _release(tx, topic, consumer, position, replace(row, crashes=after_crash(tx, topic, consumer, row)), 0)
+        case SettleKind.NACK | SettleKind.CRASH:
+            _fail(tx, topic, consumer, held, item, detail, dead_lettering)
         case SettleKind.REJECT:
             count_failures(tx, topic, consumer, 1, item.reason, position)
             failed_count, reason = row.failed_count + 1, item.reason or REJECTED
@@ -541,6 +545,57 @@ def _settle_one(
             dead_letter(tx, topic, consumer, position, dead, dead_lettering)
         case _:
             assert_never(item.kind)
+
+
+def _release(
+    tx: Transaction,
+    topic: TopicState,
+    consumer: ConsumerState,
+    position: tuple[int, int],
+    row: InFlightRow,
+    delay_ms: int,
+) -> None:
+    released = replace(row, nonce=b"", until_ms=tx.elapsed_ms, number=0, is_postponed=False)
+    if delay_ms > 0 and tx.state.cluster.version >= FAILURE_DETAILS_VERSION:
+        until_ms = tx.elapsed_ms + min(delay_ms, RETURN_MS_MAX)
+        released = replace(released, until_ms=until_ms, is_postponed=True, stream_before=None)
+    elif tx.puts_released_first:
+        released = replace(released, is_released=True)
+    note_try(tx, topic, consumer.name, (*position, 1), row.failed_count, None)
+    _wait_again(tx, topic, consumer, position, released)
+
+
+def _fail(
+    tx: Transaction,
+    topic: TopicState,
+    consumer: ConsumerState,
+    held: InFlightMessage,
+    item: SettleItem,
+    detail: bytes,
+    dead_lettering: DeadLettering,
+) -> None:
+    """Ends a delivery with a nack, or with the crash of a job that ran alone."""
+    position, row, is_crash = (held.partition, held.offset), held.row, item.kind is SettleKind.CRASH
+    count_failures(tx, topic, consumer, 1, item.reason, position)
+    failed_count = row.failed_count + 1
+    waiting = replace(
+        row,
+        nonce=b"",
+        until_ms=tx.elapsed_ms
+        + (retry_of(topic, consumer).wait_ms(failed_count, *position) if item.ms < 0 else item.ms),
+        priority=row.priority if item.priority < 0 else item.priority,
+        failed_count=failed_count,
+        number=0,
+        stream_before=None,
+        error=(item.reason or row.error) if tx.state.cluster.version >= FAILURE_DETAILS_VERSION else "",
+        traceback=shortened_traceback(detail) if item.reason or detail else row.traceback,
+        crashes=after_crash(tx, topic, consumer, row) if is_crash else after_return(row, has_run=True),
+    )
+    if (row.is_last if is_crash else is_last_try(row)) and not topic.is_dead_letters:
+        dead = replace(waiting, until_ms=tx.elapsed_ms, reason=reason_of(row) if is_crash else TOO_OFTEN)
+        dead_letter(tx, topic, consumer, position, dead, dead_lettering)
+    else:
+        _wait_again(tx, topic, consumer, position, waiting)
 
 
 def _wait_again(

@@ -708,6 +708,8 @@ class Model:
             elif item.kind is SettleKind.PROGRESS:
                 held.progress = detail
                 self.outcomes.progressed(topic, operation.consumer, message, detail)
+            elif item.kind is SettleKind.ALONE:
+                pass  # The lease goes on.
             elif held.is_cancelled:
                 held.nonce, held.until_ms = b"", NEVER_MS
             else:
@@ -716,6 +718,7 @@ class Model:
                     SettleKind.RELEASE: postponed_ms,
                     SettleKind.NACK: max(item.ms, 0),
                     SettleKind.REJECT: NEVER_MS,
+                    SettleKind.CRASH: 0,
                 }
                 held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
 

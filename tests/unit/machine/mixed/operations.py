@@ -220,7 +220,13 @@ def pull(w, kind):
     return operation
 
 
-@generates(deliver.LeaseEach, weight=4)
+@generates(deliver.WorkerPull, weight=6)
+def pull_as_worker(w, kind):
+    limits = *_pull_size(w), w.pick(0, w.duration_ms()), 0
+    return kind(*w.head(), w.consumer(), *limits, w.nonce(), 0, may_create=w.pick(True, False))
+
+
+@generates(deliver.LeaseEach, deliver.WorkerEach, weight=4)
 def pull_for_many_workers(w, kind):
     nonces = [w.nonce() for _ in range(w.pick(1, 2, 5))]
     return kind(*w.head(), w.consumer(), w.pick(0, w.duration_ms()), 0, w.pick(True, False), nonces)
@@ -271,6 +277,15 @@ def settle_jobs(w, kind):
     details = [b"%d" % w.serial() for _ in reports] + plain.details
     fields = {"items": reports + plain.items, "details": details}
     return kind(**asdict(plain) | fields, workers=_workers(each.nonce for each in plain.items))
+
+
+@generates(deliver.SettleCrashes, weight=6)
+def settle_crashes(w, kind):
+    consumer, items = w.consumer(), []
+    for lease in w.take_leases(consumer):
+        alone, crash = deliver.SettleItem(SettleKind.ALONE, *lease), deliver.SettleItem(SettleKind.CRASH, *lease, -1)
+        items += w.pick([alone], [crash], [alone, crash], [alone, settle_item(w, lease)])
+    return kind(*w.head(), consumer, items, [b""] * len(items), {}) if items else None
 
 
 def _workers(nonces):

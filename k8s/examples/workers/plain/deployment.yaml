@@ -28,6 +28,15 @@ spec:
         - name: worker
           image: falconq-cluster
           command: [falconq, worker, "worker:worker", --app-dir, /worker, --health-address, "0.0.0.0:8000"]
+          env:
+            - name: FALCONQ_URL
+              value: http://falconq.falconq:8080
+            - name: FALCONQ_TOKEN
+              valueFrom:
+                secretKeyRef:
+                  name: falconq-token
+                  key: token
+                  optional: true
           ports:
             - name: health
               containerPort: 8000

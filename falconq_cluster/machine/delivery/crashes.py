@@ -1,0 +1,80 @@
+"""The evidence that a job ends its worker's process. It is in the job's row, because nothing else outlives a crash.
+
+Rules (P32):
+- A lease that expires is *lost*. Any job of that process may be to blame, so a `WorkerPull` does not count it toward
+  `maxDeliveries`. Other pulls count it as before.
+- A job is a *suspect* after its second lost lease, after a lost last try, or once a supervisor has reported a crash.
+  One lost lease alone proves little, since machines fail too.
+- A worker says when it runs a suspect alone. If that lease expires or a crash is reported, the job is to blame.
+- It is dead after `maxCrashes` such crashes, unless its topic retries for ever.
+- A suspect that has never crashed alone is cleared when its handler fails or postpones it. It is also cleared, once, if
+  another job of the crash that a supervisor reported has since crashed alone, so that long jobs need not all run alone.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.format.rows import Crashes, InFlightRow
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import CRASHES_VERSION
+
+NO_CRASHES = Crashes()
+SUSPECT_AFTER_LOST = 2
+
+
+def before_delivery(tx: Transaction, topic: TopicState, consumer: ConsumerState, row: InFlightRow) -> Crashes | None:
+    """Returns the evidence of a message that no worker holds. It counts the lease that has expired, if there is one."""
+    known = row.crashes or NO_CRASHES
+    if row.nonce and tx.state.cluster.version >= CRASHES_VERSION and not topic.is_queue(consumer.name):
+        if known.is_alone:
+            return after_crash(tx, topic, consumer, row)
+        is_suspect = known.is_suspect or known.is_last_try or known.lost_count + 1 >= SUSPECT_AFTER_LOST
+        return replace(known, lost_count=known.lost_count + 1, is_suspect=is_suspect, is_last_try=False)
+    if 0 < known.reported_in == consumer.solved_crash:
+        return Crashes(known.lost_count, reported_in=-1)
+    return after_return(row, has_run=False)
+
+
+def after_crash(tx: Transaction, topic: TopicState, consumer: ConsumerState, row: InFlightRow) -> Crashes:
+    known = row.crashes or NO_CRASHES
+    if known.is_alone and known.reported_in > 0:
+        consumer.solved_crash = known.reported_in
+        tx.consumer_changed(topic, consumer)
+    reported_in = -1 if known.is_alone or known.reported_in else tx.id_index
+    return Crashes(known.lost_count, known.count + known.is_alone, is_suspect=True, reported_in=reported_in)
+
+
+def after_return(row: InFlightRow, *, has_run: bool) -> Crashes | None:
+    """Returns the evidence of a message that its worker has given back."""
+    if (known := row.crashes) is None:
+        return None
+    is_suspect = known.is_suspect and (known.count > 0 or not has_run)
+    after = replace(known, is_suspect=is_suspect, is_alone=False, is_last_try=False)
+    return None if after == NO_CRASHES else after
+
+
+def is_last_try(row: InFlightRow) -> bool:
+    """Returns whether a failure that the worker reports makes the message dead."""
+    crashes = row.crashes or NO_CRASHES
+    return crashes.is_last_try or (row.is_last and not crashes.is_alone)
+
+
+def running_alone(topic: TopicState, row: InFlightRow) -> InFlightRow:
+    """Returns the row of a lease whose end is the job's own fault, and may therefore be its last."""
+    crashes = replace(row.crashes or NO_CRASHES, is_alone=True, is_last_try=is_last_try(row))
+    most = TOPIC_DEFAULTS.crashes_max if topic.later.crashes_max is None else topic.later.crashes_max
+    is_limited = topic.config.deliveries_max > 0 and not topic.is_dead_letters
+    is_last_crash = is_limited and 0 < (most or 0) <= crashes.count + 1
+    return replace(row, crashes=crashes, is_last=row.is_cancelled or crashes.is_last_try or is_last_crash)
+
+
+def reason_of_crash(row: InFlightRow) -> str:
+    """Returns why a message dies with its process, or nothing if it has just used up its tries."""
+    crashes = row.crashes or NO_CRASHES
+    if not crashes.is_alone or crashes.is_last_try:
+        return ""
+    times = "once" if crashes.count == 0 else f"{crashes.count + 1} times"
+    return f"maxCrashes: the job ended or froze its worker's process {times} while it ran alone"
