@@ -78,8 +78,9 @@ def _call_factory(runner: asyncio.Runner, context: contextvars.Context, ends: Ex
         ends.callback(lambda: runner.run(_next_step(steps), context=context))
         return runner.run(_next_step(steps), context=context)
     if inspect.isgeneratorfunction(factory):
-        ends.callback(context.run, next, steps := factory(), None)
-        return context.run(next, steps, None)
+        step = partial(next, factory(), None)
+        ends.callback(lambda: context.run(step))
+        return context.run(step)
     return runner.run(factory(), context=context) if inspect.iscoroutinefunction(factory) else context.run(factory)
 
 

@@ -17,7 +17,7 @@ class History:
 
     def __init__(self) -> None:
         self.suspects: deque[Suspect] = deque(maxlen=REMEMBERED_MAX)
-        """The messages that must run alone. A worker heeds this only if their cluster, being before 0.6.0, says nothing."""
+        """The messages that must run alone. Workers need this only for a cluster before 0.6.0."""
         self._start_s: float | None = None
 
     @property

@@ -25,6 +25,7 @@ from tests.sim.clients.jobs import Jobs
 from tests.sim.clients.keyed_batches import KeyedBatches
 from tests.sim.clients.ordered import OrderedConsumers, StreamConsumers
 from tests.sim.clients.pipelines import Pipelines
+from tests.sim.clients.poison import Poison
 from tests.sim.clients.pollers import Pollers
 from tests.sim.clients.producers import Producers
 from tests.sim.clients.readers import Readers
@@ -151,6 +152,7 @@ KINDS: dict[str, Kind] = {
     "outcomes": Kind(0.25, "callers ask for the outcomes of jobs that are retried, given up and redriven", Jobs),
     "sick_member": Kind(0.5, "after healing, clients beside a sick member may wait only briefly", Failover),
     "limits": Kind(1.0, "a pipeline is filled to its limits, and all its jobs must end under them", FullPipeline),
+    "poison": Kind(0.15, "jobs kill their workers, and must become dead letters without their neighbours", Poison),
     "producers": Kind(0.2, "bursts of publishes are coalesced, retried and cancelled", Producers),
     "long_polls": Kind(0.2, "pulls wait, share operations and are cancelled", Pollers),
     "topic_changes": Kind(0.4, "topics are created, changed and deleted", TopicAdmin),

@@ -179,7 +179,7 @@ def act(kind, lock):
         "terminate a native call": terminate_native_call,
         "kill all": kill_all,
         "stop the service": stop_service,
-        "breakpoint": lambda: pdb.Pdb(stdin=open("commands"), nosigint=True).set_trace(),  # noqa: SIM115, PTH123
+        "breakpoint": lambda: pdb.Pdb(stdin=open("commands"), stdout=sys.stdout, nosigint=True).set_trace(),  # noqa: SIM115, PTH123
         "log": lambda: logging.getLogger("shop").info("an order was shipped"),
         "own timeout": lambda: THREADS.submit(in_lock).result(0.05),
         "hang with the lock": lambda: with_shared_lock(in_lock),

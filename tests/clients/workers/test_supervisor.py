@@ -459,7 +459,8 @@ def test_a_handler_at_a_breakpoint_has_no_time_limit(site):
 
 @pytest.mark.parametrize(("kind", "prefix"), [("threads", ""), ("tasks", "async ")])
 def test_a_function_that_yields_its_worker_goes_on_after_the_last_job(site, kind, prefix):
-    text = f"from application import *\n{prefix}def make():\n    yield {kind}()\n    note('closed', len(open('starts').readlines()))"
+    text = f"from application import *\n{prefix}def make():\n    yield {kind}()\n"
+    text += "    note('closed', len(open('starts').readlines()))"
     (site.folder / "closing.py").write_text(text)
     site.client.publish(site.topic, 1)
     process = site.start("closing:make")

@@ -89,7 +89,7 @@ class RoomJudge:
 
     def _read_new(self, queue: Queue, views: Views) -> list[_Stored]:
         known, jobs = self._stored[queue.name], self._plan.jobs
-        messages = _messages_from(views, queue.name, len(known))
+        messages = messages_from(views, queue.name, len(known))
         new = [_Stored(jobs[each.message], each.id, jobs[each.message].is_kept) for each in messages]
         known += new
         return new
@@ -153,7 +153,7 @@ class RoomJudge:
         topic, letters = views.state.topics.get(queue.dead_name), self._letters[queue.name]
         if topic is None:
             return
-        letters += [self._plan.jobs[each.message] for each in _messages_from(views, topic.name, len(letters))]
+        letters += [self._plan.jobs[each.message] for each in messages_from(views, topic.name, len(letters))]
         dropped_count = len(letters) - topic.retained_count
         has_size = queue.retention.messages or queue.retention.bytes
         is_asked_for = is_purged or (self._plan.limits_dead_letters and queue is self._plan.first and not has_size)
@@ -190,7 +190,7 @@ class RoomJudge:
         return len(stored)
 
 
-def _messages_from(views: Views, topic: str, offset: int) -> list[DeliveredMessage]:
+def messages_from(views: Views, topic: str, offset: int) -> list[DeliveredMessage]:
     count = views.state.topics[topic].partitions[0].next_offset - offset
     messages = views.peek(topic, partition=0, offset=offset, count=count, bytes_max=1 << 40) if count else []
     if len(messages) != count:

@@ -8,8 +8,9 @@ from falconq_cluster.machine.commands.deliver import LeasePull, SettleCrashes, S
 from falconq_cluster.machine.commands.deliver import SettleKind as Kind
 from falconq_cluster.machine.commands.topics import ConfigureTopic
 from falconq_cluster.machine.later_settings import LaterTopicSettings
+from falconq_cluster.machine.operations.dead_letters.dead_letters import reason_of
 from falconq_cluster.machine.stored_settings import Retry, TopicSettings
-from tests.unit.machine.helpers import Node
+from tests.unit.machine.helpers import Node, node_of_version
 from tests.unit.machine.leasing import places
 
 pytestmark = pytest.mark.rule("P32")
@@ -19,7 +20,7 @@ NONCE, LEASE_MS = bytes(16), 1000
 
 @pytest.fixture
 def node():
-    return Node()
+    return node_of_version()
 
 
 class Queue:
@@ -62,7 +63,8 @@ def test_a_job_whose_lease_expires_three_times_while_it_runs_alone_is_dead_after
         queue.settle((Kind.ALONE, 0))
         queue.expire()
         assert queue.pull() == remaining
-    assert queue.dead_count == 1
+    dead = node.machine.state.topics["t"].consumers["c"].in_flight.first_dead()
+    assert reason_of(dead.row) == "maxCrashes: the job ended or froze its worker's process 3 times while it ran alone"
 
 
 @pytest.mark.parametrize(("kind", "expected"), [(WorkerPull, {0: True, 1: True}), (LeasePull, {})])
