@@ -52,7 +52,7 @@ class Pace:
         self._others: Figures | None = None
         """What a majority reaches without this node. It is None if there is no such majority."""
         self._compared_ms = 0
-        """When a leader was last known. Without one, nobody renews the others' figures."""
+        """When a leader was last heard. Without one, nobody renews the others' figures."""
         self._cpu_ms = clock.cpu_ms()
         self._stall_ms = self._stalled_ms = 0
         """The last stall of the process, and the sum of the recent ones, which each punctual heartbeat reduces."""
@@ -125,7 +125,7 @@ class Pace:
         """A slow link delays the commit index too, so its delay is measured by an echo of this node's own clock."""
         self._others = None if frame.others_pace_ms is None else Figures(frame.others_pace_ms, frame.others_lag_ms)
         self._round_trip_ms = frame.echo_ms and max(self._clock.monotonic_ms() - frame.echo_ms, 0)
-        self._is_outrun = frame.is_outrun
+        self._is_outrun, self._compared_ms = frame.is_outrun, self._clock.monotonic_ms()
 
     def reply(self, term: int, number: int, wall_ms: int = 0) -> KeepaliveReply:
         lag_ms = self._apply_lag_ms() + self._round_trip_ms

@@ -145,11 +145,11 @@ class Heartbeats:
         if frame.term < library.term:
             core.network.send(peer, StaleTerm(library.term))
             return
+        core.pace.keepalive_received(frame)  # A node whose disk is stuck can't adopt a later term, but must compare.
         if frame.term == library.term and library.leader is None and not library.leads:
             library.follow(peer)
         if frame.term == library.term and library.leader == peer:
             core.election.leader_heard()
-            core.pace.keepalive_received(frame)
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
             core.log_time.excess_ms, core.log_time.led_ms = frame.excess_ms, frame.elapsed_ms
             self._observe()  # Requests may wait for a leader or its time, and a resting one causes no step.

@@ -15,7 +15,7 @@ import pytest
 from falconq_cluster.client import AsyncClient
 from tests.cluster.support.operated_shards import invoke
 from tests.cluster.support.sqs import open_endpoints, sqs_url
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, stays, until
 
 pytestmark = pytest.mark.rule("P30")
 
@@ -87,7 +87,11 @@ async def test_a_node_with_a_stuck_disk_ends_its_waits_and_refuses_every_route(m
             await client.publish("t", "job")
         assert is_turned_away(await pull)
         await assert_refuses_everything(cluster, sick)
-        assert "check the disk" in str((await cluster.readiness(sick)).body)
+
+        async def blames_its_disk():
+            return "check the disk" in str((await cluster.readiness(sick)).body)
+
+        await stays("it blames its disk for longer than lag_ms_max", blames_its_disk, seconds=3)
         assert f"{sick.name} is not ready: " in (await invoke(["cluster", "status", "--url", sick.url], 0)).stdout
         async with AsyncClient([sick.url, other.url], timeout_s=DEADLINE_SECONDS) as client:
             assert [each.message for each in await client.pull("t", "c", wait_ms=10_000)] == ["job"]
