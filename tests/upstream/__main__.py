@@ -27,24 +27,26 @@ KOMBU = Suite(
 )
 TIMED = ("multiple_on_body_failure", "with_large_header", "test_trace_log_arguments", "by_headers_complex_canvas")
 """They allow a fixed time for a log line (10 ms), for 50 tasks (2 s), for 1,000 tasks, or for the whole test."""
+RACY = "test_replaced_task_nesting_level_0"
+"""It clears its result after it has sent the task, which the worker's thread may have set by then."""
 CELERY = Suite(
     name="celery",
     tests="t/integration",
     share_count=5,
-    passed_min=253,
+    passed_min=252,
     not_applicable={
         "test_mem_leak_in": "Use no broker, and measure the memory of eager tasks.",
         "test_Inspect::test_scheduled": "Expects a worker to hold a task until its `eta`; here the cluster holds it.",
         "test_error_propagates_from_chord$": "Waits a minute for a known fault of Celery, also with Redis.",
         "on_rabbitmq_msg_duplication": "Is written for RabbitMQ; Celery leaves it out for Redis too.",
-        "|".join(TIMED): "Need an idle machine, and run with `ARGS=--timed`.",
+        "|".join((*TIMED, RACY)): "Need an idle machine, and run with `ARGS=--timed`.",
     },
 )
 CELERY_WITH_REDIS = replace(
     CELERY,
     has_redis=True,
     share_count=3,
-    passed_min=121,
+    passed_min=120,
     not_applicable={
         **CELERY.not_applicable,
         "::test_pubsub_|py::test_(decode_responses|failure_expires|chord_expires|chord_part_)": (
@@ -58,7 +60,7 @@ def main(arguments: list[str]) -> None:
     suites = [KOMBU, CELERY, CELERY_WITH_REDIS]
     if arguments == ["--timed"]:
         suites = [replace(suite, share_count=1, not_applicable={}) for suite in (CELERY, CELERY_WITH_REDIS)]
-        arguments = ["-k", " or ".join(TIMED)]
+        arguments = ["-k", " or ".join((*TIMED, RACY))]
     prepare(sys.executable)
     compile_once(CELERY)
     wrong: list[str] = []
