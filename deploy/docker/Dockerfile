@@ -16,7 +16,8 @@ RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index
     && python -m venv --without-pip /opt/falconq \
     && /build/tools/bin/pip --python /opt/falconq/bin/python install --quiet --no-deps --no-index wheels/*.whl \
     && find /opt/falconq -type f \( -name '*.pyx' -o -name '*.px[di]' -o -name '*.pyi' -o -name '*.[ch]' \) -delete \
-    && find /opt/falconq -path '*/pygments/lexers/*.pyc' ! -name '__init__.*' ! -name '_mapping.*' -delete
+    && find /opt/falconq -path '*/pygments/lexers/*.pyc' ! -name '__init__.*' ! -name '_mapping.*' -delete \
+    && find /opt/falconq -path '*/pygments/lexers/_*_builtins.py' -delete
 
 FROM python:3.11-slim-bookworm
 ARG VERSION=0.6.0.dev0

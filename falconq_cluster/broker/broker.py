@@ -95,6 +95,7 @@ class Broker:
 
     def __init__(self, engine: BrokerEngine, loop: asyncio.AbstractEventLoop) -> None:
         self._engine = engine
+        self._raft = engine.raft
         self._waits = AsyncEngine(engine, loop)
         publisher = Publisher(engine)
         self.begin_publish = publisher.publish
@@ -491,7 +492,7 @@ class Broker:
     @property
     def unfit(self) -> Unfit | None:
         """Why clients should use another node, or None if this one is fit (P30)."""
-        return self._engine.raft.unfit
+        return self._raft.unfit
 
     async def confirm_absence(self, topic: str) -> None:
         """Catches up with the leader if the topic is missing here. Raises: not_ready, no_leader, overloaded."""
