@@ -288,8 +288,8 @@ def test_keepalives_go_on_while_a_sync_runs_and_stop_when_it_stalls(bench: Bench
     bench.take(f.Keepalive)
     bench.advance(750)
     assert len(bench.take(f.Keepalive, "n2")) >= 14
-    bench.receive("n2", f.KeepaliveReply(term, 1, pace_ms=20))
-    bench.receive("n3", f.KeepaliveReply(term, 1, pace_ms=10))
+    bench.receive("n2", f.KeepaliveReply(term, 1, pace_ms=20, sent_ms=1))
+    bench.receive("n3", f.KeepaliveReply(term, 1, pace_ms=10, sent_ms=1))
     bench.advance(100)
     bench.take(f.Keepalive)
     assert not bench.library.leads

@@ -72,7 +72,7 @@ GOLDEN: list[tuple[Frame, str]] = [
     (RequestVote(4, 43, 3, is_transfer=True), "9504042b03c3"),
     (Vote(4, 70_000, 300), "950504ce00011170cd012c00"),
     (PreVote(4, 43, 3, 9), "9506042b0309"),
-    (PreVoteReply(4, 9, granted=True, log_time_ms=70_000, elapsed_ms=300), "97070409c3ce00011170cd012c00"),
+    (PreVoteReply(4, 9, granted=True, log_time_ms=70_000, elapsed_ms=300), "98070409c3ce00011170cd012c0000"),
     (Keepalive(4, 300, 1_700_000_000_000, 300, 7, 1, 2, 3, True), "9a0804cd012ccf0000018bcfe56800cd012c07010203c3"),
     (KeepaliveReply(4, 300, 7, 1, 2, 3), "970904cd012c07010203"),
     (StaleTerm(5), "920a05"),
@@ -193,7 +193,8 @@ def decode_or_refuse(data: bytes) -> None:
     assert isinstance(frame, KINDS)
 
 
-def test_keepalives_of_release_0_5_0_have_no_pace():
+def test_frames_of_release_0_5_0_have_no_pace():
+    assert decode_frame(bytes.fromhex("97070409c3ce00011170cd012c00")).pace_ms == 0
     assert decode_frame(bytes.fromhex("960804cd012ccf0000018bcfe56800cd012c07")).others_pace_ms is None
     assert decode_frame(bytes.fromhex("940904cd012c07")) == KeepaliveReply(4, 300, 7)
 
