@@ -10,8 +10,6 @@ from contextlib import ExitStack, contextmanager
 
 REPEAT_S = 0.5
 """A signal this soon after the first is the same one: `timeout` and `uv run` pass on what their group got as well."""
-_handled: list[int] = []
-"""The signals that a block of `handling` has now."""
 
 
 class StopSignals:
@@ -45,17 +43,15 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[[int, object],
         for number in numbers:
             before = signal.signal(number, handler)
             handlers.callback(signal.signal, number, signal.SIG_DFL if before is None else before)
-            _handled.append(number)
-            handlers.callback(_handled.remove, number)
         yield
 
 
 def _restore_defaults() -> None:
     """Python's handlers can't run during a native call, so `terminate()` would not end a fork that has them."""
-    for number in _handled:
-        signal.signal(number, signal.SIG_DFL)
-    if _handled:
-        signal.set_wakeup_fd(-1)  # Otherwise this process's signals would reach its parent's event loop.
+    for number in signal.Signals:
+        if isinstance(signal.getsignal(number), StopSignals):
+            signal.signal(number, signal.SIG_DFL)
+            signal.set_wakeup_fd(-1)  # Otherwise this process's signals would reach its parent's event loop.
 
 
 if hasattr(os, "register_at_fork"):

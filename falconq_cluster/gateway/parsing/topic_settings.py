@@ -25,7 +25,7 @@ from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.quotas import QUOTA_MAX, TopicQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.parsing.setting_values import Member, Pairs, ValueType, WrongValueError, whole_number
 from falconq_cluster.gateway.parsing.units import without_units
-from falconq_cluster.machine.later_settings import LaterTopicSettings, Mistake
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings, Mistake
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations import topics as bounds
 from falconq_cluster.machine.operations.topics import config_mistakes
@@ -345,7 +345,11 @@ def shown_settings(topic: TopicInfo) -> dict[str, object]:
     config = replace(topic.config, dead_letter_topic=stored.dead_letter_topic(topic.topic, topic.config))
     topic = replace(topic, config=config)
     shown = {name: setting.shown(topic) for name, setting in SETTINGS.items()}
-    return {name: value for name, value in shown.items() if value or SETTINGS[name].is_always_shown}
+    return {name: value for name, value in shown.items() if SETTINGS[name].is_always_shown or _is_set(name, value)}
+
+
+def _is_set(name: str, value: object) -> bool:
+    return value != TOPIC_DEFAULTS.crashes_max if name == "maxCrashes" else bool(value)
 
 
 def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterTopicSettings]:

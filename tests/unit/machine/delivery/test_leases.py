@@ -278,7 +278,7 @@ class LeasesAndModel(RuleBasedStateMachine):
 
     @rule(
         data=st.data(),
-        kind=st.sampled_from([kind for kind in Kind if kind is not Kind.PROGRESS]),
+        kind=st.sampled_from([kind for kind in Kind if kind < Kind.PROGRESS]),
         ms=st.sampled_from([100, 200]),
         priority=st.integers(-1, 1),
     )
