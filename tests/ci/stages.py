@@ -70,6 +70,8 @@ def product(names: str) -> tuple[str, ...]:
 
 
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+REAL_WORKERS = CORES + 1
+"""So many tests with real processes run at a time. More would starve their nodes, and the seeds use what is left."""
 HUGE_PAGES = (
     "env PYTHONMALLOC=malloc"
     " GLIBC_TUNABLES=glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x2000000:glibc.malloc.tcache_count=1000"
@@ -99,7 +101,7 @@ CORE = (
         name="cluster",
         about="Real nodes, and the guides' commands",
         tests=("tests/cluster", "tests/fuzz"),
-        workers=2 * CORES + 1,
+        workers=REAL_WORKERS,
         share=Share.WHOLE,
         # awscli is an SQS client that speaks the Query protocol, and faketime gives nodes other wall clocks.
         packages=(*BASICS, *COMPILER, "strace", "nginx", "faketime", "awscli"),
@@ -109,7 +111,7 @@ CORE = (
         name="clients",
         about="Each kind of worker, the TypeScript client and generated clients",
         tests=("tests/clients",),
-        workers=2 * CORES + 1,
+        workers=REAL_WORKERS,
         share=Share.WHOLE,
         packages=(*BASICS, *COMPILER, "nginx", "golang-go", "postgresql"),
         tools=("node",),

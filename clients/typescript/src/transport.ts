@@ -18,12 +18,18 @@ import { Health, Watch } from "./silence.js";
 import type { CallOptions } from "./types.js";
 import { inRange, sleep, timeoutAt, waitAtMost } from "./waiting.js";
 
+interface TryLimits {
+  deadline: number;
+  silenceMs: number;
+  mayOvertake: boolean;
+}
+
 export interface ClientOptions {
   /** An access token, or a function that returns the current one. The function runs for each call, and is retried if it fails. */
   token?: string | (() => string | Promise<string>);
   /** The time for a call with all its retries. The default is 30,000. */
   timeoutMs?: number;
-  /** The longest silence of a request, even if its node responds to probes. The default is 7,000. */
+  /** The longest silence of a first try, even if its node responds to probes. The default is 7,000. */
   silenceMs?: number;
   /** What a message's integers beyond ±(2^53 − 1) become. By default they are numbers, and rounding warns once. */
   largeIntegers?: "bigint" | "number";
@@ -84,6 +90,8 @@ interface Node extends Address {
 
 /** A node waits up to 5 s for a leader. */
 const SILENCE_MS = 7000;
+/** If a live node has needed longer, the next try gets so many times as long. Otherwise no try might ever finish. */
+const SILENCE_GROWTH = 3;
 /** `fetch` does not report the progress of an upload, so a request gets the time that it takes at 1 Mbit/s. */
 const UPLOADED_CHARS_PER_MS = 125;
 /** A first call gives so many addresses this long to respond, and each at most this part of its timeout. */
@@ -169,6 +177,7 @@ export class Transport {
     const tried = new Set<Node>();
     let round = 0;
     let mayOvertake = methodOf(call) === "GET" || idempotencyKey !== undefined;
+    let silenceMs = this.#silenceMs;
     let mayStay = true;
     let mayBeDone = false;
     let refusal: FalconQError | undefined;
@@ -177,7 +186,7 @@ export class Transport {
       let response: Response | undefined;
       const sentAt = performance.now();
       try {
-        const received = await this.#send(address, call, headers, deadline, mayOvertake);
+        const received = await this.#send(address, call, headers, { deadline, silenceMs, mayOvertake });
         response = received.response;
         const body = readResponse(address.url, response, received.text);
         call.check?.(body, mayBeDone);
@@ -197,8 +206,9 @@ export class Transport {
           mayStay = false; // This relay has just left a silent member, which another one would have to find first.
         } else if (isTransient(error)) {
           if (!response && error instanceof UnknownOutcome) mayOvertake = false;
-          if (!response && this.#addresses.length === 1 && address.health.heardAt > sentAt) {
-            await connectPastSilence(address.health, deadline - performance.now());
+          if (!response && address.health.heardAt > sentAt) {
+            if (performance.now() >= sentAt + silenceMs + (call.waitMs ?? 0)) silenceMs *= SILENCE_GROWTH;
+            if (this.#addresses.length === 1) await connectPastSilence(address.health, deadline - performance.now());
           }
           tried.add(address);
           const isLeft = (each: Node) => !tried.has(each) && !each.health.isSilent;
@@ -290,14 +300,14 @@ export class Transport {
     }
   }
 
-  async #send(address: Node, call: Call, headers: Record<string, string>, deadline: number, mayOvertake: boolean) {
+  async #send(address: Node, call: Call, headers: Record<string, string>, limits: TryLimits) {
     const { json, waitMs = 0, signal, isRepeatable = true } = call;
     const { health } = address;
     const attempt = new AbortController();
     const abort = () => attempt.abort(new Error("timed out"));
-    const [all, silenceMs, uploadMs] = [this.#healths, this.#silenceMs, (json?.length ?? 0) / UPLOADED_CHARS_PER_MS];
+    const [all, uploadMs] = [this.#healths, (json?.length ?? 0) / UPLOADED_CHARS_PER_MS];
     const sentAt = performance.now();
-    const watch = new Watch({ health, all, deadline, silenceMs, waitMs, uploadMs, isRepeatable, mayOvertake }, abort);
+    const watch = new Watch({ health, all, waitMs, uploadMs, isRepeatable, ...limits }, abort);
     signal?.addEventListener("abort", abort);
     try {
       const response = await (this.#fetch ?? fetch)(address.url + call.path, {

@@ -48,6 +48,8 @@ T = TypeVar("T")
 
 TRY_S = 7.0
 """The longest silence of a repeatable request, even if its node is alive. A node waits up to 5 s for a leader."""
+TRY_GROWTH = 3
+"""If a live node has needed longer, the next try gets so many times as long. Otherwise no try might ever finish."""
 PROBE_S = 0.5
 GREETING_S, GREETING_SHARE, GREETINGS_MAX = 0.2, 0.1, 2
 """A first call gives so many addresses this long to respond, and each at most this part of its timeout."""
@@ -253,7 +255,7 @@ def _retried(
     tried: set[Node] = set()
     may_be_done = False
     refusal: ProblemError | None = None
-    pause_s = PAUSE_S
+    pause_s, try_s = PAUSE_S, TRY_S
     while True:
         node = nodes.choose(tried)
         if call.is_of_topics and node.release_known_until < nodes.now():
@@ -262,7 +264,7 @@ def _retried(
         left_s = max(deadline - sent_at, 0.001)
         if call.brief_body is not None and nodes.now() < node.brief_until:
             call = replace(call, body=call.brief_body, brief_body=None)
-        silence_s = min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s
+        silence_s = min(left_s, try_s + call.wait_s) if call.is_repeatable else left_s
         addresses = nodes.all if nodes is configured else nodes.all + configured.all
         reply = yield Send(node, call, silence_s, left_s, addresses, is_first)
         assert reply is not None
@@ -313,7 +315,9 @@ def _retried(
                 is_first = False
                 if node.health.heard_at < sent_at:
                     node.health.fell_silent(nodes.now())
-                elif len(nodes.all) == 1:
+                elif nodes.now() >= sent_at + silence_s:
+                    try_s *= TRY_GROWTH
+                if node.health.heard_at >= sent_at and len(nodes.all) == 1:
                     yield from _connect_past_silence(node, deadline - nodes.now())
             if error.code.code not in OTHER_SHARD_CODES:
                 nodes.failed(node)

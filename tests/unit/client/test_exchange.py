@@ -12,7 +12,7 @@ from falconq_cluster.client.calls import cluster, messages, queues, topics
 from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.errors import ERROR_CODES
-from tests.unit.client.script import LOST, REFUSED, Script, problem, reply
+from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
 
 PUBLISHED = reply({"topic": "t", "id": "5.0"}, status=201, headers={"falconq-index": "5"})
 
@@ -27,6 +27,20 @@ def test_a_publish_whose_answer_got_lost_is_repeated_at_another_node_with_the_sa
     assert script.play(messages.publish("t", 1), [PUBLISHED])
     assert script.sent[-1].call.headers["Idempotency-Key"] != first
     assert script.asked[-1] == "b", "the client stays where it was answered"
+
+
+@pytest.mark.parametrize(("is_alive", "expected"), [(True, [7, 21]), (False, [7, 7])])
+def test_a_try_gets_more_time_after_a_live_node_has_not_finished_the_last_one(is_alive, expected):
+    script = Script()
+
+    def answers():
+        if is_alive:
+            script.sent[-1].node.health.heard("a", script.time + 1, 0.0, is_probe=True)
+        yield SILENCE
+        yield PUBLISHED
+
+    script.play(messages.publish("t", 1), answers())
+    assert [each.timeout_s for each in script.sent] == expected
 
 
 def test_all_nodes_are_asked_before_the_first_pause() -> None:
