@@ -14,7 +14,18 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from chaos.judge.operations import NEVER, Anomaly, History, Publish
-from chaos.judge.pipeline import DEAD, FAILED, GONE, SUCCEEDED, UNFINISHED, UNSENT, Job, Pipeline
+from chaos.judge.pipeline import (
+    DEAD,
+    FAILED,
+    GONE,
+    POISON,
+    POISON_STARTS_MAX,
+    SUCCEEDED,
+    UNFINISHED,
+    UNSENT,
+    Job,
+    Pipeline,
+)
 
 RUNS_SHOWN = 4
 
@@ -60,6 +71,12 @@ def _problems(history: History, job: Job) -> Iterator[tuple[str, str]]:
     if job.status == UNSENT:
         if runs or _is_stored(pipeline, job):
             yield "errback_called", "is the errback of a sound task, and was called"
+        return
+    if job.status == POISON:
+        if len(runs) > POISON_STARTS_MAX:
+            yield "poison_repeated", f"has ended {len(runs)} workers"
+        if pipeline.is_audited and (job.name not in pipeline.outcomes or pipeline.outcomes[job.name].status != DEAD):
+            yield "dead_letter_vanished", "ends its workers, but is no dead letter"
         return
     died_at = {death.worker: death.t for death in pipeline.deaths}
     excused = sum(died_at.get(before.worker, NEVER) < after.start for before, after in pairwise(runs))

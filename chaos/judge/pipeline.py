@@ -13,6 +13,8 @@ from chaos.judge.history import Event
 SUCCEEDED, DEAD, FAILED, UNSENT = "succeeded", "dead", "failed", "unsent"
 """The statuses in which a job may be meant to end. `failed` is a Celery task that has raised, and is no dead letter.
 `unsent` is the errback of a sound task."""
+POISON, POISON_STARTS_MAX = "poison", 5
+"""The plan of a job that ends its worker whenever it runs. It must be a dead letter after at most so many starts."""
 UNFINISHED = ("delayed", "waiting", "running", "retrying")
 GONE = "gone"
 """The status of a job that is neither stored nor a dead letter, and whose outcome was not meant to be kept."""

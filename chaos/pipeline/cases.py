@@ -42,6 +42,8 @@ class Case:
     """Whether idempotency keys are forgotten within seconds, which alone makes room for new ones."""
     has_kills: bool = False
     """Whether the leader and a worker of each kind are killed."""
+    has_poison: bool = False
+    """Whether a job of Python and one of TypeScript end their worker whenever they run."""
     has_ballast: bool = False
     """Whether another file takes the rest of each disk for a while."""
 
@@ -76,6 +78,7 @@ CASES: dict[str, Callable[[int], Case]] = {
     "token-keys": lambda scale: Case("rememberedKeys", token={"rememberedKeys": 60 * scale}, has_short_window=True),
     "token-in-flight": lambda scale: _few_leases(scale, token={IN_FLIGHT: CONCURRENCY}),
     "kills": lambda scale: _full_queues(40 * scale, has_kills=True),
+    "poison": lambda scale: _full_queues(40 * scale, has_poison=True),
     "delayed-max": lambda scale: Case("delayed_full", nodes={"delayed_per_topic_max": 15 * scale}, has_delays=True),
     "dedupe-max": lambda scale: Case("dedupe_full", nodes={"dedupe_max": 60 * scale}, has_short_window=True),
     "held-max": lambda scale: _few_leases(scale, nodes={"held_max": CONCURRENCY}),

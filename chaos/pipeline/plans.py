@@ -14,9 +14,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from chaos.judge.pipeline import DEAD, FAILED, SUCCEEDED, UNSENT
+from chaos.judge.pipeline import DEAD, FAILED, POISON, SUCCEEDED, UNSENT
 
 PYTHON, TYPESCRIPT, CELERY = STAGES = ("python", "typescript", "celery")
+POISONED = (PYTHON, TYPESCRIPT)
+"""The stages whose workers run suspects alone."""
 TASK = "run"
 MAX_DELIVERIES = 3
 RETURN, FORWARD, RAISE, REJECT = "return", "forward", "raise", "reject"
@@ -81,13 +83,15 @@ FAILING = {
 }
 
 
-def plans_of(stage: str, scale: int, *, has_kill: bool) -> Iterator[Plan]:
+def plans_of(stage: str, scale: int, *, has_kill: bool, has_poison: bool) -> Iterator[Plan]:
     """Yields the plans of a stage's publishes without end. Only early ones fail, because dead letters keep room."""
     for _ in range(scale):
         yield from SOUND[stage]
         yield from FAILING[stage]
     if has_kill:
         yield replace(SOUND[stage][0], hangs=True)
+    if has_poison and stage in POISONED:
+        yield Plan(stage, POISON)
     while True:
         yield from SOUND[stage]
 
@@ -107,7 +111,7 @@ class Tree:
     def _message(self, plan: Plan, name: str, parents: tuple[str, ...]) -> dict[str, Any]:
         if plan.stage == CELERY:
             return self._task_message(plan, name, parents)
-        status = DEAD if plan.action in (RAISE, REJECT) else SUCCEEDED
+        status = {RAISE: DEAD, REJECT: DEAD, POISON: POISON}.get(plan.action, SUCCEEDED)
         tries = MAX_DELIVERIES if plan.action == RAISE else 1
         self.jobs.append(Planned(name, plan.stage, status, name if plan.action == RETURN else None, tries, parents))
         message = self._orders(plan, name)

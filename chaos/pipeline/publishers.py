@@ -31,7 +31,9 @@ class Publishers:
         self._case = case
         self._scale = scale
         self._work_ms = work_ms
-        self._plans = {stage: plans_of(stage, scale, has_kill=case.has_kills) for stage in STAGES}
+        self._plans = {
+            stage: plans_of(stage, scale, has_kill=case.has_kills, has_poison=case.has_poison) for stage in STAGES
+        }
         self._refused: dict[str, Plan] = {}
         """The plan of each stage that was refused last, which is published next."""
         self._counts = {stage: count() for stage in STAGES}

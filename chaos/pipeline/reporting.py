@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from chaos.judge.pipeline import POISON
+
 
 def settings() -> dict[str, Any]:
     """Returns what the run has told this worker."""
@@ -26,7 +28,7 @@ def report(event: str, **fields: object) -> None:
 def running(orders: Mapping[str, Any], delivery_count: int, job_id: str = "") -> Iterator[None]:
     """Reports the block as a run of the job, after it has taken the job's time."""
     report("run begins", job=orders["job"], deliveryCount=delivery_count, id=job_id)
-    if orders["hangs"] and delivery_count == 1:
+    if orders["action"] == POISON or (orders["hangs"] and delivery_count == 1):
         report("hangs")
         threading.Event().wait()
     time.sleep(orders["workMs"] / 1000)

@@ -37,7 +37,7 @@ from chaos.judge.judge import Verdict, judge_history
 from chaos.judge.operations import fold
 from chaos.local import START_SECONDS, LocalCluster, entered_sandbox, faults_required, in_background, show_verdict
 from chaos.pipeline.cases import CASES, CONCURRENCY, IN_FLIGHT, Case
-from chaos.pipeline.plans import STAGES
+from chaos.pipeline.plans import POISONED, STAGES
 from chaos.pipeline.publishers import Publishers
 from chaos.pipeline.queues import Queues
 from chaos.pipeline.workers import TYPESCRIPT_PROGRAM, Workers
@@ -247,7 +247,7 @@ async def _run_trial(cluster: LocalCluster, trial: Trial, options: Options, type
         required,
         faults_min=required.faults_min + trial.case.has_kills + trial.case.has_ballast,
         leader_changes_min=required.leader_changes_min + trial.case.has_kills,
-        kills_min=len(STAGES) if trial.case.has_kills else 0,
+        kills_min=len(STAGES) if trial.case.has_kills else len(POISONED) * trial.case.has_poison,
     )
     history = fold(read_history(target / "history.jsonl"))
     verdict = judge_history(history, required)

@@ -13,7 +13,7 @@ function report(event, fields = {}) {
 async function handle(job) {
   const { job: name, action, workMs, hangs, to, steps, delayMs, padding } = job.message;
   report("run begins", { job: name, deliveryCount: job.deliveryCount, id: job.jobId });
-  if (hangs && job.deliveryCount === 1) {
+  if (action === "poison" || (hangs && job.deliveryCount === 1)) {
     report("hangs");
     await new Promise(() => {});
   }

@@ -139,6 +139,7 @@ export interface TopicSettings {
   fairness?: "none" | "key";
   maxInFlightPerKey?: number;
   maxDeliveries?: number;
+  maxCrashes?: number;
   deadLetterTopic?: string;
   retry?: { minMs?: Duration; maxMs?: Duration; factor?: number };
   /** An object, or a list such as "7d,10GB". */

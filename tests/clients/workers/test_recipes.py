@@ -92,6 +92,7 @@ ADD = text("update account set total = total + 1")
 
 def handle(job):
     session.get().execute(ADD)
+    note("added", job.message)
     while job.message == "slow" and not job.is_cancelled:
         time.sleep(0.02)
     assert job.message != "fails"
@@ -210,10 +211,8 @@ def test_sqlalchemy_commits_only_the_jobs_that_succeed_and_replaces_lost_connect
 def test_sqlalchemy_does_not_acknowledge_a_cancelled_job_whose_changes_it_discards(site, database):
     job = site.client.publish(site.topic, "slow", keep_outcome_ms="1h")
     process = start(site, "threads", SQLALCHEMY, WITH_SQLALCHEMY, lease_ms=3000)
-    site.wait_for_starts(1)
+    site.wait_for("the job has made its change", lambda: site.read("added"))
     site.client.cancel_jobs(site.topic, [job.id])
-    site.wait_for_output("was cancelled")
-    (site.folder / "gate").touch()
     site.wait_until_settled()
     site.stop(process)
     assert (total(database), site.client.job(site.topic, job.id).status) == (0, "cancelled")

@@ -47,12 +47,15 @@ from falconq_cluster.machine.commands.deliver import (
     OpenStream,
     RetryJobs,
     Settle,
+    SettleCrashes,
     SettleItem,
     SettleJobs,
     SettleKind,
     SettleWithDetails,
     StreamKind,
+    WorkerEach,
     WorkerName,
+    WorkerPull,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveInOrder, RedriveMessageToFailed
 from falconq_cluster.machine.commands.topics import (
@@ -254,6 +257,19 @@ JOB_OPERATIONS = [
     (
         SettleJobs(1000, "t", "c", [SettleItem(SettleKind.PROGRESS, 1, 2, b"n")], [b"7"], WORKERS),
         "97ccb5cd03e8a174a1639197060102c4016e00ffa091c4013781c4017794a169a16805c0",
+    ),
+    (WorkerPull(1000, "t", "c", 2, 300, 5000, 1, b"n", 0, may_create=False), "G1"),
+    (WorkerEach(1000, "t", "c", 5000, 1, True, [b"n", b"o"]), "G2"),
+    (
+        SettleCrashes(
+            1000,
+            "t",
+            "c",
+            [SettleItem(SettleKind.ALONE, 1, 2, b"n"), SettleItem(SettleKind.CRASH, 1, 3, b"n", reason="r")],
+            [b"", b"7"],
+            {},
+        ),
+        "G3",
     ),
     (CancelJobs(1000, "t", 9, "c", [(1, 2)], True), "97ccb6cd03e8a17409a16391920102c3"),
     (
