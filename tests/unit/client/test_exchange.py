@@ -34,8 +34,7 @@ def test_a_try_gets_more_time_after_a_live_node_has_not_finished_the_last_one(is
     script = Script()
 
     def answers():
-        if is_alive:
-            script.sent[-1].node.health.heard("a", script.time + 1, 0.0, is_probe=True)
+        script.sent[-1].node.health.heard_at = script.time + (1 if is_alive else -1)
         yield SILENCE
         yield PUBLISHED
 
