@@ -204,3 +204,14 @@ def test_a_fault_counts_only_if_a_job_was_waiting():
 
     assert with_fault(Pipeline().accept()).run().end().reasons(faults_min=1) == ()
     assert with_fault(Pipeline().accept().run()).end().reasons() == ("no job was waiting during faults of class kill",)
+
+
+@pytest.mark.parametrize(
+    ("start_count", "status", "codes"),
+    [(5, "dead", set()), (6, "dead", {"poison_repeated"}), (5, "retrying", {"dead_letter_vanished"})],
+)
+def test_a_job_that_ends_its_workers_must_be_a_dead_letter_after_five_starts(start_count, status, codes):
+    made = Pipeline().accept("1", "poison")
+    for number in range(start_count):
+        made.run("1", f"w{number}", ends=False).kill(f"w{number}")
+    assert made.outcome("1", status).end().codes() == codes

@@ -258,8 +258,11 @@ JOB_OPERATIONS = [
         SettleJobs(1000, "t", "c", [SettleItem(SettleKind.PROGRESS, 1, 2, b"n")], [b"7"], WORKERS),
         "97ccb5cd03e8a174a1639197060102c4016e00ffa091c4013781c4017794a169a16805c0",
     ),
-    (WorkerPull(1000, "t", "c", 2, 300, 5000, 1, b"n", 0, may_create=False), "G1"),
-    (WorkerEach(1000, "t", "c", 5000, 1, True, [b"n", b"o"]), "G2"),
+    (
+        WorkerPull(1000, "t", "c", 2, 300, 5000, 1, b"n", 0, may_create=False),
+        "9fccc0cd03e8a174a16302cd012ccd138801c4016e00c200a0a0c2",
+    ),
+    (WorkerEach(1000, "t", "c", 5000, 1, True, [b"n", b"o"]), "98ccc1cd03e8a174a163cd138801c392c4016ec4016f"),
     (
         SettleCrashes(
             1000,
@@ -269,7 +272,7 @@ JOB_OPERATIONS = [
             [b"", b"7"],
             {},
         ),
-        "G3",
+        "97ccc2cd03e8a174a1639297070102c4016e00ffa097080103c4016e00ffa17292c400c4013780",
     ),
     (CancelJobs(1000, "t", 9, "c", [(1, 2)], True), "97ccb6cd03e8a17409a16391920102c3"),
     (
