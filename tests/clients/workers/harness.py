@@ -69,13 +69,13 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from falconq_cluster.client import Client, Consumer, NewMessage
 from tests.clients.workers.link import Link, link
-from tests.cluster.support.processes import Node
+from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 CONSUMER = "c"
@@ -228,3 +228,13 @@ class Stage:
         seen = self.consumer()
         assert (seen.in_flight, seen.failed) == (0, 0)
         assert [each.delivery_count for each in self.client.pull(self.topic, CONSUMER, count=400)] == [1] * count
+
+
+def with_own_node(stage: Stage, **environment: str) -> Stage:
+    """Returns the stage with a new node, which runs with these variables."""
+    node = Node("n1", stage.scratch, *free_ports(1), 0, settings={})
+    node.start(**environment)
+    stage.stack.callback(node.kill)
+    own = replace(stage, node=node, client=stage.stack.enter_context(Client(node.url, timeout_s=DEADLINE_SECONDS)))
+    own.declare()
+    return own

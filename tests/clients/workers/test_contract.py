@@ -14,10 +14,12 @@ import pytest
 from falconq_cluster.client import JobFailed, Nack
 from falconq_cluster.client.calls.building import as_dictionary, nothing, path
 from falconq_cluster.client.connections.exchange import Call
-from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT
+from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT, with_own_node
 from tests.clients.workers.kinds import SUPERVISED, not_for, own_program, without_supervisor
 from tests.cluster.support.processes import free_ports
+from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import wait_for
+from tests.history import RELEASE_0_5_0
 
 LEASE_MS = 2_000
 NEVER_MS = 3_600_000
@@ -227,8 +229,8 @@ def test_a_chosen_retry_is_logged_if_it_makes_a_dead_letter(stage):
     worker.wait_for("it is logged", lambda: worker.logged(job_id, "dead letter"))
 
 
-@pytest.mark.parametrize("deliveries_max", [1, 20])
-def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage, deliveries_max):
+def poison(stage, deliveries_max):
+    """Runs a job that kills its process among four sound ones, and returns how often it has started."""
     stage.declare({"maxDeliveries": deliveries_max, "retry": {"minMs": 0, "maxMs": 0}})
     stage.publish(["sleep", 300], count=2)
     [killer] = stage.publish(["sleep", 100], ["die"])
@@ -244,7 +246,23 @@ def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage, 
     wait_for("each job has succeeded or is dead", is_over)
     assert [each.message["name"] for each in stage.client.dead_letters(stage.topic).dead_letters] == ["m2"]
     assert any(each.logged(killer, "alone") for each in workers)
-    assert sum(each.names("started")["m2"] for each in workers) <= 5
+    return sum(each.names("started")["m2"] for each in workers)
+
+
+@pytest.mark.parametrize("deliveries_max", [1, 20])
+def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage, deliveries_max):
+    assert poison(stage, deliveries_max) <= 5
+
+
+def test_a_job_that_kills_its_process_is_found_at_a_node_of_0_5_0(stage):
+    assert poison(with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment), 3) <= 4
+
+
+@not_for("typescript", "asyncio", because="Only Python's release is exported, and its workers share this code.")
+def test_a_worker_of_0_5_0_finds_the_job_that_kills_its_process(stage, monkeypatch):
+    for name, value in earlier_release(RELEASE_0_5_0, stage.scratch).environment.items():
+        monkeypatch.setenv(name, value)
+    assert poison(stage, 3) <= 4
 
 
 def test_a_suspect_that_does_no_harm_runs_alone_only_once(stage):

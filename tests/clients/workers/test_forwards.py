@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
 
 from falconq_cluster.client import Client, NewMessage
 from falconq_cluster.client.errors import QuotaExceeded
-from tests.clients.workers.harness import CONSUMER
+from tests.clients.workers.harness import CONSUMER, with_own_node
 from tests.clients.workers.kinds import SUPERVISED, not_for, once_per_language
 from tests.clients.workers.link import refusal
-from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.releases import earlier_release
-from tests.cluster.support.waiting import DEADLINE_SECONDS
 from tests.history import RELEASE_0_5_0
 
 LEASE_MS = 2_000
@@ -30,15 +27,6 @@ def full_topic(stage):
     stage.client.publish_batch(target, [0] * 10)
     stage.client.put_topic(target, {"retention": {"messages": 1}, "overflow": "reject"})
     return target
-
-
-def with_own_node(stage, **environment):
-    node = Node("n1", stage.scratch, *free_ports(1), 0, settings={})
-    node.start(**environment)
-    stage.stack.callback(node.kill)
-    own = replace(stage, node=node, client=stage.stack.enter_context(Client(node.url, timeout_s=DEADLINE_SECONDS)))
-    own.declare()
-    return own
 
 
 def make_room(stage, target):

@@ -262,7 +262,10 @@ JOB_OPERATIONS = [
         WorkerPull(1000, "t", "c", 2, 300, 5000, 1, b"n", 0, may_create=False),
         "9fccc0cd03e8a174a16302cd012ccd138801c4016e00c200a0a0c2",
     ),
-    (WorkerEach(1000, "t", "c", 5000, 1, True, [b"n", b"o"]), "98ccc1cd03e8a174a163cd138801c392c4016ec4016f"),
+    (
+        WorkerEach(1000, "t", "c", 5000, 1, True, [b"n" * 16]),
+        "98ccc1cd03e8a174a163cd138801c391c4106e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e",
+    ),
     (
         SettleCrashes(
             1000,
