@@ -9,8 +9,15 @@ import logging
 import signal
 import sys
 import warnings
-from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -73,19 +80,16 @@ def _set_up_log(level: str) -> None:
 
 def _call_factory(runner: asyncio.Runner, context: contextvars.Context, ends: ExitStack, factory: Any) -> Any:
     """A function that yields its workers goes on once they have ended, so that it can close what they use."""
-    if inspect.isasyncgenfunction(factory):
-        steps = factory()
-        ends.callback(lambda: runner.run(_next_step(steps), context=context))
-        return runner.run(_next_step(steps), context=context)
-    if inspect.isgeneratorfunction(factory):
-        step = partial(next, factory(), None)
-        ends.callback(lambda: context.run(step))
-        return context.run(step)
-    return runner.run(factory(), context=context) if inspect.iscoroutinefunction(factory) else context.run(factory)
-
-
-async def _next_step(steps: AsyncIterator[object]) -> object:
-    return await anext(steps, None)
+    made = context.run(factory)
+    if inspect.isgenerator(made) or inspect.isasyncgen(made):
+        made = (contextmanager if inspect.isgenerator(made) else asynccontextmanager)(partial(lambda it: it, made))()
+    if isinstance(made, AbstractAsyncContextManager):
+        ends.callback(lambda: runner.run(made.__aexit__(None, None, None), context=context))
+        return runner.run(made.__aenter__(), context=context)
+    if isinstance(made, AbstractContextManager):
+        ends.callback(context.run, made.__exit__, None, None, None)
+        return context.run(made.__enter__)
+    return runner.run(made, context=context) if inspect.iscoroutine(made) else made
 
 
 def _load(name: str, make: Callable[[Any], Any]) -> list[BaseWorker[Any]]:

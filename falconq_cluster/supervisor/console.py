@@ -19,8 +19,8 @@ def log_to_console(level: str) -> None:
     """Like `logging.basicConfig`, but leaves out the lines that a logger's own handler prints, as Django's does."""
     root = logging.getLogger()
     # This is the handler that `logging.warning` adds by itself, which is nobody's setup.
-    formats = [getattr(each.formatter, "_fmt", None) for each in root.handlers if type(each) is logging.StreamHandler]
-    is_implied = len(root.handlers) == 1 and formats == [logging.BASIC_FORMAT] and root.level == logging.WARNING
+    found = [(getattr(each, "stream", None), getattr(each.formatter, "_fmt", None)) for each in root.handlers]
+    is_implied = found == [(sys.stderr, logging.BASIC_FORMAT)] and root.level == logging.WARNING
     handler = logging.StreamHandler()
     handler.addFilter(_is_not_printed_yet)
     logging.basicConfig(level=level, format=LOG_FORMAT, handlers=[handler], force=is_implied)

@@ -32,6 +32,8 @@ export interface components {
             alone?: string[];
             /** @description Jobs whose process has ended. One that ran `alone` fails, and counts toward `maxCrashes`. Any other is released, and must run alone next. */
             crash?: components["schemas"]["CrashBody"][];
+            /** @description Jobs that ran `alone` until their worker was asked to stop. A kill now counts as no crash of theirs. */
+            stopping?: string[];
         };
         /**
          * ActionAnswer

@@ -21,6 +21,7 @@ class ActionKind(IntEnum):
     PROGRESS = 6
     ALONE = 7
     CRASH = 8
+    STOPPING = 9
 
 
 class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -59,7 +60,7 @@ class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     has_details: bool = False
     """Whether any action has details."""
     has_crashes: bool = False
-    """Whether any action is ALONE or CRASH."""
+    """Whether any action is ALONE, CRASH or STOPPING."""
 
 
 class FailedAction(msgspec.Struct, frozen=True, gc=False):

@@ -293,7 +293,7 @@ def settle(
 
 
 def settle_groups(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
-    """Works like `settle`, and also takes the leases that run `alone`, and a `Nack` for each `crash`."""
+    """Works like `settle`, and also takes the leases in `alone` and `stopping`, and a `Nack` for each `crash`."""
 
     def divide(refusal: ProblemError) -> Division[Settled]:
         return Division([settle_groups(topic, consumer, part) for part in after_refusal(groups, refusal)], _joined)

@@ -48,7 +48,7 @@ from falconq_cluster.client.workers.ahead import (
 from falconq_cluster.client.workers.failures import Sweeper, conclude
 from falconq_cluster.client.workers.forwards import Forwards, is_lack_of_room
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.isolation import run_alone, screen
+from falconq_cluster.client.workers.isolation import PROCESS, run_alone, screen
 from falconq_cluster.client.workers.job import Job, jobs_of, state_of
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.lease_time import LeaseTime
@@ -398,7 +398,7 @@ class Engine:
         count = options.concurrency + ahead_count - self._placed_count - self._requested_count
         # It pulls when half of what it leased ahead has started. The rest keeps the handlers busy until the response.
         is_enough = count >= min(ahead_count // 2, options.pull_max)
-        if self.host.is_isolating or self.forwards.is_full:
+        if PROCESS.is_isolating or self.forwards.is_full:
             is_enough = False
         for leases in self._leases.values():
             # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
@@ -477,6 +477,10 @@ class Engine:
                 self.has_moved.set()
         elif self._gathering is None:
             self._gathering = asyncio.get_running_loop().call_later(GATHER_S, self.wake)
+
+    def wake_soon(self) -> None:
+        """Any thread may call it."""
+        self._call(self.wake)
 
     def wake(self) -> None:
         """Lets the pulls and the settlement go on. Only the engines' loop may call it."""

@@ -40,8 +40,6 @@ class Host(Generic[Engine]):
         """The topic, consumer and id of each suspect of the supervisor, which a cluster before 0.6.0 does not know."""
         self.is_debugged = False
         """Whether a handler was found in a debugger, so that no time limit holds in this process any more."""
-        self.is_isolating = False
-        """Whether a job runs alone or waits to do so. Meanwhile no engine takes another."""
 
     def stop(self) -> None:
         """Stops all engines. Any thread may call it."""

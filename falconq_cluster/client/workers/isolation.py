@@ -4,20 +4,70 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from falconq_cluster.client.workers.job import Job
 
 if TYPE_CHECKING:
     from falconq_cluster.client.workers.engine import Engine
+    from falconq_cluster.client.workers.host import Host
 
 log = logging.getLogger("falconq.client")
 
 ALONE_WAIT_S = 60.0
 """A suspect waits this long for the other jobs to end. A job that hangs would otherwise halt the worker."""
-ALONE_LOOK_S = 0.01
+ALONE_LOOK_S, STOP_LOOK_S = 0.01, 0.1
+WITHDRAW_S = 2.0
+
+
+class Process:
+    """The runs of this process, which a job that kills it would all end. Each has its own thread."""
+
+    def __init__(self) -> None:
+        self._hosts: tuple[Host[Engine], ...] = ()
+        self._lock = threading.Lock()
+        self.is_isolating = False
+        """Whether a job runs alone or waits to do so. Meanwhile no engine takes another."""
+
+    @property
+    def engines(self) -> list[Engine]:
+        return [engine for host in self._hosts for engine in host.engines]
+
+    @contextmanager
+    def running(self, host: Host[Engine]) -> Iterator[None]:
+        with self._lock:
+            self._hosts += (host,)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._hosts = tuple(each for each in self._hosts if each is not host)
+
+    def begin_isolating(self) -> bool:
+        """Returns False if another job is alone already."""
+        with self._lock:
+            was_free, self.is_isolating = not self.is_isolating, True
+        return was_free
+
+    def forked(self) -> None:
+        """A copy of a socket would keep a dead worker's pull waiting, and the node would lease jobs to nobody."""
+        for host in self._hosts:
+            host.forked()
+        for engine in self.engines:
+            engine.runner.is_forked = True
+            if engine.plan.transport is not None:
+                engine.plan.transport.disown_sockets()
+        self._hosts, self._lock, self.is_isolating = (), threading.Lock(), False
+
+
+PROCESS = Process()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=PROCESS.forked)
 
 
 async def screen(engine: Engine, jobs: Sequence[Job]) -> tuple[Sequence[Job], Job | None]:
@@ -27,7 +77,7 @@ async def screen(engine: Engine, jobs: Sequence[Job]) -> tuple[Sequence[Job], Jo
     except asyncio.CancelledError:
         engine.release_now(jobs)
         raise
-    if engine.host.is_isolating:
+    if PROCESS.is_isolating:
         suspect = None
     elif suspect is None:
         return jobs, None
@@ -37,29 +87,36 @@ async def screen(engine: Engine, jobs: Sequence[Job]) -> tuple[Sequence[Job], Jo
 
 async def run_alone(engine: Engine, job: Job) -> None:
     """Waits until the process holds no other lease, and keeps it so until the job has ended."""
+    if not PROCESS.begin_isolating():
+        engine.release_now([job])
+        return
     text = "Message %s of topic %s runs alone, because it may have crashed or frozen a process."
     log.warning(text, job.id, engine.source.topic)
-    host, has_begun = engine.host, False
-    host.is_isolating = True
+    suspects, has_begun = engine.suspects, False
     try:
-        await _wait_for_others(engine)
-        if not engine.runner.is_stopped and await engine.suspects.announce(job, engine.timeout_s):
+        is_alone = await _wait_for_others(engine)
+        # Beside a job that has outlasted the wait, it runs unannounced, so that it is not blamed for that one's crash.
+        if not engine.runner.is_stopped and (not is_alone or await suspects.announce(job, engine.timeout_s)):
             has_begun = True
             engine.receive([job], is_ahead=False)
             while engine.is_handling(job) and not engine.runner.is_stopped:
-                await engine.wait_for_move()
-            engine.suspects.clear(job)
+                await engine.wait_for_move(STOP_LOOK_S)
+            if is_alone and engine.is_handling(job):
+                await suspects.withdraw(job, WITHDRAW_S)
+            suspects.clear(job)
     finally:
         if not has_begun:
             engine.release_now([job])
-        host.is_isolating = False
-        for each in host.engines:
-            each.wake()
+        PROCESS.is_isolating = False
+        for each in PROCESS.engines:
+            each.wake_soon()
 
 
-async def _wait_for_others(engine: Engine) -> None:
+async def _wait_for_others(engine: Engine) -> bool:
+    """Returns whether they have all ended."""
     deadline = time.monotonic() + ALONE_WAIT_S
-    while any(each.is_working for each in engine.host.engines):
+    while any(each.is_working for each in PROCESS.engines):
         if engine.runner.is_stopped or time.monotonic() > deadline:
-            return
+            return False
         await asyncio.sleep(ALONE_LOOK_S)
+    return True

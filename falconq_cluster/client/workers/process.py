@@ -19,10 +19,10 @@ from collections.abc import Coroutine, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
-from weakref import WeakSet
 
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.isolation import PROCESS
 from falconq_cluster.client.workers.signals import StopSignals, handling
 
 T = TypeVar("T")
@@ -35,7 +35,6 @@ EXIT_S = 4.0
 """How long a program may take to exit after its worker got stuck, or was stopped by a signal and has left work."""
 POLL_S = 0.25
 """Python runs a signal's handler only while the main thread is awake, and another thread may have got the signal."""
-_hosts: WeakSet[Host[Engine]] = WeakSet()
 
 
 async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()) -> None:
@@ -61,7 +60,8 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
 
     def work() -> None:
         try:
-            error = _run(run_all())
+            with PROCESS.running(host):
+                error = _run(run_all())
         except BaseException as raised:  # noqa: BLE001 (the application's thread raises it)
             error = raised
         for engine in engines:
@@ -71,7 +71,6 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
         if numbers and not host.is_supervised:
             _exit_if_stuck(engines, is_ending=handler.has_come or any(engine.stuck for engine in engines))
 
-    _hosts.add(host)
     with handling(numbers, handler):
         in_context = contextvars.copy_context().run
         threading.Thread(target=in_context, args=(work,), name="falconq-worker", daemon=True).start()
@@ -87,19 +86,6 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
             waiting.cancel()
     if (error := ended.result()) is not None:
         raise error
-
-
-def _forked() -> None:
-    """A copy of a socket would keep a dead worker's pull waiting, and the node would lease jobs to nobody."""
-    for host in _hosts:
-        host.forked()
-        for engine in host.engines:
-            if engine.plan.transport is not None and not engine.ended.done():
-                engine.plan.transport.disown_sockets()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
 
 
 async def _until_done(future: asyncio.Future[BaseException | None]) -> None:

@@ -78,6 +78,8 @@ class Runner(ABC):
         self._is_supervised = duty.host.is_supervised
         """Only a supervised host records the start and the end of each call."""
         self._process_id = os.getpid()
+        self.is_forked = False
+        """Whether this is the copy in a process that a handler has forked."""
         self.waiting: deque[Work] = deque()
         self.running: dict[int, Running] = {}
         """The calls in progress, by the `id` of their work."""
@@ -288,6 +290,8 @@ class Threads(Runner):
                     if not self._is_thread_called:
                         self._call()
                     context.run(self._handle, work)
+                    if self.is_forked:
+                        sys.exit(0)
                 except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
                     error = context.run(self._failure, work, raised)
                 else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -46,13 +47,26 @@ def handling(numbers: Iterable[signal.Signals], handler: Callable[[int, object],
         yield
 
 
+_fork = threading.local()
+
+
+def _before_fork() -> None:
+    """Holds back the signals that stop a worker, because Python would drop one that a new process gets at once."""
+    _fork.numbers = [each for each in signal.Signals if isinstance(signal.getsignal(each), StopSignals)]
+    _fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _fork.numbers)
+
+
+def _after_fork() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _fork.mask)
+
+
 def _restore_defaults() -> None:
     """Python's handlers can't run during a native call, so `terminate()` would not end a fork that has them."""
-    for number in signal.Signals:
-        if isinstance(signal.getsignal(number), StopSignals):
-            signal.signal(number, signal.SIG_DFL)
-            signal.set_wakeup_fd(-1)  # Otherwise this process's signals would reach its parent's event loop.
+    for number in _fork.numbers:
+        signal.signal(number, signal.SIG_DFL)
+        signal.set_wakeup_fd(-1)  # Otherwise this process's signals would reach its parent's event loop.
+    _after_fork()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_restore_defaults)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_restore_defaults)

@@ -94,6 +94,11 @@ class Suspects:
         except ProblemError as error:
             return isinstance(error, UnknownField)
 
+    async def withdraw(self, job: Job, timeout_s: float) -> None:
+        """Tells the cluster that a kill of this process would no longer be the job's fault."""
+        with suppress(ProblemError):
+            await self._ask(settle_groups(*self._source_of(job), {"stopping": [job.lease.id]}), timeout_s)
+
     async def _read_limit(self, job: Job) -> None:
         if time.monotonic() - self._read_at.get(job.topic, -math.inf) < SETTINGS_S:
             return

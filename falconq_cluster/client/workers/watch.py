@@ -162,11 +162,14 @@ class Watch:
         """Looks for a debugger when a call is due. A breakpoint may also hold up the others, so it spares them all."""
         if not self._host.is_debugged and "bdb" in sys.modules and any(each[1] <= due_before for each in running):
             frames = (frame for top in sys._current_frames().values() for frame, _ in walk_stack(top))  # noqa: SLF001
+            debugger = sys.modules["bdb"].Bdb
             if any(
-                frame.f_globals.get("__name__") == "pdb" and frame.f_code.co_name == "interaction" for frame in frames
+                frame.f_globals.get("__name__") == "pdb"
+                or isinstance(getattr(frame.f_trace, "__self__", None), debugger)
+                for frame in frames
             ):
                 self._host.is_debugged = True
-                log.warning("A handler waits in the debugger, so this process has no time limits from now on.")
+                log.warning("A handler is in the debugger, so this process has no time limits from now on.")
         return self._host.is_debugged
 
     def _log_long(self, running: dict[int, Running], now: float) -> None:

@@ -195,9 +195,11 @@ class SettleKind(IntEnum):
     PROGRESS = 6
     """The lease goes on, and the job has this progress. Only a `SettleJobs` has such items."""
     ALONE = 7
-    """The lease goes on, and its worker runs no other job meanwhile. Only a `SettleCrashes` has this and the next."""
+    """The lease goes on, and its worker runs no other job meanwhile. Only a `SettleCrashes` has it and the next two."""
     CRASH = 8
     """The worker's process has ended during the job."""
+    STOPPING = 9
+    """The lease goes on, and no longer counts as running alone, because its worker was asked to stop."""
 
 
 class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -273,7 +275,7 @@ class SettleJobs(SettleWithDetails, frozen=True, tag=181):
 
 
 class SettleCrashes(SettleJobs, frozen=True, tag=194):
-    """A `SettleJobs` that may have the kinds ALONE and CRASH. The detail of a CRASH is a traceback."""
+    """A `SettleJobs` that may have the kinds from ALONE on. The detail of a CRASH is a traceback."""
 
     since: ClassVar[int] = CRASHES_VERSION
 

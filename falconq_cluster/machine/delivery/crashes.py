@@ -7,8 +7,11 @@ Rules (P32):
   One lost lease alone proves little, since machines fail too.
 - A worker says when it runs a suspect alone. If that lease expires or a crash is reported, the job is to blame.
 - It is dead after `maxCrashes` such crashes, unless its topic retries for ever.
-- A suspect that has never crashed alone is cleared when its handler fails or postpones it. It is also cleared, once, if
-  another job of the crash that a supervisor reported has since crashed alone, so that long jobs need not all run alone.
+- A suspect that has never crashed alone is cleared when its handler fails, which uses up a try. A postponement uses up
+  none, and may only mean that the job has found its own lock. So only its 1st, 4th, 16th and so on clear it.
+- It is also cleared, once, if another job of the crash that a supervisor reported has since crashed alone, so that long
+  jobs need not all run alone.
+- A worker that is asked to stop takes back that a job runs alone, because a deployment may kill it.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ def before_delivery(tx: Transaction, topic: TopicState, consumer: ConsumerState,
         is_suspect = known.is_suspect or known.is_last_try or known.lost_count + 1 >= SUSPECT_AFTER_LOST
         return replace(known, lost_count=known.lost_count + 1, is_suspect=is_suspect, is_last_try=False)
     if 0 < known.reported_in == consumer.solved_crash:
-        return Crashes(known.lost_count, reported_in=-1)
+        return Crashes(known.lost_count, reported_in=-1, postponed_count=known.postponed_count)
     return after_return(row, has_run=False)
 
 
@@ -44,7 +47,14 @@ def after_crash(tx: Transaction, topic: TopicState, consumer: ConsumerState, row
         consumer.solved_crash = known.reported_in
         tx.consumer_changed(topic, consumer)
     reported_in = -1 if known.is_alone or known.reported_in else tx.id_index
-    return Crashes(known.lost_count, known.count + known.is_alone, is_suspect=True, reported_in=reported_in)
+    return replace(
+        known,
+        count=known.count + known.is_alone,
+        is_suspect=True,
+        is_alone=False,
+        is_last_try=False,
+        reported_in=reported_in,
+    )
 
 
 def after_return(row: InFlightRow, *, has_run: bool) -> Crashes | None:
@@ -54,6 +64,16 @@ def after_return(row: InFlightRow, *, has_run: bool) -> Crashes | None:
     is_suspect = known.is_suspect and (known.count > 0 or not has_run)
     after = replace(known, is_suspect=is_suspect, is_alone=False, is_last_try=False)
     return None if after == NO_CRASHES else after
+
+
+def after_release(row: InFlightRow, *, is_postponed: bool) -> Crashes | None:
+    """Returns the evidence of a message that its worker has given back without a failure."""
+    known = after_return(row, has_run=False)
+    if known is None or not (is_postponed and known.is_suspect):
+        return known
+    count = known.postponed_count + 1
+    is_power_of_four = count.bit_count() == 1 and count.bit_length() % 2 == 1
+    return replace(known, postponed_count=count, is_suspect=known.count > 0 or not is_power_of_four)
 
 
 def is_last_try(row: InFlightRow) -> bool:
@@ -69,6 +89,13 @@ def running_alone(topic: TopicState, row: InFlightRow) -> InFlightRow:
     is_limited = topic.config.deliveries_max > 0 and not topic.is_dead_letters
     is_last_crash = is_limited and 0 < (most or 0) <= crashes.count + 1
     return replace(row, crashes=crashes, is_last=row.is_cancelled or crashes.is_last_try or is_last_crash)
+
+
+def stopping(row: InFlightRow) -> InFlightRow:
+    """Returns the row of a lease whose end is no longer the job's fault."""
+    if row.crashes is None or not row.crashes.is_alone:
+        return row
+    return replace(row, crashes=replace(row.crashes, is_alone=False), is_last=row.is_cancelled)
 
 
 def reason_of_crash(row: InFlightRow) -> str:

@@ -743,6 +743,8 @@ class Crashes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether a nack of its present lease makes it dead. The row's `is_last` then says so only of the lease's end."""
     reported_in: int = 0
     """The entry in which a supervisor reported its first crash, with those of its neighbours. It is -1 after that."""
+    postponed_count: int = 0
+    """How often it was postponed as a suspect."""
 
 
 class InFlightRow(Row, frozen=True):

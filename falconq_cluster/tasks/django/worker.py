@@ -89,7 +89,8 @@ def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call])
         raise Postpone(POSTPONE_S) from None
     except BaseException as error:
         text, frames = results.error_text(error), traceback_of(error)
-        is_final = job.delivery_count >= backend.config.max_attempts or isinstance(error, RejectMessage)
+        attempt = job.delivery_count - (job.crashes.lost_count if job.crashes else 0)
+        is_final = attempt >= backend.config.max_attempts or isinstance(error, RejectMessage)
         if is_final and result is not None:
             whole = "".join(traceback.format_exception(error))
             errors = [base.TaskError(exception_class_path=results.class_path(error), traceback=whole)]

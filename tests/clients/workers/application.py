@@ -109,6 +109,14 @@ def fork():
     if not (forked := os.fork()):
         sys.exit(3)
     assert os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1]) == 3
+    if not (forked := os.fork()):
+        return
+    assert os.waitstatus_to_exitcode(os.waitpid(forked, 0)[1]) == 0
+    for _ in range(10):
+        (process := multiprocessing.get_context("fork").Process(target=time.sleep, args=(1,))).start()
+        process.terminate()
+        process.join()
+        assert process.exitcode == -signal.SIGTERM
 
 
 def terminate_native_call():

@@ -238,3 +238,9 @@ def with_own_node(stage: Stage, **environment: str) -> Stage:
     own = replace(stage, node=node, client=stage.stack.enter_context(Client(node.url, timeout_s=DEADLINE_SECONDS)))
     own.declare()
     return own
+
+
+def wait_for_extensions(worker: Program, link: Link, count: int) -> None:
+    """Lets the worker's own time pass."""
+    wanted = link.extension_count + count
+    worker.wait_for(f"{count} more extensions", lambda: link.extension_count >= wanted)

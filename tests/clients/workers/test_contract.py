@@ -14,8 +14,8 @@ import pytest
 from falconq_cluster.client import JobFailed, Nack
 from falconq_cluster.client.calls.building import as_dictionary, nothing, path
 from falconq_cluster.client.connections.exchange import Call
-from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT, with_own_node
-from tests.clients.workers.kinds import SUPERVISED, not_for, own_program, without_supervisor
+from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT, wait_for_extensions, with_own_node
+from tests.clients.workers.kinds import SUPERVISED, not_for, once_per_language, own_program, without_supervisor
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import wait_for
@@ -263,6 +263,21 @@ def test_a_worker_of_0_5_0_finds_the_job_that_kills_its_process(stage, monkeypat
     for name, value in earlier_release(RELEASE_0_5_0, stage.scratch).environment.items():
         monkeypatch.setenv(name, value)
     assert poison(stage, 3) <= 4
+
+
+@once_per_language
+def test_a_suspect_that_is_killed_after_its_worker_was_asked_to_stop_has_not_crashed(stage):
+    stage.declare({"maxCrashes": 1})
+    [job_id], link = stage.publish(["wait"]), stage.link()
+    for _ in range(2):
+        assert stage.client.pull(stage.topic, CONSUMER, lease_ms=1_000, wait_ms=20_000)
+    worker = stage.start(leaseMs=LEASE_MS, stopTimeoutMs=NEVER_MS, program={"url": link.url})
+    worker.wait_for_starts(1)
+    assert worker.logged(job_id, "alone")
+    worker.process.terminate()
+    wait_for_extensions(worker, link, 3)
+    worker.process.kill()
+    assert [each.id for each in stage.client.pull(stage.topic, CONSUMER, wait_ms=20_000)] == [job_id]
 
 
 def test_a_suspect_that_does_no_harm_runs_alone_only_once(stage):

@@ -9,7 +9,7 @@ import pytest
 
 from falconq_cluster.client import Client, NewMessage
 from falconq_cluster.client.errors import QuotaExceeded
-from tests.clients.workers.harness import CONSUMER, with_own_node
+from tests.clients.workers.harness import CONSUMER, wait_for_extensions, with_own_node
 from tests.clients.workers.kinds import SUPERVISED, not_for, once_per_language
 from tests.clients.workers.link import refusal
 from tests.cluster.support.releases import earlier_release
@@ -35,12 +35,6 @@ def make_room(stage, target):
 
 def forwarded_to(stage, target):
     return [each.message for each in stage.client.replay(target, count=1_000).messages if each.message != 0]
-
-
-def wait_for_extensions(worker, link, count):
-    """Lets the worker's own time pass."""
-    wanted = link.extension_count + count
-    worker.wait_for(f"{count} more extensions", lambda: link.extension_count >= wanted)
 
 
 def wait_for_handlers(worker, link, count):

@@ -212,7 +212,7 @@ def test_sqlalchemy_does_not_acknowledge_a_cancelled_job_whose_changes_it_discar
     job = site.client.publish(site.topic, "slow", keep_outcome_ms="1h")
     process = start(site, "threads", SQLALCHEMY, WITH_SQLALCHEMY, lease_ms=3000)
     site.wait_for("the job has made its change", lambda: site.read("added"))
-    site.client.cancel_jobs(site.topic, [job.id])
+    site.client.cancel_jobs(site.topic, ids=[job.id])
     site.wait_until_settled()
     site.stop(process)
     assert (total(database), site.client.job(site.topic, job.id).status) == (0, "cancelled")

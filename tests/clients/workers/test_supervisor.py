@@ -450,14 +450,17 @@ def test_a_handler_at_a_breakpoint_has_no_time_limit(site):
     site.stack.callback(os.close, commands)
     site.client.publish(site.topic, "breakpoint")
     process = site.start("threads", time_limit_s=5)
-    site.wait_for_output("waits in the debugger")
+    site.wait_for_output("is in the debugger")
     os.write(commands, b"continue\n")
     site.wait_until_settled()
     site.stop(process)
     assert site.errors() == {}
 
 
-@pytest.mark.parametrize(("kind", "prefix"), [("threads", ""), ("tasks", "async ")])
+@pytest.mark.parametrize(
+    ("kind", "prefix"),
+    [("threads", ""), ("tasks", "async "), ("tasks", "from contextlib import *\n@asynccontextmanager\nasync ")],
+)
 def test_a_function_that_yields_its_worker_goes_on_after_the_last_job(site, kind, prefix):
     text = f"from application import *\n{prefix}def make():\n    yield {kind}()\n"
     text += "    note('closed', len(open('starts').readlines()))"

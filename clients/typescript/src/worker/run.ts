@@ -34,6 +34,7 @@ const REPORT_MS = { first: 1000, later: 5000 };
 /** A job that must run alone waits this long for the others to end. A job that hangs would otherwise halt the worker. */
 const ALONE_WAIT_MS = 60_000;
 const ALONE_LOOK_MS = 10;
+const STOP_LOOK_MS = 100;
 
 /** The runs of this process, which a job that kills it would all affect. */
 const runs = new Set<{ readonly isBusy: boolean }>();
@@ -283,16 +284,22 @@ export class Run<T> {
       `Message ${id} of ${this.#queue.name} runs alone, because it may have crashed a process.`,
     );
     const endsAt = performance.now() + ALONE_WAIT_MS;
-    while ([...runs].some(({ isBusy }) => isBusy) && !signal.aborted && performance.now() < endsAt) {
+    const hasOthers = () => [...runs].some(({ isBusy }) => isBusy);
+    while (hasOthers() && !signal.aborted && performance.now() < endsAt) {
       await sleep(ALONE_LOOK_MS, signal);
     }
-    if (!(await this.#suspects.announce(job.delivery, signal))) return this.#leases.release(job.lease);
+    // Beside a job that has outlasted the wait, it runs unannounced, so that it is not blamed for that one's crash.
+    const isAlone = !hasOthers();
+    if (signal.aborted || (isAlone && !(await this.#suspects.announce(job.delivery, signal)))) {
+      return this.#leases.release(job.lease);
+    }
     const otherCount = this.#handlers.count;
     this.#handlers.receive([job], false);
     // A job whose forward waits has run, and other jobs may have to free the room.
     while (this.#handlers.count > otherCount && !this.#forwards.isWaiting(job.lease) && !signal.aborted) {
-      await waitAtMost(PAUSE_MS, this.#handlerEnded());
+      await waitAtMost(STOP_LOOK_MS, this.#handlerEnded());
     }
+    if (isAlone && this.#handlers.count > otherCount) await this.#suspects.withdraw(job.delivery);
     this.#suspects.clear(job.delivery);
   }
 

@@ -83,6 +83,11 @@ export class Suspects {
     }
   }
 
+  /** Tells the cluster that the end of this process would no longer be the job's fault. */
+  async withdraw({ lease }: Delivery): Promise<void> {
+    await this.#queue.settle({ stopping: [lease.id] }, { timeoutMs: LOOKUP_MS }).catch(() => {});
+  }
+
   async #readLimit(): Promise<void> {
     if (performance.now() - this.#readAt < SETTINGS_MS) return;
     this.#readAt = performance.now();

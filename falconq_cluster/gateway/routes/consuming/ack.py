@@ -172,6 +172,12 @@ class AckBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             "released, and must run alone next."
         ),
     ] = []
+    stopping: Annotated[
+        Annotated[list[LeaseId], msgspec.Meta(max_length=LEASES_MAX)],
+        describe(
+            "Jobs that ran `alone` until their worker was asked to stop. A kill now counts as no crash of theirs."
+        ),
+    ] = []
 
 
 class FailedAnswer(msgspec.Struct, frozen=True):
@@ -254,7 +260,7 @@ class AckRoutes(Routes):
             actions=actions,
             deadline_ms=request.deadline_ms,
             has_details=has_details,
-            has_crashes=bool(body.alone or body.crash),
+            has_crashes=bool(body.alone or body.crash or body.stopping),
         )
         settled = await self._service.settle(settle)
         if settled.failed and not settled.ok_count:
@@ -316,6 +322,7 @@ def _actions(body: AckBody) -> list[LeaseAction]:
 
 def _crash_actions(body: AckBody) -> Iterator[LeaseAction]:
     yield from (LeaseAction(kind=ActionKind.ALONE, lease_id=name) for name in body.alone)
+    yield from (LeaseAction(kind=ActionKind.STOPPING, lease_id=name) for name in body.stopping)
     for each in body.crash:
         error, traceback = shortened(each.error or ""), each.traceback or ""
         yield LeaseAction(kind=ActionKind.CRASH, lease_id=each.id, ms=AS_RETRIED, reason=error, traceback=traceback)

@@ -56,10 +56,12 @@ from falconq_cluster.machine.delivery.consumers import (
 from falconq_cluster.machine.delivery.crashes import (
     NO_CRASHES,
     after_crash,
+    after_release,
     after_return,
     before_delivery,
     is_last_try,
     running_alone,
+    stopping,
 )
 from falconq_cluster.machine.delivery.facts import note_reported, note_try, note_worker
 from falconq_cluster.machine.delivery.failures import count_failures, shortened, shortened_traceback
@@ -523,6 +525,8 @@ def _settle_one(
                 add_in_flight(tx, topic, consumer, position, replace(row, has_progress=True))
         case SettleKind.ALONE:
             add_in_flight(tx, topic, consumer, position, running_alone(topic, row))
+        case SettleKind.STOPPING:
+            add_in_flight(tx, topic, consumer, position, stopping(row))
         case SettleKind.RELEASE | SettleKind.NACK | SettleKind.REJECT | SettleKind.CRASH if row.is_cancelled:
             ended = replace(row, nonce=b"", until_ms=now_ms, failed_count=row.try_count, reason=CANCELLED, number=0)
             if item.reason:
@@ -530,7 +534,12 @@ def _settle_one(
             dead_letter(tx, topic, consumer, position, replace(ended, stream_before=None), dead_lettering)
         case SettleKind.RELEASE:
             _release(
-                tx, topic, consumer, position, replace(row, crashes=after_return(row, has_run=item.ms > 0)), item.ms
+                tx,
+                topic,
+                consumer,
+                position,
+                replace(row, crashes=after_release(row, is_postponed=item.ms > 0)),
+                item.ms,
             )
         case SettleKind.CRASH if not (row.crashes and row.crashes.is_alone):
             _release(tx, topic, consumer, position, replace(row, crashes=after_crash(tx, topic, consumer, row)), 0)

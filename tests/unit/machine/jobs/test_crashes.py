@@ -109,6 +109,31 @@ def test_an_ordinary_failure_or_a_stop_of_a_job_that_runs_alone_is_no_crash(node
     assert (len(queue.pull()), queue.dead_count) == (2, 0)
 
 
+def test_a_job_that_is_killed_after_its_worker_was_asked_to_stop_is_not_to_blame(node):
+    queue = Queue(node, deliveries_max=1, crashes_max=1)
+    for _ in range(6):
+        assert len(queue.pull()) == 2
+        queue.settle((Kind.ALONE, 0), (Kind.STOPPING, 0))
+        queue.expire()
+
+
+def test_a_job_that_postpones_itself_after_each_crash_is_still_found(node):
+    queue = Queue(node)
+    queue.pull()
+    queue.settle((Kind.ACK, 1))
+    crash_count = 0
+    while not queue.dead_count:
+        assert crash_count < 6
+        queue.settle((Kind.CRASH, 0))
+        crash_count += 1
+        for is_postponed in (True, False):
+            if queue.pull().get(0):
+                queue.settle((Kind.ALONE, 0))
+            if is_postponed and not queue.dead_count:
+                node.result(SettleCrashes(0, "t", "c", [SettleItem(Kind.RELEASE, 0, 0, NONCE, 1)], [b""], {}))
+                queue.expire()
+
+
 def test_the_neighbours_of_a_reported_crash_are_cleared_once_when_another_job_crashes_alone(node):
     queue = Queue(node)
     queue.pull()

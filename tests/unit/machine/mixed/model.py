@@ -708,7 +708,7 @@ class Model:
             elif item.kind is SettleKind.PROGRESS:
                 held.progress = detail
                 self.outcomes.progressed(topic, operation.consumer, message, detail)
-            elif item.kind is SettleKind.ALONE:
+            elif item.kind in (SettleKind.ALONE, SettleKind.STOPPING):
                 pass  # The lease goes on.
             elif held.is_cancelled:
                 held.nonce, held.until_ms = b"", NEVER_MS

@@ -284,7 +284,8 @@ def settle_crashes(w, kind):
     consumer, items = w.consumer(), []
     for lease in w.take_leases(consumer):
         alone, crash = deliver.SettleItem(SettleKind.ALONE, *lease), deliver.SettleItem(SettleKind.CRASH, *lease, -1)
-        items += w.pick([alone], [crash], [alone, crash], [alone, settle_item(w, lease)])
+        stopping = deliver.SettleItem(SettleKind.STOPPING, *lease)
+        items += w.pick([alone], [crash], [alone, crash], [alone, stopping], [alone, settle_item(w, lease)])
     return kind(*w.head(), consumer, items, [b""] * len(items), {}) if items else None
 
 

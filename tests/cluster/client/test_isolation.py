@@ -1,0 +1,56 @@
+"""A suspect is alone in its whole process, and is blamed only if it was."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from falconq_cluster.client import AsyncClient, Client
+from falconq_cluster.client.workers import isolation
+from falconq_cluster.client.workers.suspects import Suspects
+from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import until, wait_for
+
+
+@pytest.fixture
+def url(tmp_path):
+    """The topic `suspect` has a job that has lost two leases, and `long` has an ordinary one."""
+    with single_node(tmp_path) as node, Client(node.url) as client:
+        for topic in ("suspect", "long"):
+            client.publish(topic, topic)
+        for _ in range(2):
+            assert client.pull("suspect", "c", lease_ms=1_000, wait_ms=20_000)
+        wait_for("the lease has expired", lambda: not client.consumer("suspect", "c").in_flight)
+        yield node.url
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "expected"), [(3600, ["long", "end", "announced", "suspect"]), (0.1, ["long", "suspect", "end"])]
+)
+async def test_a_suspect_waits_for_the_job_of_another_run_and_is_announced_only_if_that_has_ended(
+    url, monkeypatch, caplog, wait_s, expected
+):
+    events, gate, announce = [], asyncio.Event(), Suspects.announce
+    monkeypatch.setattr(isolation, "ALONE_WAIT_S", wait_s)
+    monkeypatch.setattr(Suspects, "announce", lambda *args: events.append("announced") or announce(*args))
+
+    async def handle(job):
+        events.append(job.message)
+        if job.message == "long":
+            await gate.wait()
+            events.append("end")
+
+    async def has_come(text):
+        return text in (caplog.text if " " in text else events)
+
+    async with AsyncClient(url) as client:
+        workers = [client.worker(topic, "c") for topic in ("long", "suspect")]
+        runs = []
+        for worker, text in zip(workers, ("long", "runs alone" if wait_s > 1 else "suspect"), strict=True):
+            worker.handler(handle)
+            runs.append(asyncio.create_task(worker.drain()))
+            await until(text, lambda text=text: has_come(text))
+        gate.set()
+        await asyncio.gather(*runs)
+    assert events == expected
