@@ -10,7 +10,7 @@ from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.workers import isolation
 from falconq_cluster.client.workers.suspects import Suspects
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import until, wait_for
+from tests.cluster.support.waiting import until
 
 
 @pytest.fixture
@@ -18,10 +18,10 @@ def url(tmp_path):
     """The topic `suspect` has a job that has lost two leases, and `long` has an ordinary one."""
     with single_node(tmp_path) as node, Client(node.url) as client:
         for topic in ("suspect", "long"):
+            client.put_topic(topic, {"retry": {"minMs": 0, "maxMs": 0}})
             client.publish(topic, topic)
         for _ in range(2):
             assert client.pull("suspect", "c", lease_ms=1_000, wait_ms=20_000)
-        wait_for("the lease has expired", lambda: not client.consumer("suspect", "c").in_flight)
         yield node.url
 
 
@@ -49,8 +49,12 @@ async def test_a_suspect_waits_for_the_job_of_another_run_and_is_announced_only_
         runs = []
         for worker, text in zip(workers, ("long", "runs alone" if wait_s > 1 else "suspect"), strict=True):
             worker.handler(handle)
-            runs.append(asyncio.create_task(worker.drain()))
+            runs.append(asyncio.create_task(worker.run()))
             await until(text, lambda text=text: has_come(text))
         gate.set()
+        for text in ("end", "suspect"):
+            await until(text, lambda text=text: has_come(text))
+        for worker in workers:
+            worker.stop()
         await asyncio.gather(*runs)
     assert events == expected

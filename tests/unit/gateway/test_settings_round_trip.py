@@ -58,7 +58,9 @@ def test_settings_of_a_topic_that_are_put_back_change_nothing(given: TopicSettin
     body = json.dumps({name: shown[name] for name in SETTINGS if name in shown}).encode()
     for data in (body, b"{}", b""):
         settings, later = read_settings(data, depth_max=9)
-        shown = msgspec.structs.replace(TOPIC_DEFAULTS, default_priority=None, is_work_queue=None, keep_outcome_ms=None)
+        shown = msgspec.structs.replace(
+            TOPIC_DEFAULTS, default_priority=None, is_work_queue=None, keep_outcome_ms=None, crashes_max=None
+        )
         assert later == (shown if data == body else LaterTopicSettings())
         again = node.result(SetTopic(0, "t", 0, is_change=False, given=settings))
         assert not isinstance(again, Refused)
