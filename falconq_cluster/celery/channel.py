@@ -221,6 +221,7 @@ class TopicChannel(virtual.Channel):
         if queue in self.session.temporary and self.session.left_out.cancel(queue):
             pass  # If its consumer exists, it expires.
         elif queue in self.session.subscriptions:
+            self.session.leases.wait_until_settled(source)  # An acknowledgement would find no consumer.
             self.session.client.delete_consumer(*source)
         elif not if_unused and not (if_empty and count_unfinished(self.session.client, source, with_leased=True)):
             self.session.client.delete_topic(source.topic)
@@ -333,10 +334,12 @@ class TopicChannel(virtual.Channel):
 
     def _level(self, topic: str, priority: int) -> str | int | None:
         """Spreads Celery's ten priorities over the levels of the topic. kombu turns no priority into 0."""
-        if priority:
-            self._ensure_queue(topic)
-        levels = self.session.levels.get(topic) or Levels()
-        return levels.name(priority * len(levels.names) // PRIORITIES if priority else None)
+        is_zero_first = self.session.is_zero_first
+        if not (priority or is_zero_first):
+            return (self.session.levels.get(topic) or Levels()).name(None)
+        self._ensure_queue(topic)
+        levels, urgency = self.session.levels[topic], PRIORITIES - 1 - priority if is_zero_first else priority
+        return levels.name(urgency * len(levels.names) // PRIORITIES)
 
     def _targets(self, exchange: str, routing_key: str, *, is_task: bool) -> list[str]:
         """Returns the topics of the durable queues whose bindings match, or else the topic of the exchange."""

@@ -40,8 +40,10 @@ SEARCH_S = 2.0
 """`put_schedule` looks this long for a schedule that an earlier route has left in another topic."""
 _OWN_OPTIONS = ("missed", "skip_if_unsettled")
 """An entry of `beat_schedule` may have these among its options."""
-_LOCKING_PACKAGES = ("celery_once", "celery_singleton")
-"""Their task classes take a lock when they send, which only a run frees. Other classes may choose a task's options."""
+_CALLS_CLASS = "call_apply_async"
+"""The option of an entry that says whether the task class's own `apply_async` is called for the declaration."""
+_END_HOOKS = ({"after_return"}, {"on_success", "on_failure"}, {"__call__"})
+"""With each of these sets of methods, a class sees every end of a run."""
 _KEPT_HEADERS = frozenset(
     ("lang", "task", "shadow", "eta", "expires", "group", "group_index", "retries", "timelimit", "argsrepr",
      "kwargsrepr", "ignore_result", "replaced_task_nesting", "stamped_headers", "stamps", "compression", KEY_OPTION)
@@ -178,7 +180,9 @@ def _plan_entry(app: Any, name: str, fields: Mapping[str, Any], set_name: str) -
 
 def _plan(app: Any, name: str, signature: Any, arguments: Mapping[str, Any]) -> list[_Planned]:
     """Returns a schedule for each topic to which Celery routes the task. It creates missing queues."""
+    signature = signature.clone()
     task, options = app.tasks.get(signature.task), signature.options
+    calls_class = options.pop(_CALLS_CLASS, None)
     if arguments.get("skip_if_unsettled") and not (app.conf.task_acks_late if task is None else task.acks_late):
         log.warning(
             "Runs of the schedule %s can overlap despite skip_if_unsettled, because %s is acknowledged when it "
@@ -218,13 +222,22 @@ def _plan(app: Any, name: str, signature: Any, arguments: Mapping[str, Any]) -> 
     if overriding:
         text = "The runs of the schedule %s are sent by the cluster, so %s.apply_async can't guard or change each one."
         log.warning(text, name, overriding[0].__name__)
-    if any(each.__module__.partition(".")[0] in _LOCKING_PACKAGES for each in overriding):
+    if calls_class is None and (locking := next(filter(_may_lock, overriding), None)):
+        text = "%s.apply_async is not called for the schedule %s, since it may take a lock. The option %s decides that."
+        log.warning(text, locking.__name__, name, _CALLS_CLASS)
+        calls_class = False
+    if overriding and calls_class is False:
         Task.apply_async(task, signature.args, signature.kwargs, **{**options, **added})
     else:
         signature.apply_async(**added)
     if not planned:
         raise ValueError(f"the class of the task {signature.task} did not send it")
     return planned
+
+
+def _may_lock(task_class: type) -> bool:
+    """A class that acts both when a task is sent and when it ends may take a lock that only a run frees."""
+    return any(hooks <= vars(task_class).keys() for hooks in _END_HOOKS)
 
 
 def _recurring(

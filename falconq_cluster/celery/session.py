@@ -80,6 +80,8 @@ class Session:
     client: Client
     leases: LeaseKeeper
     names: TopicNames
+    is_zero_first: bool = False
+    """Whether the priority 0 is the most urgent, as on Redis."""
     durable: set[str] = field(default_factory=set)
     """Queues that stay when nobody uses them. Each has a topic of its own."""
     temporary: set[str] = field(default_factory=set)

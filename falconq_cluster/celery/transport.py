@@ -7,12 +7,13 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import deque
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
@@ -23,12 +24,17 @@ from falconq_cluster.celery.background import Background
 from falconq_cluster.celery.channel import TopicChannel, payload_of
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, briefly
+from falconq_cluster.celery.secrets import masked
 from falconq_cluster.celery.session import OF_WORKER, ConnectionLost, KombuClient, Session
 from falconq_cluster.client import Message, ProblemError, RejectMessage
 from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
 from falconq_cluster.client.workers.leases import Source, lease_of
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
+from falconq_cluster.tasks.versions import require_supported
+
+require_supported("celery", "kombu")
+log = logging.getLogger(__name__)
 
 WAIT_S = 10.0
 BACKGROUND_WAIT_S = 1.0
@@ -40,6 +46,7 @@ PULL_S = 5.0
 COUNT_MAX = 100
 DEFAULT_PORT = 8080
 CONNECT_S = 5
+PRIORITY_ORDERS = ("rabbitmq", "redis")
 PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
 """Other transports keep applications apart with these options. Ignoring them would mix the applications' tasks."""
 
@@ -74,12 +81,6 @@ def client_of(url: str, options: Mapping[str, Any]) -> KombuClient:
     return KombuClient(urls or f"{scheme}://localhost:{DEFAULT_PORT}", token=token, ca_file=options.get("ca_file"))
 
 
-def masked(url: str, mask: str = "**") -> str:
-    """Returns the URL with the mask in place of its token."""
-    head, at, hosts = url.rpartition("@")
-    return f"{head.partition('://')[0]}://:{mask}@{hosts}" if at else url
-
-
 def session_of(connection: Any) -> Session:
     """Returns a new session for a `kombu.Connection`. Raises `ValueError` for an invalid URL or option."""
     url, options = address_of(connection), connection.transport_options
@@ -87,13 +88,25 @@ def session_of(connection: Any) -> Session:
         if options.get(name):
             text = f"the transport option {name} is not supported; put a prefix in the URL: falconq://host:8080/prefix"
             raise ValueError(text)
+    if (order := options.get("priority_order")) not in (None, *PRIORITY_ORDERS):
+        raise ValueError(f"the transport option priority_order must be 'rabbitmq' or 'redis', not {order!r}")
+    if order is None and "priority_steps" in options:
+        _warn_of_priorities()
     timeout_s = options.get("visibility_timeout")
     leases = LeaseKeeper(partial(client_of, url, options), LEASE_MS if timeout_s is None else float(timeout_s) * 1000)
     client = client_of(url, options)
     for other in connection.alt:
         if other != url and other.startswith("falconq") and urlsplit(other).path == urlsplit(url).path:
             client.fail_over_to(client_of(other, options))
-    return Session(client, leases, TopicNames(client, virtual_host_of(connection)))
+    return Session(client, leases, TopicNames(client, virtual_host_of(connection)), is_zero_first=order == "redis")
+
+
+@cache
+def _warn_of_priorities() -> None:
+    log.warning(
+        "The transport option priority_steps is for Redis, where the priority 0 is the most urgent. Here that is 9. "
+        "Set the transport option priority_order to 'redis' to keep your order, or to 'rabbitmq' to end this warning."
+    )
 
 
 class Transport(virtual.Transport):

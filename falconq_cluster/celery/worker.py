@@ -15,11 +15,13 @@ from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 
 from falconq_cluster.celery.channel import DECLARE_S, EVENT_S
+from falconq_cluster.celery.differences import scheduled_requests, settle_at_once
 from falconq_cluster.celery.failures import ReportFailures, mix_into_requests
 from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.celery.pools import adapt_pool, is_terminating
 from falconq_cluster.celery.records import RecordingRequest, recorder, uses_cluster
 from falconq_cluster.celery.results import orphans
+from falconq_cluster.celery.secrets import without_tokens
 from falconq_cluster.celery.session import OF_WORKER
 from falconq_cluster.client.reserve import use_reserve
 from falconq_cluster.tasks.leases import close_detached_keepers
@@ -66,6 +68,7 @@ def complete_accepted_tasks(consumer: Any) -> bool:
         if isinstance(step, Control):
             node = step.box.node
             node.handlers = ChainMap({"revoke": partial(_revoke_briefly, node.handlers)}, node.handlers)
+            node.reply = partial(_reply_without_tokens, node.reply)
     return True
 
 
@@ -82,6 +85,11 @@ def _on_unknown_task(app: Any, handle: Callable[..., Any], body: Any, message: A
         handle(body, message, error)
 
 
+def _reply_without_tokens(reply: Callable[..., Any], data: Any, *args: Any, **kwargs: Any) -> Any:
+    """Every reply to a command passes here. Any reader of its topic, and Flower, may see it."""
+    return reply(without_tokens(data), *args, **kwargs)
+
+
 def _revoke_briefly(handlers: Any, *args: Any, **kwargs: Any) -> Any:
     """The command writes states in the event loop. If that fails, each is written when its task is delivered."""
     with briefly(EVENT_S), use_reserve():
@@ -95,6 +103,7 @@ class OutliveOutages(bootsteps.Step):
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
+        settle_at_once(consumer)
         consumer.connection_for_read = partial(_connect_for_worker, consumer.connection_for_read)
 
     def create(self, consumer: Any) -> None:
@@ -136,7 +145,7 @@ class ReleasePrefetched(bootsteps.StartStopStep):
         self._stop_consuming()
         buckets = [bucket for bucket in worker.consumer.task_buckets.values() if bucket]
         rate_limited = [request for bucket in buckets for request, _ in bucket.contents]
-        for request in {*state.reserved_requests, *state.scheduled_requests, *rate_limited}:
+        for request in {*state.reserved_requests, *scheduled_requests(), *rate_limited}:
             if _withdraw(request):
                 request.message.channel.release(request.message.delivery_tag)
 

@@ -18,8 +18,9 @@ from queue import Empty
 from typing import Any
 
 import dramatiq
+from dramatiq import errors
 from dramatiq.common import join_all
-from dramatiq.errors import BrokerConnectionError, DecodeError, QueueJoinTimeout
+from dramatiq.errors import DecodeError, QueueJoinTimeout
 from dramatiq.middleware import Interrupt, TimeLimit
 
 from falconq_cluster.client import Client, Message, Postpone, ProblemError, RejectMessage
@@ -43,7 +44,12 @@ from falconq_cluster.tasks.queues import (
     purge_queue,
 )
 from falconq_cluster.tasks.retries import PostponedRetries, lacks_space
+from falconq_cluster.tasks.versions import require_supported
 
+require_supported("dramatiq")
+
+BrokerConnectionError: Any = getattr(errors, "BrokerConnectionError", None) or vars(errors)["ConnectionError"]
+"""It has this name from Dramatiq 2 on."""
 CONSUMER = "dramatiq"
 JOIN_POLL_S = 0.1
 
@@ -95,7 +101,7 @@ class DramatiqBroker(dramatiq.Broker):
                 raise
             finishing.enqueue_failed(message, delay, error)
             if isinstance(error, Interrupt):  # Dramatiq would take it for a failure of the actor, which has ended.
-                raise BrokerConnectionError("the worker is shutting down") from error  # type: ignore[no-untyped-call]
+                raise BrokerConnectionError("the worker is shutting down") from error
             raise
         self.emit_after("enqueue", message, delay)
         return message
@@ -168,7 +174,7 @@ class DramatiqBroker(dramatiq.Broker):
     ) -> None:
         queue = message.queue_name
         if finishing is not None and isinstance(finishing.instead_of_ack, Released):
-            raise BrokerConnectionError("the worker is shutting down")  # type: ignore[no-untyped-call]
+            raise BrokerConnectionError("the worker is shutting down")
         try:
             try:
                 self._publish(message, delay, key, self._levels.get(queue) or self._ensure(queue))
@@ -336,5 +342,5 @@ def _as_connection_errors() -> Iterator[None]:
         yield
     except ProblemError as error:
         if is_transient(error):
-            raise BrokerConnectionError(str(error)) from error  # type: ignore[no-untyped-call]
+            raise BrokerConnectionError(str(error)) from error
         raise

@@ -37,7 +37,9 @@ from falconq_cluster.tasks.queues import (
     message_of,
 )
 from falconq_cluster.tasks.retries import PostponedRetries, lacks_space
+from falconq_cluster.tasks.versions import require_supported
 
+require_supported("taskiq")
 log = logging.getLogger(__name__)
 
 CONSUMER = "taskiq"

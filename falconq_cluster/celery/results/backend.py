@@ -7,7 +7,7 @@ import math
 import operator
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -18,12 +18,14 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
+from falconq_cluster.celery.differences import chord_expires, failure_expires
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, accepted_task, briefly
 from falconq_cluster.celery.results import orphans
 from falconq_cluster.celery.results.chords import RENEWAL_S_MAX, Chord, Meta, Metas, members_among
 from falconq_cluster.celery.results.store import READERS, WRITE_S, Store
-from falconq_cluster.celery.transport import client_of, masked
+from falconq_cluster.celery.secrets import masked
+from falconq_cluster.celery.transport import client_of
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.errors import BodyTooLarge, UnknownOutcome
 from falconq_cluster.client.workers.leases import is_transient
@@ -42,9 +44,22 @@ POLL_S_MIN, POLL_S_MAX = 2.0, 30.0
 """The timeout of a poll is the rest of its wait, within these bounds."""
 ERROR_CHARS_MAX = 200
 CHILDREN_KEPT = 10
+COPY, COPY_S = ".success", 300.0
+"""Celery sends a retry before it stores RETRY, which may thus overwrite the retry's success. So a retry keeps a copy of
+its success for this long, and whoever has stored RETRY puts that back."""
 RANKS = dict.fromkeys(states.READY_STATES, 1) | {states.SUCCESS: 2}
 
+PROGRESS_S = 0.1
+"""The longest pause between the polls for `on_message`."""
+
 Check = Callable[[Any], bool]
+
+
+class _EveryState:
+    """It contains the states of an application's own too."""
+
+    def __contains__(self, _: object) -> bool:
+        return True
 
 
 class ResultTooLarge(EncodeError):
@@ -64,13 +79,13 @@ class ResultBackend(KeyValueStoreBackend):
         """Sends no request. Raises `ValueError` for an invalid URL."""
         super().__init__(app, url=url or "falconq://", **options)
         self.thread_safe = True  # Celery would otherwise open connections for each thread or greenlet.
-        failure_expires = app.conf.result_failure_expires
-        self._failure_keep_s = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
-        idle_s = self.chord_expires
+        self._failure_keep_s, idle_s = failure_expires(self), chord_expires(self)
         self.chord_renewal_s = min(idle_s or 0, RENEWAL_S_MAX)
         self.chord_keep_s = idle_s + self.chord_renewal_s if idle_s else None
-        self.client = client_of(self.url, app.conf.result_backend_transport_options or {})
-        topic = TopicNames(self.client, unquote(urlsplit(self.url).path).strip("/")).topic_of(TOPIC)
+        address = _joined(self.url)
+        self.client = client_of(address, app.conf.result_backend_transport_options or {})
+        topic = TopicNames(self.client, unquote(urlsplit(address).path).strip("/")).topic_of(TOPIC)
+        self.known_members: dict[str, frozenset[str]] = {}
         self.store = Store(self.client, topic, _longest(self.expires, self._failure_keep_s, self.chord_keep_s))
         orphans.watch_tasks()
         signals.worker_ready.connect(_adapt_worker)
@@ -80,6 +95,11 @@ class ResultBackend(KeyValueStoreBackend):
 
     def as_uri(self, include_password: bool = False) -> str:  # noqa: FBT001, FBT002 (Celery)
         return str(self.url) if include_password else masked(self.url)
+
+    def prepare_expires(self, value: Any, type: Any = None) -> Any:  # noqa: A002 (Celery)
+        """A setting that comes from the environment is text."""
+        found = super().prepare_expires(value, type)
+        return float(found) if isinstance(found, str) else found
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         """A write with an unknown outcome is not safe, because Celery's retry would have another idempotency key."""
@@ -116,8 +136,18 @@ class ResultBackend(KeyValueStoreBackend):
     ) -> Any:
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
         keep_s = self._failure_keep_s if state == states.FAILURE else self.expires
-        self._write_state(self.get_key_for_task(task_id), meta, keep_s)
+        key = self.get_key_for_task(task_id)
+        if state == states.SUCCESS and getattr(request, "retries", 0):
+            self._write_meta(key + COPY, meta, min(keep_s or COPY_S, COPY_S), None)
+        self._write_state(key, meta, keep_s)
+        if state == states.RETRY and (success := self.get(key + COPY)) is not None:
+            self._write(key, success, self.expires, None)
         return result
+
+    def _forget(self, task_id: str) -> None:
+        if self.get(copy := self.get_key_for_task(task_id) + COPY) is not None:
+            self.delete(copy)
+        super()._forget(task_id)
 
     def _write_state(self, key: str, meta: Meta, keep_s: float | None) -> None:
         """As in Celery's other backends, a success is final, so that a repeated task can't undo it.
@@ -134,7 +164,7 @@ class ResultBackend(KeyValueStoreBackend):
         if rank_of(before) < RANKS[states.SUCCESS]:
             self._write_meta(key, meta, keep_s, lambda stored: stored != before and rank_of(stored) >= rank)
 
-    def _write_meta(self, key: str, meta: Meta, keep_s: float | None, unless: Check) -> None:
+    def _write_meta(self, key: str, meta: Meta, keep_s: float | None, unless: Check | None) -> None:
         try:
             self._write(key, self.encode(meta), keep_s, unless)
         except ResultTooLarge as error:
@@ -153,7 +183,7 @@ class ResultBackend(KeyValueStoreBackend):
             self._write(key, self.encode(brief), keep_s, unless)
 
     def read_ready(
-        self, task_ids: Sequence[str], timeout_s: float, ready: Collection[str] = states.READY_STATES
+        self, task_ids: Sequence[str], timeout_s: float, ready: Container[str] = states.READY_STATES
     ) -> Metas:
         """Returns the results of those tasks that have ended."""
         with briefly(timeout_s):  # A wait keeps its timeout inside a task too.
@@ -176,6 +206,31 @@ class ResultBackend(KeyValueStoreBackend):
             raise
         except Exception as error:  # noqa: BLE001 (a serializer may raise anything)
             return {"status": states.FAILURE, "result": error}
+
+    def wait_for_pending(self, result: Any, *args: Any, on_message: Any = None, **options: Any) -> Any:
+        """`on_message` gets each new state that a poll finds, and the last one."""
+        if on_message is not None:
+            self._ensure_not_eager()
+            began, timeout = time.monotonic(), options.get("timeout")
+            self._follow(result.id, began + (math.inf if timeout is None else timeout), on_message, options)
+        return super().wait_for_pending(result, *args, **options)
+
+    def _follow(self, task_id: str, until: float, on_message: Callable[[Meta], object], options: Meta) -> None:
+        interval, last = min(options.get("interval") or INTERVAL_S, PROGRESS_S), None
+        while True:
+            left_s = until - time.monotonic()
+            poll_s = min(max(left_s, POLL_S_MIN), POLL_S_MAX)
+            meta = self._poll([task_id], poll_s, _EveryState()).get(task_id)
+            if meta is not None and repr(meta) != last:  # Exceptions are never equal.
+                last = repr(meta)
+                on_message(meta)
+            if meta is not None and meta["status"] in states.READY_STATES:
+                return
+            if left_s <= 0:
+                raise exceptions.TimeoutError("The operation timed out.")
+            if on_interval := options.get("on_interval"):
+                _notify(on_interval, poll_s)
+            time.sleep(min(interval, left_s))
 
     def wait_for(
         self,
@@ -235,7 +290,7 @@ class ResultBackend(KeyValueStoreBackend):
                 now = time.monotonic()
                 time.sleep(max(min(max(PAUSE_SHARE * (now - began), PAUSE_S_MIN), interval, until - now), 0))
 
-    def _poll(self, task_ids: Sequence[str], timeout_s: float, ready: Collection[str]) -> Metas:
+    def _poll(self, task_ids: Sequence[str], timeout_s: float, ready: Container[str]) -> Metas:
         metas = {each: meta for each in task_ids if (meta := self._cache.get(each)) and meta["status"] in ready}
         unknown = [each for each in task_ids if each not in metas]
         try:
@@ -255,7 +310,9 @@ class ResultBackend(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if not request.group or not request.id:
             return
-        note_end = partial(Chord(self, request.group).note_end, request.id, state, result, request.chord)
+        note_end = partial(
+            Chord(self, request.group).note_end, request.id, state, result, request.chord, _index_of(request)
+        )
         try:
             note_end()
         except exceptions.SoftTimeLimitExceeded:  # The task has ended, but Celery would call its errbacks.
@@ -270,7 +327,7 @@ class ResultBackend(KeyValueStoreBackend):
             elif end.get("group_id") != request.group:
                 lost = exceptions.WorkerLostError("its process died, and its state is from an earlier use of its id")
                 end = {"status": states.FAILURE, "result": lost}
-        Chord(self, request.group).take_over(request.id, end, request.chord)
+        Chord(self, request.group).take_over(request.id, end, request.chord, _index_of(request))
 
     def mark_as_failure(
         self, task_id: str, exc: Exception, traceback: str | None = None, request: Any = None, *args: Any, **kwargs: Any
@@ -299,6 +356,23 @@ def _adapt_worker(sender: Any, **_: Any) -> None:
 
     if isinstance(sender.app.backend, ResultBackend) and complete_accepted_tasks(sender):
         sender.update_strategies()
+
+
+def _joined(url: str) -> str:
+    """Returns one address for those that kombu's `;` separates. Raises: ValueError unless only their hosts differ."""
+    first, *others = (urlsplit(each.strip()) for each in url.split(";") if each.strip())
+    hosts = [first.netloc]
+    for other in others:
+        credentials, _, host = other.netloc.rpartition("@")
+        if (other.scheme, credentials, other.path) != (first.scheme, first.netloc.rpartition("@")[0], first.path):
+            raise ValueError("the addresses in result_backend must have the same scheme, token and path")
+        hosts.append(host)
+    return first._replace(netloc=",".join(hosts)).geturl() if others else url
+
+
+def _index_of(request: Any) -> int | None:
+    index: int | None = getattr(request, "group_index", None)
+    return index
 
 
 def _shortened(meta: Meta) -> Meta:

@@ -7,6 +7,7 @@ a claim chooses the one that sends the body. A chord has these values in the sto
 - `header` has the ids of the tasks, nested as their results will be, and `run` names the latest start of the chord.
 - A part has a task's end in one run. The task's own state won't do: it may be forgotten, be from an earlier use of its
   id, or be set while the task still runs.
+  A task that has replaced a member under an id of its own stores the part of the member at its `group_index`.
 - `missing` names a task that had not ended, whereas all later ones had. Most tasks need to check only that one.
 - `sender` names the only task that may send the body. It outlasts any wait of that task for the cluster.
 - `claim` keeps two deliveries of that task from sending it together. It expires, because a delivery may die.
@@ -34,6 +35,7 @@ from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import ResultSet
 
+from falconq_cluster.celery.differences import send_body
 from falconq_cluster.celery.results.store import WRITE_S, Store, map_concurrently
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.errors import BodyTooLarge
@@ -46,6 +48,7 @@ CLAIM_POLL_S = 0.5
 SENDER_S = 86_400.0
 """How long the sender is kept in a chord that never expires."""
 READ_COUNT_MAX = 256
+KNOWN_RUNS_MAX = 16
 RENEWAL_S_MAX = 3600.0
 """The renewal interval is the expiry, but at most this long, because all parts are kept longer by as much."""
 
@@ -61,6 +64,8 @@ class Backend(Protocol):
     store: Store
     chord_keep_s: float | None
     chord_renewal_s: float
+    known_members: dict[str, frozenset[str]]
+    """The ids in the headers of the last few runs, so that a process reads a header once and not for each task."""
 
     def get_key_for_chord(self, group_id: str, key: str) -> str: ...
     def write_part(self, key: str, state: str, result: Any) -> None: ...
@@ -95,23 +100,39 @@ class Chord:
         if ids:
             self._set(self._missing, ids[-1])
 
-    def note_end(self, task_id: str, state: str, result: Any, body: Any) -> None:
+    def note_end(self, task_id: str, state: str, result: Any, body: Any, index: int | None = None) -> None:
         """Stores the task's part, and sends or fails the body if it was the last one."""
-        self._join(self._store_part(task_id, state, result), task_id, body, is_abandoned=False)
+        self._report(task_id, index, {"status": state, "result": result}, body, is_abandoned=False)
 
-    def take_over(self, task_id: str, end: Meta | None, body: Any) -> None:
+    def take_over(self, task_id: str, end: Meta | None, body: Any, index: int | None = None) -> None:
         """Does what is left of `note_end` for a task whose process has died. `end` is None if Celery will report it."""
-        run = self._store_part(task_id, end["status"], end["result"]) if end else self._current_run()
-        self._join(run, task_id, body, is_abandoned=True)
+        self._report(task_id, index, end, body, is_abandoned=True)
 
-    def _current_run(self) -> str:
-        return self._store.get(self._run, WRITE_S) or ""
+    def _report(self, task_id: str, index: int | None, end: Meta | None, body: Any, *, is_abandoned: bool) -> None:
+        run = self._store.get(self._run, WRITE_S) or ""
+        member = self._member_for(run, task_id, index) if run else task_id
+        if member is None:
+            if self._take_claim(run, task_id, is_abandoned=is_abandoned):
+                reason = f"The task {task_id} is not in the header of chord {self._id}; let a replacement keep the id"
+                self._fail(maybe_signature(body, app=self._backend.app), reason, None)
+                self._end(run, [])
+            return
+        if run and end:
+            self._backend.write_part(self._part(run, member), end["status"], end["result"])
+        self._join(run, member, body, is_abandoned=is_abandoned)
 
-    def _store_part(self, task_id: str, state: str, result: Any) -> str:
-        """Returns the run."""
-        if run := self._current_run():
-            self._backend.write_part(self._part(run, task_id), state, result)
-        return run
+    def _member_for(self, run: str, task_id: str, index: int | None) -> str | None:
+        """Returns the id in the header for which the task reports. An index is ambiguous if groups are nested."""
+        known = self._backend.known_members
+        if task_id in known.get(run, ()) or (members := self._store.get(self._header, WRITE_S)) is None:
+            return task_id
+        if len(known) >= KNOWN_RUNS_MAX:
+            known.clear()
+        known[run] = ids = frozenset(_ids_in(members))
+        if task_id in ids:
+            return task_id
+        is_flat = all(isinstance(each, str) for each in members)
+        return members[index] if is_flat and index is not None and 0 <= index < len(members) else None
 
     def _join(self, run: str, task_id: str, body: Any, *, is_abandoned: bool) -> None:
         missing = self._store.get(self._missing, WRITE_S)
@@ -208,7 +229,7 @@ class Chord:
                 self._fail(body, f"Dependency {task_id} raised {cause!r}", cause)
                 return
         try:
-            self._backend.app.amqp._retry_publish(body.delay, _values_of(members, metas))  # noqa: SLF001 (as Celery does)
+            send_body(self._backend.app, body, _values_of(members, metas))
         except Exception as error:  # noqa: BLE001 (the body's caller gets it)
             self._fail(body, f"Callback error: {error!r}", error)
 

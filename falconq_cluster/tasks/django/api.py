@@ -2,12 +2,15 @@
 
 import django
 
+from falconq_cluster.tasks.versions import require_supported
+
 if django.VERSION >= (6, 0):
     from django.tasks import base, exceptions, signals, task_backends
     from django.tasks.backends.base import BaseTaskBackend
     from django.tasks.exceptions import InvalidTask
     from django.utils.json import normalize_json
 else:
+    require_supported("django-tasks")
     try:
         from django_tasks import base, exceptions, signals, task_backends
         from django_tasks.backends.base import BaseTaskBackend

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Mapping, Sequence
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from functools import cache, partial
@@ -25,18 +27,24 @@ from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.tasks.accepted import TaskClient, complete, current_task
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import BaseTaskBackend, InvalidTask, exceptions, signals
+from falconq_cluster.tasks.django.commits import after_commits, open_transactions
 from falconq_cluster.tasks.django.results import Call, Result
-from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE, QUEUE_SETTINGS, ensure_queue
+from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE, QUEUE_SETTINGS, WORK_QUEUE, Levels, ensure_queue
+
+log = logging.getLogger("falconq.client")
 
 CONSUMER = "django"
 BANDS = (0, 1, 2, 5, 10, 20, 50, 100)
 """A priority is rounded toward zero to one of these or its negative, because a topic has at most 16 levels."""
+LEVELS = [*(f"minus{band}" for band in BANDS[:0:-1]), *map(str, BANDS)]
 RETENTION = timedelta(days=14)
 DELIVERIES_MAX = 5
 """A task that kills its worker or passes its time limit is run this often."""
 
 _shared_client = cache(TaskClient)
 """Django makes a backend for each thread or request, and these share their connections."""
+_levels: dict[tuple[Client, str], Levels] = {}
+"""They also share the levels of each topic that has refused a priority."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +58,7 @@ class Options:
     timeout_s: Duration = TIMEOUT_S
     keep_outcome_ms: Duration = RETENTION
     max_attempts: int = 1
+    enqueue_on_commit: bool | None = None
 
 
 class Backend(BaseTaskBackend):
@@ -66,6 +75,8 @@ class Backend(BaseTaskBackend):
         self.config = Options(**{"topic_prefix": prefix, **self.options})
         if type(self.config.max_attempts) is not int or self.config.max_attempts < 1:
             raise ImproperlyConfigured(f"max_attempts of TASKS[{alias!r}] must be a whole number of at least 1")
+        if not isinstance(self.config.enqueue_on_commit, bool | None):
+            raise ImproperlyConfigured(f"enqueue_on_commit of TASKS[{alias!r}] must be True or False")
 
     @property
     def client(self) -> Client:
@@ -91,8 +102,9 @@ class Backend(BaseTaskBackend):
         """Returns the queue's topic, which is created if it is missing."""
         settings = {
             "maxInFlight": QUEUE_SETTINGS["maxInFlight"],
-            "levels": [_level(each) for each in sorted({*BANDS, *(-band for band in BANDS)})],
-            "retention": {"ms": RETENTION},
+            "levels": LEVELS,
+            "retention": QUEUE_SETTINGS["retention"],
+            WORK_QUEUE: True,
             "maxDeliveries": max(DELIVERIES_MAX, self.config.max_attempts),
         }
         return ensure_queue(self.client, self.source(queue_name), settings)
@@ -104,38 +116,63 @@ class Backend(BaseTaskBackend):
             raise InvalidTask(f"The name of queue {task.queue_name!r} must have {rule}.")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
-        """Returns once a majority of nodes has the task on disk, even inside a transaction. Raises: ProblemError.
+        """Returns once a majority of nodes has the task on disk, unless it waits for a commit. Raises: ProblemError.
 
         Inside a task, it waits for as long as the cluster is full or down.
         """
         self.validate_task(task)
         arguments, secret = results.as_json([args, kwargs]), get_random_string(results.SECRET_CHARS)
+        databases = open_transactions() if self.config.enqueue_on_commit else []
+        run_after, now = map(results.plain_time, (task.run_after, timezone.now()))
         call = Call(
-            task.module_path, arguments[0], arguments[1], int(task.priority), task.run_after, timezone.now(), secret
+            task.module_path, arguments[0], arguments[1], int(task.priority), run_after, now, secret, bool(databases)
         )
-        due_at = task.run_after
+        if not databases:
+            return self._announce(results.new_result(task, call, self._publish(task.queue_name, call).id))
+        self.client  # noqa: B018 (a missing address must fail the transaction)
+        result = results.new_result(task, call, results.NO_JOB_ID)
+        after_commits(databases, partial(self._publish_committed, result, call))
+        return result
+
+    def _announce(self, result: Result) -> Result:
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def _publish_committed(self, result: Result, call: Call) -> None:
+        """An exception would skip the commit's other callbacks, and fail a request that has taken effect."""
+        try:
+            self._publish(result.task.queue_name, call)
+            self._announce(result)
+        except Exception:
+            log.exception(
+                "The task %s with the id %s may not have been enqueued after its commit.", call.task, result.id
+            )
+
+    def _publish(self, queue_name: str, call: Call) -> Published:
+        topic, due_at, key = self.source(queue_name).topic, call.run_after, new_key()
         if due_at is not None and timezone.is_naive(due_at):
             due_at = timezone.make_aware(due_at, timezone.get_default_timezone())
-        publish = partial(
-            self.client.publish,
-            self.source(task.queue_name).topic,
-            msgspec.to_builtins(call),
-            priority=_level(call.priority),
-            due_at=due_at,
-            keep_outcome_ms=self.config.keep_outcome_ms,
-            idempotency_key=new_key(),
-        )
+        client = self.client
+
+        def publish() -> Published:
+            return client.publish(
+                topic,
+                msgspec.to_builtins(call),
+                priority=_level(call.priority, _levels.get((client, topic))),
+                due_at=due_at,
+                keep_outcome_ms=self.config.keep_outcome_ms,
+                unique_key=call.secret if call.is_keyed else None,
+                idempotency_key=key,
+            )
 
         def send() -> Published:
             try:
                 return publish()
             except QUEUE_MAY_BE_GONE:
-                self.ensure(task.queue_name)
+                _levels[client, topic] = Levels.of(self.ensure(queue_name))
                 return publish()
 
-        result = results.new_result(task, call, complete(current_task.get(), send).id)
-        signals.task_enqueued.send(type(self), task_result=result)
-        return result
+        return complete(current_task.get(), send)
 
     def get_result(self, result_id: str) -> Result:
         """Raises: TaskResultDoesNotExist if the id is wrong or the result is no longer kept, and ProblemError."""
@@ -145,29 +182,40 @@ class Backend(BaseTaskBackend):
             raise missing
         queue_name, index, number, secret = found.groups()
         try:
-            look_up = partial(self._job, self.source(queue_name).topic, f"{int(index)}.{int(number)}")
+            topic, job_id = self.source(queue_name).topic, f"{int(index)}.{int(number)}"
+            find = self.client.unique_job if job_id == results.NO_JOB_ID else self.client.job
+            look_up = partial(_job, partial(find, topic, secret if job_id == results.NO_JOB_ID else job_id))
             job = complete(current_task.get(), look_up)
             is_forgotten = job.status == "unknown" or (job.ended and not job.keep_outcome_ms)
-            if not job.has_message:
+            kept = results.kept_in(job, secret)
+            if not (job.has_message or kept):
                 if job.ended and job.status != "acked" and not is_forgotten:
                     missing = results.RemovedTask(result_id)
                     missing.job = job
                     missing.add_note(f"The status of its job is {job.status}.")
                 missing.add_note("The topic no longer has the task's message, or the token lacks the role consume.")
-            call = msgspec.convert(job.message, Call)
+            call = kept.call if kept and not job.has_message else msgspec.convert(job.message, Call)
         except (TopicNotFound, MessageNotFound, msgspec.ValidationError) as error:
             raise missing from error
         if is_forgotten or not hmac.compare_digest(call.secret.encode(), secret.encode()):
             raise missing
-        return results.result_of(call.load(queue_name, self.alias), call, job)
-
-    def _job(self, topic: str, job_id: str) -> JobInfo:
-        try:
-            return self.client.job(topic, job_id, consumer=CONSUMER)
-        except ConsumerNotFound:  # Someone else has created the topic, and no worker has run yet.
-            return self.client.job(topic, job_id)
+        return results.result_of(call.load(queue_name, self.alias), call, job, kept)
 
 
-def _level(priority: int) -> str:
+def _job(find: Callable[..., JobInfo]) -> JobInfo:
+    try:
+        return find(consumer=CONSUMER)
+    except ConsumerNotFound:  # Someone else has created the topic, and no worker has run yet.
+        return find()
+
+
+def _level(priority: int, levels: Levels | None = None) -> str:
+    """Returns the level of a priority's band. In a topic with other levels, 0 is its default, and ±100 are its ends."""
     band = max(each for each in BANDS if each <= abs(priority))
-    return f"minus{band}" if priority < 0 else str(band)
+    own = f"minus{band}" if priority < 0 and band else str(band)
+    if levels is None or set(LEVELS) <= set(levels.names):
+        return own
+    middle = levels.names.index(levels.default) if levels.default != levels.names[0] else (len(levels.names) - 1) // 2
+    room = middle if priority < 0 else len(levels.names) - 1 - middle
+    steps = math.ceil(room * BANDS.index(band) / (len(BANDS) - 1))
+    return levels.names[middle - steps if priority < 0 else middle + steps]

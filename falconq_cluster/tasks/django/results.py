@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import hmac
 import json
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any
 
@@ -24,6 +25,10 @@ QUEUE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,31}")
 SECRET_CHARS = 12
 RESULT_ID = re.compile(rf"({QUEUE_NAME.pattern})-([0-9]{{1,14}})-([0-9]{{1,5}})-([A-Za-z0-9]{{{SECRET_CHARS}}})")
 """A result's id has its queue, the two numbers of its job's id, and its secret. Django allows 63 characters."""
+NO_JOB_ID = "0.0"
+"""No job has this id. It stands in the id of a task that waits for a commit, whose secret is its job's unique key."""
+KEPT_ARGUMENTS_BYTES_MAX = 16 * 1024
+"""Larger arguments are left out of a result, where they might leave no room for the return value."""
 _ERROR = re.compile(r"(\w+(?:\.[\w<>]+)+)(?:: |$)")
 _NO_EXCEPTION = "falconq_cluster.client.JobFailed"
 _STATUSES = {
@@ -33,7 +38,7 @@ _STATUSES = {
 }
 
 
-class Call(msgspec.Struct, frozen=True, rename="camel"):
+class Call(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """The message of an enqueued task. Workers must be able to read those of all earlier releases."""
 
     task: str
@@ -44,6 +49,8 @@ class Call(msgspec.Struct, frozen=True, rename="camel"):
     enqueued_at: datetime
     secret: str
     """The random part of the result's id. Applications put these ids into URLs, and a job's id can be guessed."""
+    is_keyed: bool = False
+    """Whether it had its id before it was published."""
 
     def load(self, queue_name: str, alias: str) -> Any:
         """Returns the task. Raises: ImportError, and InvalidTask if the name is that of anything else."""
@@ -51,6 +58,37 @@ class Call(msgspec.Struct, frozen=True, rename="camel"):
         if not isinstance(task, base.Task):
             raise InvalidTask(f"{self.task} is not a task")
         return task.using(priority=self.priority, queue_name=queue_name, run_after=self.run_after, backend=alias)
+
+
+class Kept(msgspec.Struct, frozen=True):
+    """The result of a task whose topic removes its message."""
+
+    call: Call
+    value: Any
+
+    @classmethod
+    def of(cls, call: Call, value: Any) -> Any:
+        """Returns it as JSON."""
+        if len(json.dumps([call.args, call.kwargs])) > KEPT_ARGUMENTS_BYTES_MAX:
+            call = msgspec.structs.replace(call, args=[], kwargs={})
+        return msgspec.to_builtins(cls(call, value))
+
+
+def kept_in(job: JobInfo, secret: str) -> Kept | None:
+    """Returns the job's result if it has the call. No return value is mistaken for that, since it has the secret."""
+    with suppress(NoResult, msgspec.ValidationError):
+        if job.status == "acked":
+            kept = msgspec.convert(job.result, Kept)
+            return kept if hmac.compare_digest(kept.call.secret.encode(), secret.encode()) else None
+    return None
+
+
+def plain_time(moment: datetime | None) -> Any:
+    """Returns a subclass's instance, such as one of pendulum or freezegun, in a form that can be encoded."""
+    if moment is None:
+        return None
+    real: Any = next(each for each in type(moment).__mro__ if each.__module__ == "datetime")
+    return real.fromisoformat(moment.isoformat())
 
 
 class RemovedTask(exceptions.TaskResultDoesNotExist):
@@ -88,7 +126,7 @@ def new_result(task: Any, call: Call, job_id: str) -> Result:
     """Returns the result of a task that has not started."""
     return Result(
         task=task,
-        id=f"{task.queue_name}-{job_id.replace('.', '-')}-{call.secret}",
+        id=f"{task.queue_name}-{(NO_JOB_ID if call.is_keyed else job_id).replace('.', '-')}-{call.secret}",
         status=Status.READY,
         enqueued_at=call.enqueued_at,
         started_at=None,
@@ -108,9 +146,11 @@ def update(result: Result, **fields: Any) -> None:
         object.__setattr__(result, name, value)
 
 
-def result_of(task: Any, call: Call, job: JobInfo) -> Result:
+def result_of(task: Any, call: Call, job: JobInfo, kept: Kept | None) -> Result:
     """Returns the result that a lookup shows."""
     _show(result := new_result(task, call, job.job_id), job)
+    if kept is not None:
+        update(result, _return_value=kept.value)
     return result
 
 

@@ -94,8 +94,9 @@ class Command(BaseCommand):
             for name in queues:
                 topic = backend.ensure(name)
                 keep_consumer(backend.client, backend.source(name))
-                if topic.settings["retention"].get("acked"):
-                    self.stderr.write(f"Topic {topic.name} has the retention `acked`, so it loses the tasks' results.")
+                if topic.settings["retention"].get("ms"):
+                    advice = f"Run `falconq topic set {topic.name} workQueue=true retention=forever`."
+                    self.stderr.write(f"Topic {topic.name} has an age limit, so it may drop tasks unrun. {advice}")
         except ProblemError as error:
             if not is_transient(error):
                 raise

@@ -1,0 +1,62 @@
+"""All that differs between the supported versions of Celery, which are 5.4 and later."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+log = logging.getLogger(__name__)
+
+
+def scheduled_requests() -> Iterable[Any]:
+    """Returns the tasks that a worker holds until they are due. Before 5.7, the closing channel releases them."""
+    from celery.worker import state  # noqa: PLC0415 (only a worker needs it)
+
+    return getattr(state, "scheduled_requests", ())
+
+
+def failure_expires(backend: Any) -> float | None:
+    """Returns how long a failure is kept. Its setting came with 5.7."""
+    given = backend.app.conf.get("result_failure_expires")
+    found: float | None = backend.expires if given is None else backend.prepare_expires(given)
+    return found
+
+
+def chord_expires(backend: Any) -> float | None:
+    """Returns how long a chord may be idle. Its setting came with 5.7."""
+    found: float | None = getattr(backend, "chord_expires", backend.expires)
+    return found
+
+
+def send_body(app: Any, body: Any, results: list[Any]) -> None:
+    """Sends a chord's body as Celery does, which from 5.7 on pauses between the retries of that publish."""
+    if (retrying := getattr(app.amqp, "_retry_publish", None)) is None:
+        body.delay(results)
+    else:
+        retrying(body.delay, results)
+
+
+def settle_at_once(consumer: Any) -> None:
+    """Without an event loop, an earlier worker would acknowledge only after its next pull, which waits for that."""
+    if not hasattr(consumer, "call_soon_ack"):
+        consumer.create_task_handler = partial(_create_task_handler, consumer, consumer.create_task_handler)
+
+
+def _create_task_handler(consumer: Any, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """The handler keeps the `call_soon` that it finds, and uses it only to acknowledge and to reject."""
+    if consumer.hub is not None:
+        return create(*args, **kwargs)
+    consumer.call_soon = _call_now
+    try:
+        return create(*args, **kwargs)
+    finally:
+        del consumer.call_soon
+
+
+def _call_now(settle: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+    try:
+        settle(*args, **kwargs)
+    except Exception:
+        log.exception("A task could not be acknowledged or rejected.")
