@@ -25,7 +25,7 @@ endef
 .PHONY: help run test test-all quick prove prove-fixed fuzz chaos pipeline partitions controls power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: tutorial manual-programs first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
-.PHONY: reference typescript-types django-tasks
+.PHONY: reference typescript-types django-tasks applications
 .PHONY: deploy kube-chaos kube-test
 
 $(BIN)/python:
@@ -200,6 +200,9 @@ manual-programs: $(VENV)/.installed ## The types and imports of the Python on al
 
 interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more
 	$(BIN)/python -m tests.interpreters $(ARGS)
+
+applications: $(VENV)/.installed ## Airflow, Wagtail, pretalx and the oldest task libraries on real nodes; needs the package index and PostgreSQL
+	$(BIN)/python -m pytest -q -n 2 --durations 5 tests/applications/projects.py tests/applications/libraries.py $(ARGS)
 
 django-tasks: $(VENV)/.installed ## Fresh Django projects follow the guide, and are compared with django-tasks-db; needs the package index
 	$(BIN)/python -m pytest -q tests/django_tasks/projects.py $(ARGS)

@@ -290,6 +290,15 @@ OUTSIDE = (
         after=("interpreters",),  # Both may fetch the same Python.
     ),
     Stage(
+        name="applications",
+        about="Airflow, Wagtail, pretalx and the oldest task libraries",
+        command="make applications",
+        share=Share.MOST,
+        paths=("tests/applications", "docs/clients/applications.md", "clients/python", *product("celery tasks")),
+        packages=(*BASICS, "postgresql"),
+        after=("interpreters", "django"),  # They may fetch the same Python.
+    ),
+    Stage(
         name="kubernetes",
         about="An install, and kills under load, on a real Kubernetes",
         command="make kube-test ARGS=--short",

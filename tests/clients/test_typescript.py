@@ -284,6 +284,36 @@ def test_a_response_that_keeps_arriving_is_not_given_up(script, client, topic):
     script(text)
 
 
+def test_no_response_comes_from_the_cache_of_a_framework(script):
+    text = """
+    const stored = new Map();
+    async function caching(url, init) {
+      if (init.method !== "GET" || init.cache === "no-store") return await fetch(url, init);
+      if (!stored.has(url)) stored.set(url, await fetch(url, init));
+      return stored.get(url).clone();
+    }
+    const client = connect(url, { fetch: caching });
+    const { id } = await client.publish(topic, 1, KEEP);
+    assert.equal((await client.job(topic, id)).status, "waiting");
+    await client.worker(topic, "c", () => {}).drain();
+    assert.equal((await client.job(topic, id)).status, "acked");
+    """
+    script(text)
+
+
+def test_a_drain_ends_under_fake_timers(script):
+    text = """
+    const client = connect(url);
+    await client.publishBatch(topic, [{ message: 1 }, { message: 2 }]);
+    process.removeAllListeners("warning"); // Node.js 20 calls its fake timers experimental.
+    (await import("node:test")).mock.timers.enable();
+    const seen = [];
+    await client.worker(topic, "c", (job) => void seen.push(job.message)).drain();
+    assert.deepEqual(seen.sort(), [1, 2]);
+    """
+    script(text)
+
+
 def test_a_token_function_that_hangs_ends_with_the_timeout_or_the_signal(script):
     text = """
     const hanging = connect(url, { token: () => new Promise(() => {}) });

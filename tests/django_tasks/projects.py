@@ -23,7 +23,7 @@ MORE_SETTINGS = """
 from mysite.settings import *
 
 INSTALLED_APPS += ["django_tasks_db"]
-TASKS["retrying"] = {**TASKS["default"], "QUEUES": [], "OPTIONS": {"max_attempts": 2}}
+TASKS["retrying"] = {**TASKS["default"], "QUEUES": [], "OPTIONS": {"max_attempts": 2, "enqueue_on_commit": False}}
 """
 PREPARED_MAIN = """
     sys.modules["prepared_by_manage"] = os  # PyMySQL stands in for MySQLdb like this.
@@ -51,12 +51,12 @@ def url():
 @pytest.mark.parametrize(
     ("version", "packages", "module", "scenarios"),
     [
-        ("3.12", ["django>=6"], "django.tasks", "comparison results_and_bad_input priorities_and_retries"),
+        ("3.12", ["django>=6"], "django.tasks", "comparison results_and_bad_input priorities_and_retries commits"),
         (
             None,
             ["django==5.2.*", "django-tasks"],
             "django_tasks",
-            "comparison results_and_bad_input other_starts full_queue",
+            "comparison results_and_bad_input other_starts full_queue commits declared_topics",
         ),
     ],
     ids=("django", "backport"),

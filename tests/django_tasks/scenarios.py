@@ -4,15 +4,17 @@ import json
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 from unittest import TestCase
 
 import django
 from asgiref.sync import async_to_sync
+from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.db import transaction
 from django.tasks import exceptions, task_backends
 from django.test import override_settings
 from django.utils import timezone
@@ -150,7 +152,7 @@ def results_and_bad_input():
 
     assert finished(samples.preparations.enqueue()).return_value == ["manage", "urls"]
 
-    call = backend.client.job("django.default", job_id).message | {"task": "os.mkdir", "args": ["made"]}
+    call = backend.client.job("django.default", job_id).result["call"] | {"task": "os.mkdir", "args": ["made"]}
     for message, reason in ((call, "os.mkdir is not a task"), ("text", "Call")):
         published = backend.client.publish("django.default", message, keep_outcome_ms=60_000)
         with raises(JobFailed, reason):
@@ -251,7 +253,57 @@ def full_queue():
         client.put_topic(topic, {"quotas": {"storedBytes": 1 << 30}})
         assert (finished(sender).status, sender.attempts, sender.errors) == ("SUCCESSFUL", 1, []), sender
     assert client.topic(topic).stored_count == 2
-    assert not client.topic(topic).settings["retention"].get("acked")
+    assert client.topic(topic).settings["retention"] == {"acked": True}
+
+
+def commits():
+    def is_published(result):
+        try:
+            return bool(samples.look_at_itself.get_result(result.id))
+        except exceptions.TaskResultDoesNotExist:
+            return False
+
+    with transaction.atomic():
+        committed = samples.look_at_itself.enqueue()
+        with suppress(ZeroDivisionError), transaction.atomic():
+            undone = samples.look_at_itself.enqueue()
+            raise ZeroDivisionError
+        assert not is_published(committed)
+    assert finished(committed).return_value == [1, "RUNNING", "RUNNING", 1, True]
+    assert {each["signal"] for each in signals_of(committed)} == {"task_enqueued", "task_started", "task_finished"}
+    assert (is_published(undone), signals_of(undone)) == (False, [])
+
+    with TestCase().assertLogs("falconq.client", "ERROR") as logs, transaction.atomic():
+        refused, following = samples.echo.enqueue("x" * 2**21), samples.echo.enqueue()
+    assert refused.id in logs.output[0]
+    assert finished(following).status == "SUCCESSFUL"
+
+    assert not run_checks()
+    with override_settings(TASKS={"default": {"BACKEND": "falconq_cluster.tasks.django.Backend"}}):
+        assert [each.id for each in run_checks()] == ["falconq_tasks.W001"]
+
+
+def declared_topics():
+    class Moment(datetime):
+        """As pendulum and freezegun have them."""
+
+    client, task = task_backends["retrying"].client, samples.echo.using(backend="retrying", queue_name="own")
+    for queue_name, settings in (("own", {"workQueue": True}), ("aged", {"retention": "14d"})):
+        client.put_topic(f"django.retrying.{queue_name}", {"levels": ["low", "normal", "high"], **settings})
+        task = task.using(queue_name=queue_name, run_after=Moment.fromisoformat(PAST.isoformat()))
+        results = [task.using(priority=each).enqueue(each) for each in (-100, -1, 0, 1, 100)]
+        levels = [
+            client.job(f"django.retrying.{queue_name}", ".".join(each.id.split("-")[1:3])).priority for each in results
+        ]
+        assert levels == ["low", "low", "normal", "high", "high"]
+        with worker(f"--backend retrying {queue_name}"):
+            assert [finished(each).return_value for each in results][-1] == [[100], {}]
+        deadline = time.monotonic() + 120
+        while queue_name == "own" and client.topic("django.retrying.own").stored_count:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        found = task.get_result(results[-1].id)
+        assert (found.args, found.task.priority, found.return_value) == ([100], 100, [[100], {}])
 
 
 for scenario in sys.argv[1:]:

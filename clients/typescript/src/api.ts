@@ -179,7 +179,7 @@ export interface components {
             /** @description Start position: `"earliest"` (default), `"latest"`, an offset or a time; must be the same after creation. */
             start?: ("earliest" | "latest") | components["schemas"]["PlaceBody"];
             /** @description Lease duration unless a pull sets one, in ms; by default, the topic's `leaseMs`. */
-            leaseMs?: number | null;
+            leaseMs?: number | string | null;
             /** @description Maximum number of messages in flight; by default, the topic's `maxInFlight`. */
             maxInFlight?: number | null;
             /**
@@ -188,13 +188,27 @@ export interface components {
              */
             ordering?: "key" | "none" | "partition";
             /** @description Idle ms after which it is deleted; 0, the default, means never. Otherwise at least 600000. */
-            expireAfterMs?: number;
+            expireAfterMs?: number | string;
             /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
             messagesPerKey?: number;
             /** @description Limit of all its deliveries; null, the default, means none. */
-            rate?: components["schemas"]["RateBody"] | null;
+            rate?: {
+                /** @description Deliveries in the period. */
+                messages: number;
+                /** @description Length of the period, in ms. */
+                perMs: number | string;
+                /** @description The most deliveries at once; by default one, or those of a tenth of a second if they are more. */
+                burst?: number | null;
+            } | string | null;
             /** @description Limit of each key's deliveries; null, the default, means none. */
-            ratePerKey?: components["schemas"]["RateBody"] | null;
+            ratePerKey?: {
+                /** @description Deliveries in the period. */
+                messages: number;
+                /** @description Length of the period, in ms. */
+                perMs: number | string;
+                /** @description The most deliveries at once; by default one, or those of a tenth of a second if they are more. */
+                burst?: number | null;
+            } | string | null;
         };
         /**
          * ConsumerStateAnswer
@@ -1144,7 +1158,7 @@ export interface components {
             /** @description IANA time zone of `cron`; the default is UTC. */
             timeZone?: string | null;
             /** @description Interval between runs, in ms, counted from when it is set; instead of `cron`. */
-            everyMs?: number | null;
+            everyMs?: number | string | null;
             /**
              * @description Whether the runs that an outage has missed fire `once`, or not at all. Default: `"once"`.
              * @enum {unknown}
@@ -1163,9 +1177,9 @@ export interface components {
                 [key: string]: string;
             } | null;
             /** @description Time to live of each message, in ms; the default is no limit. */
-            ttlMs?: number | null;
+            ttlMs?: number | string | null;
             /** @description How long the outcome of each run is kept after its end, in ms; the default is not at all. */
-            keepOutcomeMs?: number | null;
+            keepOutcomeMs?: number | string | null;
         };
         /**
          * SchedulerAnswer

@@ -1,6 +1,7 @@
 /** The calls that programs make. */
 
 import type { components } from "./api.js";
+import { performance } from "./clock.js";
 import { inMilliseconds, milliseconds, settingsInMilliseconds, type WithUnits } from "./durations.js";
 import { jobId, messageFields, query, segment } from "./encoding.js";
 import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";

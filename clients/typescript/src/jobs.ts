@@ -3,6 +3,7 @@
  * error, and never `undefined`.
  */
 
+import { performance } from "./clock.js";
 import type { WithUnits } from "./durations.js";
 import { FalconQError, isTransient } from "./errors.js";
 import type { CallOptions, JobInfo, JobStatus, JobStep, JobSteps, ListedJob } from "./types.js";

@@ -8,7 +8,10 @@ import { errorOfProblem, FalconQError, ProxyError, UnknownOutcome, Unreachable }
 import type { Problem } from "./types.js";
 
 /** The causes with which `fetch` fails before it has sent anything. After any other, the outcome is unknown. */
-const NOT_SENT = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|LEAF/;
+const NOT_SENT =
+  /^(ECONNREFUSED|ConnectionRefused|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|LEAF/;
+/** Deno has no codes. */
+const NOT_SENT_TEXT = /^bad port$|client error \(Connect\)/;
 const RETRY_AFTER_MS = { least: 50, usual: 1000 };
 
 /** Returns the JSON of a node's success, which is undefined for status 204. Anything else throws a `FalconQError`. */
@@ -34,7 +37,7 @@ export function readResponse(address: string, response: Response, text: string):
 export function connectionError(address: string, error: unknown): FalconQError {
   const cause = (error instanceof Error && error.cause) || error;
   const { code, syscall, message } = Object(cause) as { code?: string; syscall?: string; message?: string };
-  return syscall === "connect" || NOT_SENT.test(String(code)) || message === "bad port"
+  return syscall === "connect" || NOT_SENT.test(String(code)) || NOT_SENT_TEXT.test(String(message))
     ? new Unreachable(`cannot connect to ${address}: ${message || code}`, { cause })
     : new UnknownOutcome(`${address} did not respond: ${message || code}`, { cause });
 }

@@ -17,6 +17,7 @@
  * `falconq_cluster/client/connections/silence.py` has the same rules.
  */
 
+import { clearTimeout, performance, setTimeout } from "./clock.js";
 import { DELAY_MS_MAX, timeoutAt } from "./waiting.js";
 
 /** The silence after which a node is probed. It is longer if the request waits, or if there is only one address. */

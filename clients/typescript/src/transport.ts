@@ -10,6 +10,7 @@
  * - A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
  */
 
+import { performance } from "./clock.js";
 import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
 import { describe, FalconQError, isTransient, UnknownOutcome, Unreachable } from "./errors.js";
@@ -89,6 +90,8 @@ interface Node extends Address {
 }
 
 /** A node waits up to 5 s for a leader. */
+/** A redirect comes from a proxy, and frameworks such as Next.js would answer from a cache of their own. */
+const DIRECT = { redirect: "manual", ...noStore() } as const;
 const SILENCE_MS = 7000;
 /** If a live node has needed longer, the next try gets so many times as long. Otherwise no try might ever finish. */
 const SILENCE_GROWTH = 3;
@@ -131,7 +134,7 @@ export class Transport {
       .filter(Boolean)
       .map(parseAddress)
       .map((address) => {
-        const init = { method: "GET", headers: headersFor(address, {}), redirect: "manual" } as const;
+        const init = { method: "GET", headers: headersFor(address, {}), ...DIRECT } as const;
         const probe = (signal: AbortSignal) => (fetch ?? globalThis.fetch)(`${address.url}/livez`, { ...init, signal });
         return { ...address, health: new Health(probe) };
       });
@@ -314,7 +317,7 @@ export class Transport {
         method: methodOf(call),
         headers: headersFor(address, headers),
         body: json,
-        redirect: "manual",
+        ...DIRECT,
         signal: attempt.signal,
       });
       health.heard(response, performance.now() - sentAt, waitMs);
@@ -415,4 +418,14 @@ function parseAddress(text: string): Address {
   );
   const authorization = url.username ? `Basic ${btoa(pair)}` : undefined;
   return { url: url.origin + url.pathname.replace(/\/+$/, ""), authorization };
+}
+
+/** Some runtimes, such as older ones of Cloudflare, refuse the field `cache`. */
+function noStore(): { cache?: "no-store" } {
+  try {
+    new Request("http://localhost", { cache: "no-store" });
+    return { cache: "no-store" };
+  } catch {
+    return {};
+  }
 }

@@ -1,5 +1,7 @@
 /** Waits that leave no timer or listener behind, so that a program can exit as soon as its work is done. */
 
+import { clearTimeout, performance, setImmediate, setTimeout } from "./clock.js";
+
 /** The longest delay of `setTimeout`. A longer one would fire at once. */
 export const DELAY_MS_MAX = 2 ** 31 - 1;
 const LATE_MS = 20;
@@ -22,8 +24,7 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
 
 /** Resolves once the event loop has read its sockets. */
 export function nextTurn(): Promise<void> {
-  const { setImmediate = setTimeout } = globalThis as { setImmediate?: (callback: () => void) => unknown };
-  return new Promise((resolve) => setImmediate(resolve));
+  return new Promise((resolve) => setImmediate(() => resolve()));
 }
 
 /**

@@ -1,11 +1,13 @@
 """Lets the settings of topics, consumers and schedules have units, such as "2m", "10GB" or "5/s".
 
-They are replaced before a body is validated, so its schema and all responses have only the plain form.
+They are replaced before a body is validated, so all responses have only the plain form.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import msgspec
 
@@ -13,9 +15,13 @@ from falconq_cluster.errors import QUOTED_CHARS_MAX, bad_field, quoted
 from falconq_cluster.gateway.parsing.bodies import body_text, refuse_repeats
 from falconq_cluster.units import parse_duration_ms, parse_number, parse_rate, parse_retention, parse_size
 
+Schema = dict[str, Any]
+
 UNITS_TEXT = "A duration, size or rate may also be a string with a unit, such as `2m`, `10GB` or `5/s`."
 _GROUPS = frozenset({"retention", "retry", "scheduler", "quotas", "rate", "ratePerKey"})
 _BY_LEVEL = frozenset({"overdueAfterMs", "maxWaitMs"})
+
+_TEXT = {"type": "string", "pattern": "[A-Za-z]"}
 
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -25,7 +31,7 @@ def without_units(data: bytes) -> bytes:
     text = body_text(data)
     try:
         fields = _decode_fields(text)
-        given = {name: json.loads(bytes(raw)) for name, raw in fields.items() if name in _GROUPS or name.endswith("Ms")}
+        given = {name: json.loads(bytes(raw)) for name, raw in fields.items() if _has_units(name)}
         plain = {name: _plain(name, name, value) for name, value in given.items()}
         if plain == given:
             return data
@@ -41,12 +47,40 @@ def _plain(path: str, name: str, value: object) -> object:
     if not isinstance(value, str) or parse_number(value) is not None:
         return value
     try:
-        if name == "ms" or name.endswith("Ms"):
-            return parse_duration_ms(value)
-        if "bytes" in name.lower():
-            return parse_size(value)
-        if name == "retention":
-            return parse_retention(value)
-        return parse_rate(value) if name in ("rate", "ratePerKey") else value
+        return value if (parse := _parser_of(name)) is None else parse(value)
     except ValueError as error:
         raise bad_field(path[:QUOTED_CHARS_MAX], f"field {quoted(path)} is not valid: {error}") from error
+
+
+def _parser_of(name: str) -> Callable[[str], object] | None:
+    if name == "ms" or name.endswith("Ms"):
+        return parse_duration_ms
+    if "bytes" in name.lower():
+        return parse_size
+    return {"retention": parse_retention, "rate": parse_rate, "ratePerKey": parse_rate}.get(name)
+
+
+def with_units(body: Schema, named: Mapping[str, Schema]) -> Schema:
+    """Returns the schema of a body that allows the strings which `without_units` replaces. It follows references."""
+
+    def widened(name: str, field: Schema) -> Schema:
+        notes = {key: field[key] for key in ("description", "default", "deprecated") if key in field}
+        choices = field.get("anyOf") or [{key: each for key, each in field.items() if key not in notes}]
+        choices = [inside(name, each) for each in choices] + [_TEXT] * (_parser_of(name) is not None)
+        return notes | ({"anyOf": choices} if len(choices) > 1 else choices[0])
+
+    def inside(name: str, choice: Schema) -> Schema:
+        if "$ref" in choice:
+            choice = {key: each for key, each in named[choice["$ref"].rpartition("/")[2]].items() if key != "title"}
+        if name in _BY_LEVEL and "additionalProperties" in choice:
+            return choice | {"additionalProperties": widened("ms", choice["additionalProperties"])}
+        if "properties" in choice:
+            return choice | {"properties": {key: widened(key, each) for key, each in choice["properties"].items()}}
+        return choice
+
+    fields = body["properties"].items()
+    return body | {"properties": {name: widened(name, each) if _has_units(name) else each for name, each in fields}}
+
+
+def _has_units(name: str) -> bool:
+    return name in _GROUPS or name.endswith("Ms")

@@ -30,6 +30,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.routing import Route
 from falconq_cluster.gateway.parsing.publish import ProducerBody
+from falconq_cluster.gateway.parsing.units import UNITS_TEXT, with_units
 from falconq_cluster.gateway.rendering.shapes import Problem, PublishAnswer
 
 TEXT = (
@@ -77,7 +78,9 @@ def document(routes: Sequence[Route]) -> dict[str, object]:
     paths: dict[str, dict[str, object]] = {}
     for route, method, operation in each_operation(routes):
         if method != "HEAD":
-            paths.setdefault(route.pattern, {})[method.lower()] = _operation(route, method, operation)
+            paths.setdefault(route.pattern, {})[method.lower()] = described = _operation(route, method, operation)
+            if UNITS_TEXT in operation.text:
+                _allow_units(described, schemas)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -99,6 +102,13 @@ def document(routes: Sequence[Route]) -> dict[str, object]:
             },
         },
     }
+
+
+def _allow_units(operation: dict[str, Any], schemas: dict[str, Any]) -> None:
+    for content in operation["requestBody"]["content"].values():
+        name = content["schema"].get("$ref", "").rpartition("/")[2]
+        holder, key = (schemas, name) if name else (content, "schema")
+        holder[key] = with_units(holder[key], schemas)
 
 
 def _describe_defaults(schema: dict[str, Any]) -> None:

@@ -26,7 +26,13 @@ OWN_TESTS = {
     "clients/tasks.md": follow_tasks,
 }
 """These pages have examples that need more than a reader, such as a second worker or a node that dies."""
-TESTED_ELSEWHERE = ("start/tutorial.md", "guides/testing.md", "clients/middleware.md", "clients/django.md")
+TESTED_ELSEWHERE = (
+    "start/tutorial.md",
+    "guides/testing.md",
+    "clients/middleware.md",
+    "clients/django.md",
+    "clients/applications.md",
+)
 """`make tutorial` runs the first two with pytest, tests/clients/workers the third, and `make django-tasks` the last."""
 EXAMPLE = re.compile(r"^```(python|ts|sh)$", re.MULTILINE)
 GUIDES = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -18,6 +19,7 @@ exec(ADDRESS.sub(os.environ["BROKER"], program), guide)
 app = guide["app"]
 app.conf.update(broker_transport_options={"visibility_timeout": 3}, worker_hijack_root_logger=False)
 app.conf.result_backend = os.environ.get("BACKEND")
+app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
 
 
 @app.task(name="note")

@@ -221,6 +221,14 @@ def test_a_task_without_a_priority_gets_the_default_of_its_topic(broker: str, no
         assert bodies(connection, queue_of("middling")) == ["ordinary", "later"]
 
 
+def test_the_priorities_of_redis_are_kept_on_request_and_otherwise_cause_a_warning(broker: str, caplog: Any) -> None:
+    for order, expected in (({"priority_order": "redis"}, [0, 2, 5, 9]), ({}, [9, 5, 2, 0])):
+        with Connection(broker, transport_options={"priority_steps": list(range(10)), **order}) as connection:
+            for priority in (5, 9, 0, 2):
+                put(connection, queue_of("steps"), priority, priority=priority)
+            assert (bodies(connection, queue_of("steps")), "priority_order" in caplog.text) == (expected, not order)
+
+
 def test_a_publisher_outlives_the_deletion_of_its_topic(broker: str, node: Node) -> None:
     with Connection(broker) as connection, Client(node.url) as client:
         put(connection, queue_of("deleted"), "gone")

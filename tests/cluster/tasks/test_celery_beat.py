@@ -84,6 +84,22 @@ def test_a_declaration_takes_no_lock_of_the_task_and_warns_that_runs_take_none(d
     assert len(locks) == 1
 
 
+@pytest.mark.parametrize(("options", "lock_count"), [({}, 0), ({"call_apply_async": True}, 1)])
+def test_a_declaration_takes_no_lock_of_an_unknown_class_either(deploy, falconq_client, options, lock_count):
+    locks = []
+
+    class Locking(Task):
+        def apply_async(self, *arguments, **options):
+            locks.append(self.name)
+            return super().apply_async(*arguments, **options)
+
+        def after_return(self, *_):
+            locks.remove(self.name)
+
+    sync_beat_schedule(deploy(task_options={"base": Locking}, beat_schedule={"daily": entry(options=options)}))
+    assert (places(falconq_client), len(locks)) == (["celery/daily"], lock_count)
+
+
 def test_a_task_class_still_chooses_the_options_of_its_schedule(deploy, falconq_client):
     class Routed(Task):
         def apply_async(self, *arguments, **options):

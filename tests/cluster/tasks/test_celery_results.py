@@ -622,3 +622,53 @@ def test_a_forked_process_reads_beside_its_parent(make_app: MakeApp) -> None:
     read("parent")
     child.join(DEADLINE_SECONDS)
     assert child.exitcode == 0
+
+
+def test_a_state_of_retry_that_lands_after_the_success_of_the_retry_does_not_stay(make_app: MakeApp) -> None:
+    backend = make_app().backend
+    write = backend._write_meta
+
+    def succeed_first(*args: Any) -> None:
+        backend._write_meta = write
+        backend.mark_as_done("task", 7, Context(retries=1))
+        write(*args)
+
+    backend._write_meta = succeed_first
+    backend.mark_as_retry("task", ValueError())
+    assert backend.app.AsyncResult("task").get(timeout=0) == 7
+    backend.forget("task")
+    backend.mark_as_retry("task", ValueError())
+    assert backend.app.AsyncResult("task").state == states.RETRY
+
+
+def test_on_message_gets_each_state_of_a_single_task(make_app: MakeApp) -> None:
+    app, seen = make_app(), []
+    later = iter([("PROGRESS", 2), (states.SUCCESS, 3)])
+
+    def note(meta: dict[str, Any]) -> None:
+        seen.append((meta["status"], meta["result"]))
+        if step := next(later, None):
+            app.backend.store_result("task", step[1], step[0])
+
+    app.backend.store_result("task", 1, "PROGRESS")
+    assert app.AsyncResult("task").get(on_message=note, timeout=DEADLINE_SECONDS) == 3
+    assert seen == [("PROGRESS", 1), ("PROGRESS", 2), (states.SUCCESS, 3)]
+    with pytest.raises(exceptions.TimeoutError):
+        app.AsyncResult("unknown").get(on_message=note, timeout=0.1)
+
+
+def test_an_expiry_may_be_text_from_the_environment(make_app: MakeApp) -> None:
+    app = make_app(result_expires="3600")
+    app.backend.mark_as_done("task", 1)
+    assert (app.backend.expires, app.AsyncResult("task").get(timeout=0)) == (3600, 1)
+
+
+def test_addresses_with_a_semicolon_between_them_are_nodes_of_one_cluster(
+    make_app: MakeApp, node: Node, host: str
+) -> None:
+    good = node.url.replace("http://", f"falconq://:{ADMIN}@") + f"/{host}"
+    app = make_app(address=f"falconq://:{ADMIN}@127.0.0.1:{free_ports(1)[0]}/{host};{good}")
+    app.backend.mark_as_done("task", 1)
+    assert (app.backend.store.topic, ADMIN in app.backend.as_uri()) == (f"{host}.celery.results", False)
+    with pytest.raises(ValueError, match="the same scheme, token and path"):
+        make_app(address=f"{good};{good}-other")

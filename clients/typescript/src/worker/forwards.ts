@@ -14,6 +14,7 @@
  * to the pace of the next topic.
  */
 
+import { clearTimeout, performance, setTimeout } from "../clock.js";
 import { FalconQError, isTransient, UnknownOutcome } from "../errors.js";
 import type { Delivery, Logger } from "../types.js";
 import type { Lease } from "./lease.js";

@@ -6,6 +6,7 @@
  * beyond their time limit. It sends their progress first. One thread serves all workers of a process, and does not keep it alive.
  */
 
+import { clearInterval, performance, setInterval } from "../clock.js";
 import { type LeaseTable, STATE, sharedMemory } from "./lease.js";
 import { PROGRESS_MS } from "./progress.js";
 import { builtin, process, type Thread } from "./runtime.js";

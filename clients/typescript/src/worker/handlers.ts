@@ -8,6 +8,7 @@
  * - A handler beyond its time limit can't be ended. Its delivery fails, and another handler takes its place.
  */
 
+import { clearTimeout, performance, setTimeout } from "../clock.js";
 import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
 import type { Forwards } from "./forwards.js";

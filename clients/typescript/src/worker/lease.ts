@@ -1,5 +1,6 @@
 /** One lease. Its state is in memory that is shared with the guard's thread, so only one of the two settles it. */
 
+import { performance } from "../clock.js";
 import type { Delivery } from "../types.js";
 
 /**

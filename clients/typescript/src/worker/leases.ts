@@ -9,6 +9,7 @@
  * outcome that is refused alone is sent without them.
  */
 
+import { clearInterval, clearTimeout, performance, setInterval, setTimeout } from "../clock.js";
 import { FalconQError, isAboutContent, isTransient } from "../errors.js";
 import { byteLength, toJson } from "../json.js";
 import type { CallOptions, Logger, Settled, Settlement } from "../types.js";

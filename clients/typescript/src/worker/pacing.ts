@@ -1,5 +1,6 @@
 /** Keeps handlers that block the event loop from starting back to back, which would hold up every request. */
 
+import { performance } from "../clock.js";
 import { nextTurn } from "../waiting.js";
 
 /** Handlers start in the same turn of the event loop for this long. */

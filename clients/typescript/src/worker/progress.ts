@@ -5,6 +5,7 @@
  * that an older value never replaces a newer one.
  */
 
+import { performance } from "../clock.js";
 import { describe, FalconQError, isTransient } from "../errors.js";
 import { byteLength, toJson, withExactIntegers } from "../json.js";
 import type { Logger } from "../types.js";

@@ -1,5 +1,6 @@
 /** How much a worker pulls: how many jobs it leases ahead of its handlers, and how many bytes its link carries. */
 
+import { performance } from "../clock.js";
 import { LEASES_MAX } from "./leases.js";
 import type { Queue, Settings } from "./types.js";
 

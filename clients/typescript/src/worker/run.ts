@@ -7,6 +7,7 @@
  * - A stop ends at most four seconds after `stopTimeoutMs`. It releases each job that has not ended by then.
  */
 
+import { performance } from "../clock.js";
 import { describe, FalconQError, isTransient } from "../errors.js";
 import { newPullId } from "../transport.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";

@@ -1,5 +1,6 @@
 /** Stops workers on a signal, and ends the process on a second one. */
 
+import { performance } from "../clock.js";
 import { builtin, process } from "./runtime.js";
 
 /** npm and `timeout` pass on a signal that the process has also got itself, so one within this time is the same. */

@@ -1,5 +1,6 @@
 /** Finds out where a handler has failed, and where it is, although a handler that waits has no stack. */
 
+import { performance } from "../clock.js";
 import { byteLength } from "../json.js";
 import { builtin } from "./runtime.js";
 

@@ -6,6 +6,7 @@
  * without an error is a suspect. Its neighbours of those deliveries are suspects too, and succeed once they run alone.
  */
 
+import { performance } from "../clock.js";
 import { FalconQError } from "../errors.js";
 import type { Delivery } from "../types.js";
 import { orderingKey } from "./lease.js";
