@@ -243,7 +243,7 @@ OUTSIDE = (
     Stage(
         name="celery",
         about="The suites that kombu and Celery publish",
-        command="make celery-suites",
+        command="make celery-suites && make celery-suites ARGS=--oldest",
         share=Share.THIRD,
         paths=("tests/upstream", *product("celery tasks/leases.py tasks/queues.py")),
         packages=(*BASICS, "redis-server"),

@@ -2,7 +2,8 @@
 It is Celery's result backend too, except in the tests that insist on Redis.
 
 It fails if a test fails, or if fewer tests pass than expected, so that a suite which skips itself is noticed.
-`--timed` runs the tests that need an idle machine. Other arguments go to pytest, and then any number may pass.
+`--timed` runs the tests that need an idle machine. `--oldest` runs the suite of the oldest supported Celery.
+Other arguments go to pytest, and then any number may pass.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from tests.upstream.running import Suite, compile_once, prepare, run_share
+from tests.upstream.running import HERE, Suite, compile_once, prepare, run_share
 
 KOMBU = Suite(
     name="kombu",
@@ -54,6 +55,7 @@ CELERY_WITH_REDIS = replace(
         ),
     },
 )
+OLDEST_CELERY = replace(CELERY, passed_min=1, not_applicable={**CELERY.not_applicable})
 
 
 def main(arguments: list[str]) -> None:
@@ -61,7 +63,10 @@ def main(arguments: list[str]) -> None:
     if arguments == ["--timed"]:
         suites = [replace(suite, share_count=1, not_applicable={}) for suite in (CELERY, CELERY_WITH_REDIS)]
         arguments = ["-k", " or ".join((*TIMED, RACY))]
-    prepare(sys.executable)
+    pins = HERE
+    if arguments[:1] == ["--oldest"]:
+        suites, pins, arguments = [OLDEST_CELERY], HERE / "oldest", arguments[1:]
+    prepare(sys.executable, pins)
     compile_once(CELERY)
     wrong: list[str] = []
     with ThreadPoolExecutor(sum(suite.share_count for suite in suites)) as threads:

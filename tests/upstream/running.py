@@ -51,18 +51,18 @@ class Suite:
         return found
 
 
-def prepare(python: str) -> None:
-    """Creates the environment, and unpacks both source distributions beside it."""
+def prepare(python: str, pins: Path) -> None:
+    """Creates the environment that this folder's files pin, and unpacks the source distributions beside it."""
     shutil.rmtree(BUILD, ignore_errors=True)
     run(tool("uv"), "venv", "--python", python, BUILD / "venv")
-    run(tool("uv"), "pip", "install", "--python", PYTHON, "-r", HERE / "requirements.txt", "--editable", ROOT)
+    run(tool("uv"), "pip", "install", "--python", PYTHON, "-r", pins / "requirements.txt", "--editable", ROOT)
     sources_only = ("--no-deps", "--no-binary", ":all:", "--no-build-isolation")
-    run(PYTHON, "-m", "pip", "download", *sources_only, "-r", HERE / "sources.txt", "--dest", BUILD)
+    run(PYTHON, "-m", "pip", "download", *sources_only, "-r", pins / "sources.txt", "--dest", BUILD)
     for archive in BUILD.glob("*.tar.gz"):
         run("tar", "-xf", archive, "-C", BUILD)
         shutil.copy(HERE / "share.py", BUILD / archive.name.removesuffix(".tar.gz"))
-    [kombu] = BUILD.glob("kombu-*/t/integration")
-    shutil.copy(HERE / "kombu_transport.py", kombu / "test_falconq.py")
+    for kombu in BUILD.glob("kombu-*/t/integration"):
+        shutil.copy(HERE / "kombu_transport.py", kombu / "test_falconq.py")
 
 
 def compile_once(suite: Suite) -> None:

@@ -33,7 +33,8 @@ TESTED_ELSEWHERE = (
     "clients/django.md",
     "clients/applications.md",
 )
-"""`make tutorial` runs the first two with pytest, tests/clients/workers the third, and `make django-tasks` the last."""
+"""`make tutorial` runs the first two with pytest, and tests/clients/workers the third. `make django-tasks` and
+`make applications` run the others."""
 EXAMPLE = re.compile(r"^```(python|ts|sh)$", re.MULTILINE)
 GUIDES = [
     page
