@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar, overload
 
 from falconq_cluster.client.answers import Message
-from falconq_cluster.client.workers.engine import Engine, Plan
+from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Body, Job
 from falconq_cluster.client.workers.middleware import Handle
+from falconq_cluster.client.workers.plan import Plan
 from falconq_cluster.client.workers.process import run_engines
 
 T = TypeVar("T")

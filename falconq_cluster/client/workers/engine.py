@@ -21,7 +21,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -29,7 +28,6 @@ from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import Progress
-from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound, UnknownOutcome
 from falconq_cluster.client.identity import with_header, worker_header
@@ -53,11 +51,11 @@ from falconq_cluster.client.workers.job import Job, jobs_of, state_of
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
-from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.naming import find_consumer, no_consumer
-from falconq_cluster.client.workers.options import STOP_S, WAIT_MS, WorkerOptions
+from falconq_cluster.client.workers.options import STOP_S, WAIT_MS
 from falconq_cluster.client.workers.outcomes import Released
-from falconq_cluster.client.workers.pulls import Ask, Pulled, Pulls
+from falconq_cluster.client.workers.plan import Plan
+from falconq_cluster.client.workers.pulls import Pulled, Pulls
 from falconq_cluster.client.workers.runners import Duty, Ended, Runner, Tasks, Threads
 from falconq_cluster.client.workers.stopping import finish
 from falconq_cluster.client.workers.suspects import Suspects
@@ -74,26 +72,6 @@ COLLECT_S = 0.001
 """While handlers have a stock of jobs, their outcomes are collected this often, since a switch of threads is costly."""
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""
-
-
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """What a worker works on, and how."""
-
-    ask: Ask
-    cluster: str
-    """The addresses, for the log."""
-    topic: str | Spread
-    consumer: str | None
-    """None stands for the topic's only consumer, which each run looks up."""
-    options: WorkerOptions
-    timeout_s: float
-    """The time for each request of a drain, which ends when one fails."""
-    run_timeout_s: float
-    """The time for each request of a run, which logs the failure and tries again."""
-    handling: Handling
-    transport: AsyncTransport | None = None
-    """The transport of `ask`, from which a supervisor learns how to reach the cluster."""
 
 
 class Engine:

@@ -9,13 +9,11 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import Any
 
+from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Job
-
-if TYPE_CHECKING:
-    from falconq_cluster.client.workers.engine import Engine
-    from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.plan import EngineView
 
 log = logging.getLogger("falconq.client")
 
@@ -29,17 +27,17 @@ class Process:
     """The runs of this process, which a job that kills it would all end. Each has its own thread."""
 
     def __init__(self) -> None:
-        self._hosts: tuple[Host[Engine], ...] = ()
+        self._hosts: tuple[Host[Any], ...] = ()
         self._lock = threading.Lock()
         self.is_isolating = False
         """Whether a job runs alone or waits to do so. Meanwhile no engine takes another."""
 
     @property
-    def engines(self) -> list[Engine]:
+    def engines(self) -> list[EngineView]:
         return [engine for host in self._hosts for engine in host.engines]
 
     @contextmanager
-    def running(self, host: Host[Engine]) -> Iterator[None]:
+    def running(self, host: Host[Any]) -> Iterator[None]:
         with self._lock:
             self._hosts += (host,)
         try:
@@ -70,7 +68,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=PROCESS.forked)
 
 
-async def screen(engine: Engine, jobs: Sequence[Job]) -> tuple[Sequence[Job], Job | None]:
+async def screen(engine: EngineView, jobs: Sequence[Job]) -> tuple[Sequence[Job], Job | None]:
     """Returns the jobs that may begin, or else one that must run alone. It releases the others."""
     try:
         suspect = await engine.suspects.first_of(jobs)
@@ -85,7 +83,7 @@ async def screen(engine: Engine, jobs: Sequence[Job]) -> tuple[Sequence[Job], Jo
     return (), suspect
 
 
-async def run_alone(engine: Engine, job: Job) -> None:
+async def run_alone(engine: EngineView, job: Job) -> None:
     """Waits until the process holds no other lease, and keeps it so until the job has ended."""
     if not PROCESS.begin_isolating():
         engine.release_now([job])
@@ -112,7 +110,7 @@ async def run_alone(engine: Engine, job: Job) -> None:
             each.wake_soon()
 
 
-async def _wait_for_others(engine: Engine) -> bool:
+async def _wait_for_others(engine: EngineView) -> bool:
     """Returns whether they have all ended."""
     deadline = time.monotonic() + ALONE_WAIT_S
     while any(each.is_working for each in PROCESS.engines):

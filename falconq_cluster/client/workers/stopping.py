@@ -7,15 +7,12 @@ import logging
 import math
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from falconq_cluster.client.workers.leases import PAUSE_S
 from falconq_cluster.client.workers.options import STOP_S
 from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.client.workers.plan import EngineView
 from falconq_cluster.client.workers.watch import CANCEL_S
-
-if TYPE_CHECKING:
-    from falconq_cluster.client.workers.engine import Engine
 
 log = logging.getLogger("falconq.client")
 
@@ -25,7 +22,9 @@ FIRST_REPORT_S, REPORT_S = 1.0, 5.0
 """When a stopping worker says what it waits for."""
 
 
-async def finish(engine: Engine, pulls: Sequence[asyncio.Task[None]], keeping: Sequence[asyncio.Task[None]]) -> None:
+async def finish(
+    engine: EngineView, pulls: Sequence[asyncio.Task[None]], keeping: Sequence[asyncio.Task[None]]
+) -> None:
     """Lets handlers end, releases the jobs of those that take too long, and waits until everything is settled."""
     engine.host.stop()
     deadline = time.monotonic() + engine.stop_s
@@ -59,7 +58,7 @@ async def finish(engine: Engine, pulls: Sequence[asyncio.Task[None]], keeping: S
         log.warning("%d messages of topic %s were not settled; their leases will expire.", count, topic)
 
 
-async def _end_pulls(engine: Engine, pulls: Sequence[asyncio.Task[None]], deadline: float) -> None:
+async def _end_pulls(engine: EngineView, pulls: Sequence[asyncio.Task[None]], deadline: float) -> None:
     """Waits for the pulls in progress, because their messages would otherwise be leased to nobody."""
     _, pending = await asyncio.wait(pulls, timeout=engine.plan.options.wait_ms / 1000 + PAUSE_S)
     while pending and time.monotonic() < min(engine.pulls.heard_at + PAUSE_S, deadline + CANCEL_S):
@@ -69,7 +68,7 @@ async def _end_pulls(engine: Engine, pulls: Sequence[asyncio.Task[None]], deadli
     await asyncio.wait(pulls)
 
 
-async def _wait_for_jobs(engine: Engine, deadline: float) -> float:
+async def _wait_for_jobs(engine: EngineView, deadline: float) -> float:
     """Waits for handlers and forwards. Returns the deadline, which it sets if the worker had none."""
     wait_s = FIRST_REPORT_S
     while not await engine.wait_until(
@@ -90,7 +89,7 @@ async def _wait_for_jobs(engine: Engine, deadline: float) -> float:
     return deadline
 
 
-async def _end_handlers(engine: Engine) -> None:
+async def _end_handlers(engine: EngineView) -> None:
     """Cancels the handlers that still run, and releases their jobs, unless a supervisor must end their work."""
     if running := engine.runner.running.copy().values():
         why = "must end now" if engine.is_aborted else f"has waited for its stop_s of {engine.stop_s:g} s"

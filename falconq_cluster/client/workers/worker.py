@@ -15,10 +15,10 @@ from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
-from falconq_cluster.client.workers.engine import Plan
 from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
+from falconq_cluster.client.workers.plan import Plan
 
 
 class Worker(BaseWorker[Body]):
