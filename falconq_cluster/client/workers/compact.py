@@ -16,7 +16,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Batch, Lease, Message
 from falconq_cluster.client.reading import reader
-from falconq_cluster.client.workers.job import Job, OnProgress, state_of
+from falconq_cluster.client.workers.job import Job, OnProgress
 
 T = TypeVar("T")
 Headers = dict[str, str] | None
@@ -68,7 +68,7 @@ def _read_group(
     place = repeat(priority), offsets, repeat(partition), repeat(_time(time_ms))
     group: list[Job] = list(map(Job, ids, values, *place, headers, keys, repeat(deliveries), leases))
     for job, raw in zip(group, raws, strict=True):
-        state = state_of(job)
+        state = job.__dict__
         state["raw"], state["on_progress"] = raw, on_progress
     jobs += group
     ranges.append((partition, first, first + count - 1, nonce))

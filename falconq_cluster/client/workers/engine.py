@@ -47,7 +47,7 @@ from falconq_cluster.client.workers.failures import Sweeper, conclude
 from falconq_cluster.client.workers.forwards import Forwards, is_lack_of_room
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.isolation import PROCESS, run_alone, screen
-from falconq_cluster.client.workers.job import Job, jobs_of, state_of
+from falconq_cluster.client.workers.job import Job, jobs_of
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
@@ -587,7 +587,7 @@ class Engine:
         acks: defaultdict[str | None, list[str]] = defaultdict(list)
         following: list[Job] = []
         for job, raised in ended:
-            state = state_of(job)  # Its properties would cost as much as the rest of this loop.
+            state = job.__dict__  # Its properties would cost as much as the rest of this loop.
             lease_id, error = job.lease.id, state.get("failure", raised)
             if error is None and "forwarded" in state and lease_id in self._leases_of(job):
                 # The job is unfinished until the response, so that the next message of its key waits for it.
@@ -711,7 +711,7 @@ class Engine:
             told = [job for job in jobs if job.lease.id in lease_ids and not job.is_cancelled]
             for job in told:
                 log.info("Message %s of topic %s was cancelled, and its handler is told.", job.id, self.source.topic)
-                state_of(job).update({"cancel_requested": True, "is_cancelled": True})
+                job.__dict__.update({"cancel_requested": True, "is_cancelled": True})
             if told and all(job.is_cancelled for job in jobs):
                 self.runner.cancel(running)
 

@@ -13,7 +13,7 @@ import time
 import traceback
 from contextlib import suppress
 
-from falconq_cluster.client.workers.job import Job, Work, jobs_of, state_of
+from falconq_cluster.client.workers.job import Job, Work, jobs_of
 from falconq_cluster.client.workers.outcomes import (
     CHOSEN_OUTCOMES,
     Cancelled,
@@ -55,7 +55,7 @@ def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | Non
         return Released()  # This ends a cancelled job, and costs the others of its batch no try.
     errors: dict[int, tuple[Exception, Job]] = {}  # The jobs of a batch may share an error.
     for job in sorted(jobs_of(work), key=lambda job: job.is_cancelled):
-        if (error := state_of(job).get("failure", raised)) is not None:
+        if (error := job.__dict__.get("failure", raised)) is not None:
             errors.setdefault(id(error), (error, job))
     for error, job in errors.values():
         if isinstance(error, Cancelled) and not job.is_cancelled and _STRAY not in getattr(error, "__notes__", ()):
@@ -63,7 +63,7 @@ def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | Non
     outcome = None if raised is None else detached(raised)
     for error, job in errors.values():
         # Middleware has reset its variables by now, such as the user that an error tracker shows.
-        context = state_of(job).pop("context", None) or contextvars.copy_context()
+        context = job.__dict__.pop("context", None) or contextvars.copy_context()
         is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
         if is_lack_of_room(error):
             text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, TypedDict, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, force_setattr, replace
@@ -52,9 +52,6 @@ class JobState(TypedDict, total=False):
     """The context variables of the innermost layer that has failed."""
     is_cancelled: bool
     cancel_requested: bool
-
-
-state_of = cast("Callable[[Job], JobState]", vars)
 
 
 def _explained(name: str, advice: str) -> Any:
@@ -107,26 +104,31 @@ class Job(Message, Generic[Body], frozen=True):
         # Encoding them now raises in the handler, and keeps later changes of the values out.
         encoded = [encode_message(in_trace(kept(new_message(each)), trace_headers())) for each in given]
         if given:
-            state_of(self)["forwarded"] = Forward(to, before.messages + given)
-            state_of(self).setdefault("encoded", []).extend(encoded)
+            self.__dict__["forwarded"] = Forward(to, before.messages + given)
+            self.__dict__.setdefault("encoded", []).extend(encoded)
+
+    if TYPE_CHECKING:
+
+        @property
+        def __dict__(self) -> JobState: ...  # type: ignore[override]
 
     def fail(self, error: Exception) -> None:
         """Gives this job the outcome that raising `error` would, so that a batch handler can go on with the others."""
         if not isinstance(error, Exception):
             raise TypeError(f"fail takes an exception, such as RejectMessage(reason), not {type(error).__name__}")
         _refuse_copy(self, "fail")
-        state_of(self)["failure"] = error
+        self.__dict__["failure"] = error
 
     def set_result(self, result: Any) -> None:
         """Gives this job the result that returning it would, as a batch handler must. It counts only after success."""
         _refuse_copy(self, "set_result")
-        state_of(self)["result"] = result
+        self.__dict__["result"] = result
         if self.keeps_outcome:  # Encoding it now keeps later changes of the value out.
             try:
                 completion = Completion(self.lease.id, result)
             except SystemExit:  # It would fail the delivery, although the work is done.
                 completion = Completion(self.lease.id, result_error="encoding the result has raised SystemExit")
-            state_of(self)["completion"] = completion
+            self.__dict__["completion"] = completion
 
     def set_progress(self, value: Any) -> None:
         """Reports how far the job is, as JSON of up to 1 KiB. Lookups show it, and the next try has it as `progress`.
@@ -141,7 +143,7 @@ class Job(Message, Generic[Body], frozen=True):
         except RecursionError:
             raise ValueError("the progress contains itself, or is nested too deeply") from None
         force_setattr(self, "progress", value)
-        state_of(self)["on_progress"](self, progress)
+        self.__dict__["on_progress"](self, progress)
 
     @property
     def is_cancelled(self) -> bool:
@@ -150,27 +152,27 @@ class Job(Message, Generic[Body], frozen=True):
         After `cancel_jobs`, a handler that returns still succeeds. After its time limit, a stop's `stop_s` or the loss
         of its lease, what it returns or raises is ignored.
         """
-        return state_of(self).get("is_cancelled", False)
+        return self.__dict__.get("is_cancelled", False)
 
     @property
     def cancel_requested(self) -> bool:
         """Whether `cancel_jobs` is why it `is_cancelled`. Only then does no other try follow, so clean up only then."""
-        return state_of(self).get("cancel_requested", False)
+        return self.__dict__.get("cancel_requested", False)
 
     @property
     def result(self) -> Any:
         """What the handler has passed to `set_result`, or None."""
-        return state_of(self).get("result")
+        return self.__dict__.get("result")
 
     @property
     def failure(self) -> Exception | None:
         """What the handler has passed to `fail`, or None."""
-        return state_of(self).get("failure")
+        return self.__dict__.get("failure")
 
     @property
     def forwarded(self) -> Forward | None:
         """What the handler has passed to `forward`, as `(topic, messages)`, or None."""
-        return state_of(self).get("forwarded")
+        return self.__dict__.get("forwarded")
 
 
 OnProgress = Callable[[Job, Progress], None]
@@ -192,15 +194,15 @@ def job_of(message: Message, on_progress: OnProgress) -> Job:
 
 def needs_only_ack(job: Job) -> bool:
     """Returns whether a plain acknowledgement settles this job, whose handler has returned."""
-    state = state_of(job)
+    state = job.__dict__
     return not (job.keeps_outcome or "forwarded" in state or "failure" in state)
 
 
 def encoded_forward(job: Job) -> bytes:
     """Returns the JSON array of the forwarded messages, as they were when the handler passed them."""
-    return b"[%b]" % b",".join(state_of(job)["encoded"])
+    return b"[%b]" % b",".join(job.__dict__["encoded"])
 
 
 def _refuse_copy(job: Job, method: str) -> None:
-    if "on_progress" not in state_of(job):
+    if "on_progress" not in job.__dict__:
         raise TypeError(f"job {job.id} is a copy, which no worker knows; call {method} on the original")

@@ -22,7 +22,7 @@ from typing import Any
 from falconq_cluster.client.typed.decoders import tag_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
 from falconq_cluster.client.workers.decoding import decoding, decoding_batches, job_decoder
-from falconq_cluster.client.workers.job import Job, Work, state_of
+from falconq_cluster.client.workers.job import Job, Work
 
 Handle = Callable[[Job], Any]
 Around = Callable[[Job, Handle], Any]
@@ -170,13 +170,13 @@ def _add_result(results: list[object], result: object) -> None:
 
 def _keep_context(work: Work) -> None:
     """Keeps the context variables of the innermost layer that has failed, for the log of the failure."""
-    if isinstance(work, Job) and "context" not in state_of(work):
-        state_of(work)["context"] = contextvars.copy_context()
+    if isinstance(work, Job) and "context" not in work.__dict__:
+        work.__dict__["context"] = contextvars.copy_context()
 
 
 def _keep_result(job: Job, results: Sequence[object]) -> None:
     value = next((each for each in reversed(results) if not isinstance(each, CoroutineType)), None)
-    if value is not None or "completion" not in state_of(job):
+    if value is not None or "completion" not in job.__dict__:
         job.set_result(value)
 
 

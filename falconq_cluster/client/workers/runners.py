@@ -36,7 +36,7 @@ from falconq_cluster.client.reserve import reserve_headers
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.job import Work, jobs_of, state_of
+from falconq_cluster.client.workers.job import Work, jobs_of
 from falconq_cluster.client.workers.offloads import Offloads
 from falconq_cluster.client.workers.outcomes import Failed, Released
 from falconq_cluster.client.workers.signals import StopSignals
@@ -149,7 +149,7 @@ class Runner(ABC):
     def cancel(self, running: Running) -> None:
         """Asks the handler to end."""
         for job in jobs_of(running[0]):
-            state_of(job)["is_cancelled"] = True
+            job.__dict__["is_cancelled"] = True
 
     def blocked_s(self) -> float:
         """Returns for how long no handler could start or go on, as far as the earlier calls of this method show."""
@@ -295,7 +295,7 @@ class Threads(Runner):
                 except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
                     error = context.run(self._failure, work, raised)
                 else:
-                    if type(work) is list or "failure" in state_of(work):
+                    if type(work) is list or "failure" in work.__dict__:
                         error = context.run(self._conclude, work, None)
                 if len(context) > own_variable_count:  # Most calls set no variable.
                     _keep_thread_locals(context)
@@ -414,7 +414,7 @@ class Tasks(Runner):
         error: BaseException | None = None
         try:
             await self._handle(work)
-            if type(work) is list or "failure" in state_of(work):
+            if type(work) is list or "failure" in work.__dict__:
                 self._conclude(work, None)
         except asyncio.CancelledError:
             # A release would redeliver the message at once and forever, because it does not count as a failure.

@@ -181,6 +181,8 @@ class Delivery:
     """Whether the consumer was ordered, or had a limit for each key, at the first delivery."""
     event_number: int = 0
     """The number of its first delivery to an event stream, or 0."""
+    alone_nonce: bytes = b""
+    """The nonce of the lease under which its worker runs it alone."""
     is_cancelled: bool = False
     progress: bytes = b""
 
@@ -695,8 +697,10 @@ class Model:
                 continue
             assert is_leased, f"{item} succeeded without a lease"
             detail = operation.details[number] if hasattr(operation, "details") else b""
+            is_released = item.kind is SettleKind.CRASH and held.alone_nonce != item.nonce
+            seen = SettleItem(SettleKind.RELEASE, item.partition, item.offset, item.nonce) if is_released else item
             self.outcomes.settled(
-                self._tx, topic, operation.consumer, message, item, workers.get(item.nonce[-TAG_BYTES:])
+                self._tx, topic, operation.consumer, message, seen, workers.get(item.nonce[-TAG_BYTES:])
             )
             if held.is_cancelled and item.kind in (SettleKind.EXTEND, SettleKind.PROGRESS):
                 self._cancelled_extensions.append(item)
@@ -709,7 +713,7 @@ class Model:
                 held.progress = detail
                 self.outcomes.progressed(topic, operation.consumer, message, detail)
             elif item.kind in (SettleKind.ALONE, SettleKind.STOPPING):
-                pass  # The lease goes on.
+                held.alone_nonce = item.nonce if item.kind is SettleKind.ALONE else b""
             elif held.is_cancelled:
                 held.nonce, held.until_ms = b"", NEVER_MS
             else:
