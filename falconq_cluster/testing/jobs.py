@@ -19,7 +19,7 @@ from falconq_cluster.client.typed.encoding import BINARY, own_decoder
 from falconq_cluster.client.typed.records import is_record
 from falconq_cluster.client.values import Key, rfc3339
 from falconq_cluster.client.workers.decoding import job_decoder
-from falconq_cluster.client.workers.job import Body, job_of, state_of
+from falconq_cluster.client.workers.job import Body, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
 
 _read_message = messages_reader(Message, None)
@@ -61,9 +61,9 @@ def make_job(
     delivery["progress"] = Progress("", progress).progress
     job = job_of(_read_message(msgspec.json.encode(delivery)), lambda *_: None)
     if cancel_requested:
-        state_of(job)["cancel_requested"] = True
+        job.__dict__["cancel_requested"] = True
     if is_cancelled or cancel_requested:
-        state_of(job)["is_cancelled"] = True
+        job.__dict__["is_cancelled"] = True
     kind: type = type(message)
     if message_type is None and is_record(kind) and own_decoder(kind) is not None:
         message_type = kind
