@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cache, partial, wraps
 from typing import Any
+
+import celery
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +38,23 @@ def send_body(app: Any, body: Any, results: list[Any]) -> None:
         body.delay(results)
     else:
         retrying(body.delay, results)
+
+
+@cache
+def end_replacements_with_one_task() -> None:
+    """Before 5.7, each task of a group that ends a replacing chain would report to the chord of the replaced task."""
+    if celery.VERSION >= (5, 7):
+        return
+    replace = celery.Task.replace
+
+    @wraps(replace)
+    def replace_with_one_end(task: Any, sig: Any) -> Any:
+        is_of_chord = task.request.chord and hasattr(task.backend, "take_over_chord")
+        if is_of_chord and sig.get("subtask_type") == "chain" and sig.tasks and isinstance(sig.tasks[-1], celery.group):
+            sig.tasks = [*sig.tasks[:-1], sig.tasks[-1] | task.app.tasks["celery.accumulate"].s(index=0)]
+        return replace(task, sig)
+
+    celery.Task.replace = replace_with_one_end
 
 
 def settle_at_once(consumer: Any) -> None:

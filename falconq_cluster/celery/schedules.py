@@ -42,7 +42,7 @@ _OWN_OPTIONS = ("missed", "skip_if_unsettled")
 """An entry of `beat_schedule` may have these among its options."""
 _CALLS_CLASS = "call_apply_async"
 """The option of an entry that says whether the task class's own `apply_async` is called for the declaration."""
-_END_HOOKS = ({"after_return"}, {"on_success", "on_failure"}, {"__call__"})
+_END_HOOKS = ({"after_return"}, {"on_success", "on_failure"})
 """With each of these sets of methods, a class sees every end of a run."""
 _KEPT_HEADERS = frozenset(
     ("lang", "task", "shadow", "eta", "expires", "group", "group_index", "retries", "timelimit", "argsrepr",

@@ -331,7 +331,8 @@ def _release_prefetched(worker: dramatiq.Worker) -> None:
     join_all(worker.consumers.values(), 2 * WAIT_MS)  # type: ignore[no-untyped-call]
     with suppress(Empty):
         while True:
-            message = worker.work_queue.get_nowait().message
+            item = worker.work_queue.get_nowait()
+            message = item[-1] if isinstance(item, tuple) else item.message  # Dramatiq 1 has tuples.
             worker.consumers[message.queue_name].requeue_messages([message])
             worker.work_queue.task_done()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from importlib import metadata
 
-OLDEST = {"celery": (5, 4), "kombu": (5, 4), "dramatiq": (1, 17), "taskiq": (0, 12), "django-tasks": (0, 12)}
+OLDEST = {"celery": (5, 4), "kombu": (5, 4), "dramatiq": (1, 17), "taskiq": (0, 13), "django-tasks": (0, 12)}
 """The extras in pyproject.toml have the same bounds."""
 
 

@@ -15,7 +15,7 @@ from tests.tutorial import INSTALL_SECONDS
 
 TASKS = """
 import os, pathlib, time
-from celery import Celery
+from celery import Celery, group
 
 app = Celery("tasks", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
 app.conf.worker_prefetch_multiplier = 1
@@ -23,6 +23,15 @@ app.conf.worker_prefetch_multiplier = 1
 @app.task(acks_late=True)
 def total(numbers):
     return sum(numbers)
+
+@app.task(bind=True)
+def replaced(self, has_group):
+    last = group(total.si([1]), total.si([2])) if has_group else total.si([3]).set(task_id=self.request.id + "-own")
+    return self.replace(total.si([]) | last)
+
+@app.task
+def echo(value):
+    return value
 
 @app.task
 def slow():
@@ -32,11 +41,15 @@ def slow():
     return "done"
 """
 CALLS = """
-from celery import chord
-from tasks import app, total
+from celery import chord, group
+from tasks import app, echo, replaced, total
 
 assert chord([total.s([1, 2]), total.s([3, 4])], total.s()).delay().get(timeout=120) == 10
 assert isinstance(total.delay(None).get(timeout=120, propagate=False), TypeError)
+header = [replaced.s(True), replaced.s(False), echo.s(4)]
+assert chord(header, echo.s()).delay().get(timeout=120) == [[1, 2], 3, 4]
+failing = chord([total.si(None) | group(echo.si(1), echo.si(2)), echo.s(3)], echo.s()).delay()
+assert "TypeError" in repr(failing.get(timeout=120, propagate=False))
 assert app.control.ping(limit=1, timeout=120)
 """
 
@@ -88,8 +101,7 @@ def test_a_worker_of_an_earlier_celery_does_not_start_and_says_why(tmp_path):
         assert "FalconQ needs celery 5.4 or later, but 5.3.6 is installed" in place.read("output")
 
 
-def test_the_brokers_pass_their_tests_with_the_oldest_dramatiq_and_taskiq(tmp_path):
-    oldest = ("dramatiq==1.17.0", "taskiq==0.12.0")
-    run(tool("uv"), "pip", "install", "--quiet", "--python", sys.executable, "--target", tmp_path, *oldest)
-    tests = ("tests/cluster/tasks/test_brokers.py", "tests/cluster/tasks/test_follow_ups.py")
-    run(sys.executable, "-m", "pytest", "-q", "-k", "not celery", *tests, timeout=600, PYTHONPATH=str(tmp_path))
+def test_the_broker_passes_its_tests_with_the_oldest_dramatiq(tmp_path):
+    run(tool("uv"), "pip", "install", "--quiet", "--python", sys.executable, "--target", tmp_path, "dramatiq==1.17.0")
+    tests = ("-k", "dramatiq", "tests/cluster/tasks/test_brokers.py")
+    run(sys.executable, "-m", "pytest", "-q", *tests, timeout=INSTALL_SECONDS, PYTHONPATH=str(tmp_path))

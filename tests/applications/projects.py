@@ -121,7 +121,7 @@ EMAIL_BACKEND, EMAIL_FILE_PATH = "django.core.mail.backends.filebased.EmailBacke
 import celery, django
 django.setup()
 from pretalx.common.mail import mail_send_task
-mail_send_task.delay(["speaker@shop.test"], "Your talk", "It was accepted.", None).get(timeout=240)
+mail_send_task.delay(["speaker@shop.test"], "Your talk", "It was accepted.", None).get(timeout=120)
 print(celery.__version__)
 """
     with (
@@ -131,6 +131,7 @@ print(celery.__version__)
         (tmp_path / "site_settings.py").write_text(settings)
         (tmp_path / "call.py").write_text(call)
         place.variables |= dict.fromkeys(("PRETALX_CELERY_BROKER", "PRETALX_CELERY_BACKEND"), broker_of(node.url))
+        place.variables |= {"CELERY_SKIP_CHECKS": "1"}
         place.variables |= {"DJANGO_SETTINGS_MODULE": "site_settings", "PRETALX_DATA_DIR": str(tmp_path / "data")}
         place.shell("python -c 'import site_settings'")  # It creates its secret key, which both processes need.
         place.start("celery -A pretalx.celery_app worker -c 1 --without-mingle")

@@ -19,7 +19,7 @@ from django.tasks import exceptions, task_backends
 from django.test import override_settings
 from django.utils import timezone
 
-from falconq_cluster.client import JobFailed, NoResult
+from falconq_cluster.client import JobFailed, NoResult, ProblemError
 from falconq_cluster.tasks.django import Backend
 from falconq_cluster.tasks.django.api import InvalidTask
 
@@ -37,6 +37,10 @@ def finished(result):
         assert time.monotonic() < deadline, result
         time.sleep(0.05)
     return result
+
+
+def job_id_of(result):
+    return ".".join(result.id.split("-")[1:3])
 
 
 def all_signals():
@@ -136,14 +140,14 @@ def results_and_bad_input():
     redriven = finished(samples.need_a_file.enqueue("needed"))
     assert redriven.errors[0].exception_class is FileNotFoundError
     Path("needed").write_text("here")
-    job_id = ".".join(redriven.id.split("-")[1:3])
+    job_id = job_id_of(redriven)
     assert backend.client.retry_jobs("django.default", "django", [job_id]).count == 1
     assert finished(redriven).return_value == "here"
     assert signals_of(redriven)[-1]["result"]["status"] == "SUCCESSFUL"
 
     for refresh in (lambda each: each.refresh(), lambda each: async_to_sync(each.arefresh)()):
         cancelled = samples.nothing.using(run_after=FUTURE).enqueue()
-        backend.client.cancel_jobs("django.default", "django", [".".join(cancelled.id.split("-")[1:3])])
+        backend.client.cancel_jobs("django.default", "django", [job_id_of(cancelled)])
         refresh(cancelled)
         assert (cancelled.status, cancelled.errors[0].exception_class) == ("FAILED", JobFailed)
         assert "cancelled" in cancelled.errors[0].traceback
@@ -152,7 +156,8 @@ def results_and_bad_input():
 
     assert finished(samples.preparations.enqueue()).return_value == ["manage", "urls"]
 
-    call = backend.client.job("django.default", job_id).result["call"] | {"task": "os.mkdir", "args": ["made"]}
+    waiting = samples.nothing.using(run_after=FUTURE).enqueue()
+    call = backend.client.job("django.default", job_id_of(waiting)).message | {"task": "os.mkdir", "args": ["made"]}
     for message, reason in ((call, "os.mkdir is not a task"), ("text", "Call")):
         published = backend.client.publish("django.default", message, keep_outcome_ms=60_000)
         with raises(JobFailed, reason):
@@ -161,7 +166,7 @@ def results_and_bad_input():
 
     with override_settings(USE_TZ=False, TIME_ZONE="America/Chicago"):
         naive = samples.nothing.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
-        due_at = backend.client.job("django.default", ".".join(naive.id.split("-")[1:3])).next_try_at
+        due_at = backend.client.job("django.default", job_id_of(naive)).next_try_at
         assert abs(datetime.fromisoformat(due_at) - naive.task.run_after.astimezone()) < timedelta(seconds=1)
         assert timezone.is_naive(backend.get_result(result.id).finished_at)
 
@@ -273,8 +278,14 @@ def commits():
     assert {each["signal"] for each in signals_of(committed)} == {"task_enqueued", "task_started", "task_finished"}
     assert (is_published(undone), signals_of(undone)) == (False, [])
 
+    with transaction.atomic():
+        with raises(ProblemError, "body_bytes_max"):
+            samples.echo.enqueue("x" * 2**21)
+        with raises(ProblemError, "a year"):
+            samples.echo.using(run_after=FUTURE + timedelta(days=400)).enqueue()
+    hopeful = Backend("default", {"OPTIONS": {"enqueue_on_commit": True, "body_bytes_max": 2**22}})
     with TestCase().assertLogs("falconq.client", "ERROR") as logs, transaction.atomic():
-        refused, following = samples.echo.enqueue("x" * 2**21), samples.echo.enqueue()
+        refused, following = hopeful.enqueue(samples.echo, ["x" * 2**21], {}), samples.echo.enqueue()
     assert refused.id in logs.output[0]
     assert finished(following).status == "SUCCESSFUL"
 
@@ -292,9 +303,7 @@ def declared_topics():
         client.put_topic(f"django.retrying.{queue_name}", {"levels": ["low", "normal", "high"], **settings})
         task = task.using(queue_name=queue_name, run_after=Moment.fromisoformat(PAST.isoformat()))
         results = [task.using(priority=each).enqueue(each) for each in (-100, -1, 0, 1, 100)]
-        levels = [
-            client.job(f"django.retrying.{queue_name}", ".".join(each.id.split("-")[1:3])).priority for each in results
-        ]
+        levels = [client.job(f"django.retrying.{queue_name}", job_id_of(each)).priority for each in results]
         assert levels == ["low", "low", "normal", "high", "high"]
         with worker(f"--backend retrying {queue_name}"):
             assert [finished(each).return_value for each in results][-1] == [[100], {}]
@@ -304,6 +313,7 @@ def declared_topics():
             time.sleep(0.05)
         found = task.get_result(results[-1].id)
         assert (found.args, found.task.priority, found.return_value) == ([100], 100, [[100], {}])
+        assert "echo" not in str(client.job(f"django.retrying.{queue_name}", job_id_of(found)).progress)
 
 
 for scenario in sys.argv[1:]:

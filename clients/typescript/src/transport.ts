@@ -89,9 +89,9 @@ interface Node extends Address {
   health: Health;
 }
 
-/** A node waits up to 5 s for a leader. */
 /** A redirect comes from a proxy, and frameworks such as Next.js would answer from a cache of their own. */
 const DIRECT = { redirect: "manual", ...noStore() } as const;
+/** A node waits up to 5 s for a leader. */
 const SILENCE_MS = 7000;
 /** If a live node has needed longer, the next try gets so many times as long. Otherwise no try might ever finish. */
 const SILENCE_GROWTH = 3;

@@ -18,11 +18,11 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
-from falconq_cluster.celery.differences import chord_expires, failure_expires
+from falconq_cluster.celery.differences import chord_expires, end_replacements_with_one_task, failure_expires
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, accepted_task, briefly
 from falconq_cluster.celery.results import orphans
-from falconq_cluster.celery.results.chords import RENEWAL_S_MAX, Chord, Meta, Metas, members_among
+from falconq_cluster.celery.results.chords import RENEWAL_S_MAX, Chord, Meta, Metas, Place, members_among
 from falconq_cluster.celery.results.store import READERS, WRITE_S, Store
 from falconq_cluster.celery.secrets import masked
 from falconq_cluster.celery.transport import client_of
@@ -88,6 +88,7 @@ class ResultBackend(KeyValueStoreBackend):
         self.known_members: dict[str, frozenset[str]] = {}
         self.store = Store(self.client, topic, _longest(self.expires, self._failure_keep_s, self.chord_keep_s))
         orphans.watch_tasks()
+        end_replacements_with_one_task()
         signals.worker_ready.connect(_adapt_worker)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
@@ -311,7 +312,7 @@ class ResultBackend(KeyValueStoreBackend):
         if not request.group or not request.id:
             return
         note_end = partial(
-            Chord(self, request.group).note_end, request.id, state, result, request.chord, _index_of(request)
+            Chord(self, request.group).note_end, request.id, state, result, request.chord, _place_of(request)
         )
         try:
             note_end()
@@ -327,7 +328,7 @@ class ResultBackend(KeyValueStoreBackend):
             elif end.get("group_id") != request.group:
                 lost = exceptions.WorkerLostError("its process died, and its state is from an earlier use of its id")
                 end = {"status": states.FAILURE, "result": lost}
-        Chord(self, request.group).take_over(request.id, end, request.chord, _index_of(request))
+        Chord(self, request.group).take_over(request.id, end, request.chord, _place_of(request))
 
     def mark_as_failure(
         self, task_id: str, exc: Exception, traceback: str | None = None, request: Any = None, *args: Any, **kwargs: Any
@@ -347,7 +348,10 @@ class ResultBackend(KeyValueStoreBackend):
     def _fail_unsent(self, signatures: Iterable[Any] | None, error: BaseException | None) -> None:
         """Tells chords of their tasks that will never be sent. Celery reports only some, and a repeat does no harm."""
         for options in members_among(signatures):
-            Chord(self, options["group_id"]).note_end(options["task_id"], states.FAILURE, error, options["chord"])
+            place = Place(options.get("group_index"), has_run=False)
+            Chord(self, options["group_id"]).note_end(
+                options["task_id"], states.FAILURE, error, options["chord"], place
+            )
 
 
 def _adapt_worker(sender: Any, **_: Any) -> None:
@@ -366,13 +370,15 @@ def _joined(url: str) -> str:
         credentials, _, host = other.netloc.rpartition("@")
         if (other.scheme, credentials, other.path) != (first.scheme, first.netloc.rpartition("@")[0], first.path):
             raise ValueError("the addresses in result_backend must have the same scheme, token and path")
+        if credentials:  # Celery hides only the first token in what it prints.
+            raise ValueError("put commas between the hosts in result_backend, as in falconq://:TOKEN@host1,host2//")
         hosts.append(host)
     return first._replace(netloc=",".join(hosts)).geturl() if others else url
 
 
-def _index_of(request: Any) -> int | None:
-    index: int | None = getattr(request, "group_index", None)
-    return index
+def _place_of(request: Any) -> Place:
+    """Celery makes up a request, without a delivery, for each signature that a failure has kept from being sent."""
+    return Place(getattr(request, "group_index", None), has_run=bool(getattr(request, "delivery_info", None)))
 
 
 def _shortened(meta: Meta) -> Meta:

@@ -27,7 +27,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from uuid import uuid4
 
 from celery import states
@@ -55,6 +55,17 @@ RENEWAL_S_MAX = 3600.0
 Members = list["str | Members"]
 Meta = dict[str, Any]
 Metas = dict[str, Meta]
+
+
+class Place(NamedTuple):
+    """What a report says about its sender besides its id."""
+
+    position: int | None
+    """Its `group_index`."""
+    has_run: bool
+
+
+NO_PLACE = Place(None, has_run=True)
 
 
 class Backend(Protocol):
@@ -100,17 +111,17 @@ class Chord:
         if ids:
             self._set(self._missing, ids[-1])
 
-    def note_end(self, task_id: str, state: str, result: Any, body: Any, index: int | None = None) -> None:
+    def note_end(self, task_id: str, state: str, result: Any, body: Any, place: Place = NO_PLACE) -> None:
         """Stores the task's part, and sends or fails the body if it was the last one."""
-        self._report(task_id, index, {"status": state, "result": result}, body, is_abandoned=False)
+        self._report(task_id, place, {"status": state, "result": result}, body, is_abandoned=False)
 
-    def take_over(self, task_id: str, end: Meta | None, body: Any, index: int | None = None) -> None:
+    def take_over(self, task_id: str, end: Meta | None, body: Any, place: Place = NO_PLACE) -> None:
         """Does what is left of `note_end` for a task whose process has died. `end` is None if Celery will report it."""
-        self._report(task_id, index, end, body, is_abandoned=True)
+        self._report(task_id, place, end, body, is_abandoned=True)
 
-    def _report(self, task_id: str, index: int | None, end: Meta | None, body: Any, *, is_abandoned: bool) -> None:
+    def _report(self, task_id: str, place: Place, end: Meta | None, body: Any, *, is_abandoned: bool) -> None:
         run = self._store.get(self._run, WRITE_S) or ""
-        member = self._member_for(run, task_id, index) if run else task_id
+        member = self._member_for(run, task_id, place) if run else task_id
         if member is None:
             if self._take_claim(run, task_id, is_abandoned=is_abandoned):
                 reason = f"The task {task_id} is not in the header of chord {self._id}; let a replacement keep the id"
@@ -121,7 +132,7 @@ class Chord:
             self._backend.write_part(self._part(run, member), end["status"], end["result"])
         self._join(run, member, body, is_abandoned=is_abandoned)
 
-    def _member_for(self, run: str, task_id: str, index: int | None) -> str | None:
+    def _member_for(self, run: str, task_id: str, place: Place) -> str | None:
         """Returns the id in the header for which the task reports. An index is ambiguous if groups are nested."""
         known = self._backend.known_members
         if task_id in known.get(run, ()) or (members := self._store.get(self._header, WRITE_S)) is None:
@@ -131,8 +142,13 @@ class Chord:
         known[run] = ids = frozenset(_ids_in(members))
         if task_id in ids:
             return task_id
-        is_flat = all(isinstance(each, str) for each in members)
-        return members[index] if is_flat and index is not None and 0 <= index < len(members) else None
+        if (
+            all(isinstance(each, str) for each in members)
+            and place.position is not None
+            and place.position < len(members)
+        ):
+            return str(members[place.position])
+        return None if place.has_run else task_id  # The latter is an unsent group, whose tasks are reported too.
 
     def _join(self, run: str, task_id: str, body: Any, *, is_abandoned: bool) -> None:
         missing = self._store.get(self._missing, WRITE_S)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import hmac
 import logging
 import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import cache, partial
 from typing import Any
 
@@ -21,7 +22,7 @@ from falconq_cluster.client import Client, JobInfo, Published, Topic
 from falconq_cluster.client.async_client import TIMEOUT_S
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.connections.credentials import Token
-from falconq_cluster.client.errors import ConsumerNotFound, MessageNotFound, TopicNotFound
+from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
 from falconq_cluster.client.values import Duration
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.tasks.accepted import TaskClient, complete, current_task
@@ -37,14 +38,19 @@ CONSUMER = "django"
 BANDS = (0, 1, 2, 5, 10, 20, 50, 100)
 """A priority is rounded toward zero to one of these or its negative, because a topic has at most 16 levels."""
 LEVELS = [*(f"minus{band}" for band in BANDS[:0:-1]), *map(str, BANDS)]
+LEVELS_S = 5.0
+"""A process reads a topic's levels again after this long."""
+DELAY_MAX = timedelta(days=365)
+ENVELOPE_BYTES = 256
+"""The other fields of a publish take less than this."""
 RETENTION = timedelta(days=14)
 DELIVERIES_MAX = 5
 """A task that kills its worker or passes its time limit is run this often."""
 
 _shared_client = cache(TaskClient)
 """Django makes a backend for each thread or request, and these share their connections."""
-_levels: dict[tuple[Client, str], Levels] = {}
-"""They also share the levels of each topic that has refused a priority."""
+_known_levels: dict[tuple[Client, str], tuple[Levels, float]] = {}
+"""They also share the levels of each topic, with the time at which they were read."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +65,7 @@ class Options:
     keep_outcome_ms: Duration = RETENTION
     max_attempts: int = 1
     enqueue_on_commit: bool | None = None
+    body_bytes_max: int = 1 << 20
 
 
 class Backend(BaseTaskBackend):
@@ -129,10 +136,25 @@ class Backend(BaseTaskBackend):
         )
         if not databases:
             return self._announce(results.new_result(task, call, self._publish(task.queue_name, call).id))
-        self.client  # noqa: B018 (a missing address must fail the transaction)
+        self._check_ahead(call)
         result = results.new_result(task, call, results.NO_JOB_ID)
         after_commits(databases, partial(self._publish_committed, result, call))
         return result
+
+    def _check_ahead(self, call: Call) -> None:
+        """Raises what the publish would certainly raise, while the transaction can still be rolled back."""
+        self.client  # noqa: B018 (it needs an address)
+        if (size := len(msgspec.json.encode(call))) + ENVELOPE_BYTES > self.config.body_bytes_max:
+            raise BodyTooLarge(f"the task has {size:,} bytes, which is more than the option body_bytes_max allows")
+        if (due_at := _due_at(call)) is not None and due_at.timestamp() - time.time() > DELAY_MAX.total_seconds():
+            raise BadRequest("run_after must be at most a year ahead")
+
+    def _levels(self, queue_name: str, *, is_outdated: bool) -> Levels:
+        key, now = (self.client, self.source(queue_name).topic), time.monotonic()
+        levels, read_at = _known_levels.get(key, (Levels(), -math.inf))
+        if is_outdated or now - read_at > LEVELS_S:
+            _known_levels[key] = (levels := Levels.of(self.ensure(queue_name))), now
+        return levels
 
     def _announce(self, result: Result) -> Result:
         signals.task_enqueued.send(type(self), task_result=result)
@@ -149,17 +171,14 @@ class Backend(BaseTaskBackend):
             )
 
     def _publish(self, queue_name: str, call: Call) -> Published:
-        topic, due_at, key = self.source(queue_name).topic, call.run_after, new_key()
-        if due_at is not None and timezone.is_naive(due_at):
-            due_at = timezone.make_aware(due_at, timezone.get_default_timezone())
-        client = self.client
+        key = new_key()
 
-        def publish() -> Published:
-            return client.publish(
-                topic,
+        def publish(*, is_outdated: bool) -> Published:
+            return self.client.publish(
+                self.source(queue_name).topic,
                 msgspec.to_builtins(call),
-                priority=_level(call.priority, _levels.get((client, topic))),
-                due_at=due_at,
+                priority=_level(call.priority, self._levels(queue_name, is_outdated=is_outdated)),
+                due_at=_due_at(call),
                 keep_outcome_ms=self.config.keep_outcome_ms,
                 unique_key=call.secret if call.is_keyed else None,
                 idempotency_key=key,
@@ -167,10 +186,9 @@ class Backend(BaseTaskBackend):
 
         def send() -> Published:
             try:
-                return publish()
+                return publish(is_outdated=False)
             except QUEUE_MAY_BE_GONE:
-                _levels[client, topic] = Levels.of(self.ensure(queue_name))
-                return publish()
+                return publish(is_outdated=True)
 
         return complete(current_task.get(), send)
 
@@ -187,19 +205,24 @@ class Backend(BaseTaskBackend):
             look_up = partial(_job, partial(find, topic, secret if job_id == results.NO_JOB_ID else job_id))
             job = complete(current_task.get(), look_up)
             is_forgotten = job.status == "unknown" or (job.ended and not job.keep_outcome_ms)
-            kept = results.kept_in(job, secret)
+            kept = None if job.has_message else results.unsealed(job, secret)
             if not (job.has_message or kept):
                 if job.ended and job.status != "acked" and not is_forgotten:
                     missing = results.RemovedTask(result_id)
                     missing.job = job
                     missing.add_note(f"The status of its job is {job.status}.")
                 missing.add_note("The topic no longer has the task's message, or the token lacks the role consume.")
-            call = kept.call if kept and not job.has_message else msgspec.convert(job.message, Call)
+            call = kept or msgspec.convert(job.message, Call)
         except (TopicNotFound, MessageNotFound, msgspec.ValidationError) as error:
             raise missing from error
         if is_forgotten or not hmac.compare_digest(call.secret.encode(), secret.encode()):
             raise missing
-        return results.result_of(call.load(queue_name, self.alias), call, job, kept)
+        return results.result_of(call.load(queue_name, self.alias), call, job)
+
+
+def _due_at(call: Call) -> datetime | None:
+    is_naive = call.run_after is not None and timezone.is_naive(call.run_after)
+    return timezone.make_aware(call.run_after, timezone.get_default_timezone()) if is_naive else call.run_after
 
 
 def _job(find: Callable[..., JobInfo]) -> JobInfo:
@@ -209,11 +232,11 @@ def _job(find: Callable[..., JobInfo]) -> JobInfo:
         return find()
 
 
-def _level(priority: int, levels: Levels | None = None) -> str:
+def _level(priority: int, levels: Levels) -> str:
     """Returns the level of a priority's band. In a topic with other levels, 0 is its default, and ±100 are its ends."""
     band = max(each for each in BANDS if each <= abs(priority))
     own = f"minus{band}" if priority < 0 and band else str(band)
-    if levels is None or set(LEVELS) <= set(levels.names):
+    if set(LEVELS) <= set(levels.names):
         return own
     middle = levels.names.index(levels.default) if levels.default != levels.names[0] else (len(levels.names) - 1) // 2
     room = middle if priority < 0 else len(levels.names) - 1 - middle

@@ -9,8 +9,13 @@ from django.db import connections, transaction
 
 
 def open_transactions() -> list[str]:
-    """Returns the aliases of the databases in which this thread has an atomic block."""
-    return [each.alias for each in connections.all(initialized_only=True) if each.in_atomic_block]
+    """Returns the aliases of the databases in which this thread has an atomic block.
+
+    A `TestCase` has one in every database. Those count only if there is no other, and then as one.
+    """
+    opened = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
+    own = [each for each in opened if not all(getattr(block, "_from_testcase", False) for block in each.atomic_blocks)]
+    return [each.alias for each in own or opened[:1]]
 
 
 def after_commits(aliases: list[str], call: Callable[[], None]) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-import hmac
+import hashlib
 import json
+import operator
 import re
+import zlib
+from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -27,8 +30,8 @@ RESULT_ID = re.compile(rf"({QUEUE_NAME.pattern})-([0-9]{{1,14}})-([0-9]{{1,5}})-
 """A result's id has its queue, the two numbers of its job's id, and its secret. Django allows 63 characters."""
 NO_JOB_ID = "0.0"
 """No job has this id. It stands in the id of a task that waits for a commit, whose secret is its job's unique key."""
-KEPT_ARGUMENTS_BYTES_MAX = 16 * 1024
-"""Larger arguments are left out of a result, where they might leave no room for the return value."""
+SEALED_BYTES_MAX = 750
+"""In base64, this fits into a job's progress. A larger call is kept without its arguments."""
 _ERROR = re.compile(r"(\w+(?:\.[\w<>]+)+)(?:: |$)")
 _NO_EXCEPTION = "falconq_cluster.client.JobFailed"
 _STATUSES = {
@@ -60,27 +63,28 @@ class Call(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
         return task.using(priority=self.priority, queue_name=queue_name, run_after=self.run_after, backend=alias)
 
 
-class Kept(msgspec.Struct, frozen=True):
-    """The result of a task whose topic removes its message."""
+def sealed(call: Call) -> str:
+    """Returns the call as a job's last progress, which outlives its message in a work queue.
 
-    call: Call
-    value: Any
-
-    @classmethod
-    def of(cls, call: Call, value: Any) -> Any:
-        """Returns it as JSON."""
-        if len(json.dumps([call.args, call.kwargs])) > KEPT_ARGUMENTS_BYTES_MAX:
-            call = msgspec.structs.replace(call, args=[], kwargs={})
-        return msgspec.to_builtins(cls(call, value))
+    A token that may only publish can read progress, but no message. So only the secret in the result's id opens it.
+    """
+    data = zlib.compress(msgspec.json.encode(call))
+    if len(data) > SEALED_BYTES_MAX:
+        data = zlib.compress(msgspec.json.encode(msgspec.structs.replace(call, args=[], kwargs={})))
+    return b64encode(_with_key_stream(data, call.secret)).decode()
 
 
-def kept_in(job: JobInfo, secret: str) -> Kept | None:
-    """Returns the job's result if it has the call. No return value is mistaken for that, since it has the secret."""
-    with suppress(NoResult, msgspec.ValidationError):
-        if job.status == "acked":
-            kept = msgspec.convert(job.result, Kept)
-            return kept if hmac.compare_digest(kept.call.secret.encode(), secret.encode()) else None
+def unsealed(job: JobInfo, secret: str) -> Call | None:
+    """Returns the call in the progress of a job that has succeeded, if there is one and the secret is its own."""
+    if job.status == "acked" and isinstance(job.progress, str):
+        with suppress(ValueError, zlib.error, msgspec.DecodeError):
+            return msgspec.json.decode(zlib.decompress(_with_key_stream(b64decode(job.progress), secret)), type=Call)
     return None
+
+
+def _with_key_stream(data: bytes, secret: str) -> bytes:
+    """Encrypts or decrypts. Each secret is random, and belongs to one call."""
+    return bytes(map(operator.xor, data, hashlib.shake_256(secret.encode()).digest(len(data))))
 
 
 def plain_time(moment: datetime | None) -> Any:
@@ -146,11 +150,9 @@ def update(result: Result, **fields: Any) -> None:
         object.__setattr__(result, name, value)
 
 
-def result_of(task: Any, call: Call, job: JobInfo, kept: Kept | None) -> Result:
+def result_of(task: Any, call: Call, job: JobInfo) -> Result:
     """Returns the result that a lookup shows."""
     _show(result := new_result(task, call, job.job_id), job)
-    if kept is not None:
-        update(result, _return_value=kept.value)
     return result
 
 

@@ -10,14 +10,13 @@ import socket
 import sys
 import time
 import traceback
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from django.db import close_old_connections
 from django.utils import timezone
 
-from falconq_cluster.client import Job, Postpone, ProblemError, RejectMessage, RetryLater, Worker
+from falconq_cluster.client import Job, Postpone, RejectMessage, RetryLater, Worker
 from falconq_cluster.client.tracebacks import traceback_of
 from falconq_cluster.client.workers.outcomes import Failed, Rejected
 from falconq_cluster.tasks.accepted import AcceptedTask, processing
@@ -33,8 +32,6 @@ VARIABLE = "DJANGO_FALCONQ_WORKER"
 WAIT_SHARE = 0.8
 """A task waits for the cluster only within this share of its time limit."""
 POSTPONE_S = 1.0
-SETTINGS_S, LOOKUP_S = 5.0, 1.0
-"""A worker reads its topic's retention this often, and waits this long for it."""
 
 
 class _OutOfTime(BaseException):
@@ -53,22 +50,6 @@ class _RunningTask(AcceptedTask):
             raise _OutOfTime
 
 
-class _Queue:
-    """What a worker knows of a queue's topic."""
-
-    def __init__(self, backend: Backend, name: str) -> None:
-        self.name, self._backend = name, backend
-        self._is_acked, self._read_at = True, -math.inf
-
-    def removes_messages(self) -> bool:
-        if time.monotonic() - self._read_at > SETTINGS_S:
-            self._read_at = time.monotonic()
-            with suppress(ProblemError):
-                topic = self._backend.client.within(LOOKUP_S).topic(self._backend.source(self.name).topic)
-                self._is_acked = bool(topic.settings["retention"].get("acked"))
-        return self._is_acked
-
-
 def make_workers() -> list[Worker[Call]]:
     """Returns a worker for each queue."""
     alias, queue_names, options, app_dir = json.loads(os.environ[VARIABLE])
@@ -77,15 +58,15 @@ def make_workers() -> list[Worker[Call]]:
     backend, workers = task_backends[alias], []
     for name in queue_names:
         workers.append(worker := backend.client.worker(*backend.source(name), message_type=Call, **options))
-        worker.handler(partial(_handle, backend, _Queue(backend, name), options.get("time_limit_s", math.inf)))
+        worker.handler(partial(_handle, backend, name, options.get("time_limit_s", math.inf)))
     return workers
 
 
-def _handle(backend: Backend, queue: _Queue, time_limit_s: float, job: Job[Call]) -> Any:
-    removes_messages = queue.removes_messages()
+def _handle(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call]) -> Any:
     with processing(_RunningTask(job.job_id, time_limit_s)):
-        value = _run(backend, queue.name, time_limit_s, job)
-    return results.Kept.of(job.message, value) if removes_messages else value
+        value = _run(backend, queue_name, time_limit_s, job)
+    job.set_progress(results.sealed(job.message))
+    return value
 
 
 def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call]) -> Any:

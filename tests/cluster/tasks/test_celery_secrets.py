@@ -26,7 +26,7 @@ def settings_for(way, place):
     plain, option = f"falconq://{place}", {"token": TOKEN}
     return {
         "address": {"broker_url": address, "result_backend": address},
-        "several": {"broker_url": f"{address};{address}", "result_backend": f"{address};{address}"},
+        "several": {"broker_url": f"{address};{address}", "result_backend": address},
         "directions": {"broker_read_url": address, "broker_write_url": address, "result_backend": address},
         "options": {
             "broker_url": plain,

@@ -10,7 +10,7 @@ import pytest
 from celery import states
 
 from falconq_cluster.celery.results import chords
-from falconq_cluster.celery.results.chords import Chord
+from falconq_cluster.celery.results.chords import Chord, Place
 
 IDS = ("a", "b", "c")
 RESULTS = list(map(str.upper, IDS))
@@ -142,7 +142,9 @@ def test_the_body_is_sent_once_wherever_the_other_tasks_overtake_one(monkeypatch
 def test_a_replacement_with_an_id_of_its_own_takes_the_place_of_its_index(monkeypatch, order):
     world = World(monkeypatch)
     for index in order:
-        Chord(world, "g").note_end("own" if index == 1 else IDS[index], states.SUCCESS, RESULTS[index], None, index)
+        Chord(world, "g").note_end(
+            "own" if index == 1 else IDS[index], states.SUCCESS, RESULTS[index], None, Place(index, has_run=True)
+        )
     assert (world.sent, world.failures) == ([RESULTS], [])
 
 
@@ -152,3 +154,9 @@ def test_a_task_that_has_no_place_in_the_header_fails_the_chord_with_a_reason(mo
         world.end(task_id)
     [reason] = world.failures
     assert (world.sent, "stranger is not in the header" in reason) == ([], True)
+
+
+def test_the_report_for_a_group_that_was_never_sent_does_not_end_the_chord(monkeypatch):
+    world = World(monkeypatch)
+    Chord(world, "g").note_end("a group", states.FAILURE, None, None, Place(None, has_run=False))
+    assert (world.sent, world.failures) == ([], [])

@@ -17,7 +17,7 @@ const BEAT_MS = 100;
 /** This is text, because a bundler would lose a file, and would make a function refer to helpers of its own. */
 const SOURCE = String.raw`
 const { parentPort, workerData: { STATE, BEAT_MS, PROGRESS_MS, origin } } = require("node:worker_threads");
-const now = () => Number(process.hrtime.bigint()) / 1e6 - origin;
+const now = () => process.uptime() * 1000 - origin;
 const workers = new Map();
 let isWriting = false;
 
@@ -223,7 +223,7 @@ export class Guard {
         STATE,
         BEAT_MS,
         PROGRESS_MS,
-        origin: Number(process.hrtime.bigint()) / 1e6 - performance.now(),
+        origin: process.uptime() * 1000 - performance.now(), // Jest would replace `hrtime` by a fake.
       };
       const start = (execArgv: string[]) =>
         new threads.Worker(SOURCE, { eval: true, execArgv, env: { ...process?.env, NODE_OPTIONS: "" }, workerData });

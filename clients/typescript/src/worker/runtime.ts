@@ -4,7 +4,7 @@ interface Process {
   env: Record<string, string | undefined>;
   execArgv?: string[];
   pid: number;
-  hrtime: { bigint(): bigint };
+  uptime(): number;
   getBuiltinModule?(name: string): unknown;
   on(signal: string, listener: (signal: string) => void): unknown;
   off(signal: string, listener: (signal: string) => void): unknown;
