@@ -53,6 +53,8 @@ class Tries:
     """What one consumer's workers have done with a job."""
 
     started_ms: int = 0
+    error_ends_ms: float = math.inf
+    """The elapsed time at which a success no longer keeps its error. A replay after that can't bring it back."""
     """The log time of the last delivery, or 0 if that was given back."""
     worker: object = None
     error: str = ""
@@ -134,7 +136,9 @@ class Outcomes:
             return
         tries.worker = worker or tries.worker
         if item.kind is SettleKind.NACK and item.reason:
-            tries.error = item.reason
+            tries.error, tries.error_ends_ms = item.reason, math.inf
+        if item.kind is SettleKind.ACK:
+            tries.error_ends_ms = min(tries.error_ends_ms, tx.elapsed_ms + topic.jobs[message.id].keep_ms)
         if item.kind is SettleKind.RELEASE and not topic.consumers[name].in_flight[message].is_cancelled:
             self.given_back(topic, name, message)
 
@@ -279,7 +283,8 @@ class Outcomes:
             )
             progress = {end.progress, *end.later_progress, *[b""] * (is_over or is_short)}
             assert state.progress in progress, f"{what} with {state.progress}"
-            errors = {tries.error, *[""] * is_over}
+            was_over = tries.error_ends_ms <= elapsed_ms and machine.cluster.version >= OWN_TIMES_VERSION
+            errors = {tries.error, *[""] * (is_over or was_over)}
             assert state.earlier_error in errors or state.redrive_count, f"{what} after {state.earlier_error!r}"
         elif end is None:
             assert state.error == tries.error or state.redrive_count, f"{what} with the error {state.error!r}"
