@@ -55,7 +55,18 @@ CELERY_WITH_REDIS = replace(
         ),
     },
 )
-OLDEST_CELERY = replace(CELERY, passed_min=1, not_applicable={**CELERY.not_applicable})
+OLDEST_CELERY = replace(
+    CELERY,
+    passed_min=128,
+    not_applicable={
+        **CELERY.not_applicable,
+        "test_multi(process|thread)_producer": "Give thousands of tasks ten seconds; Celery 5.7 skips them as broken.",
+        "test_large_header": "Gives 1,000 tasks a fixed time, which needs an idle machine.",
+        "test_nested_group_chord_body_chain|test_group_results_in_chain|test_nested_chain_group_lone": (
+            "Expect a timeout that Celery has with Redis; here the result comes."
+        ),
+    },
+)
 
 
 def main(arguments: list[str]) -> None:
