@@ -6,8 +6,8 @@ import hmac
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from functools import cache, partial
 from typing import Any
@@ -37,7 +37,7 @@ log = logging.getLogger("falconq.client")
 CONSUMER = "django"
 BANDS = (0, 1, 2, 5, 10, 20, 50, 100)
 """A priority is rounded toward zero to one of these or its negative, because a topic has at most 16 levels."""
-LEVELS = [*(f"minus{band}" for band in BANDS[:0:-1]), *map(str, BANDS)]
+LEVELS = (*(f"minus{band}" for band in BANDS[:0:-1]), *map(str, BANDS))
 LEVELS_S = 5.0
 """A process reads a topic's levels again after this long."""
 DELAY_MAX = timedelta(days=365)
@@ -49,8 +49,18 @@ DELIVERIES_MAX = 5
 
 _shared_client = cache(TaskClient)
 """Django makes a backend for each thread or request, and these share their connections."""
-_known_levels: dict[tuple[Client, str], tuple[Levels, float]] = {}
-"""They also share the levels of each topic, with the time at which they were read."""
+
+
+@dataclass(slots=True)
+class _KnownLevels:
+    levels: Levels = field(default_factory=Levels)
+    read_at: float = -math.inf
+
+
+@cache
+def _known_levels(_client: Client, _topic: str) -> _KnownLevels:
+    """The backends also share what they have read of each topic."""
+    return _KnownLevels()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +119,7 @@ class Backend(BaseTaskBackend):
         """Returns the queue's topic, which is created if it is missing."""
         settings = {
             "maxInFlight": QUEUE_SETTINGS["maxInFlight"],
-            "levels": LEVELS,
+            "levels": list(LEVELS),
             "retention": QUEUE_SETTINGS["retention"],
             WORK_QUEUE: True,
             "maxDeliveries": max(DELIVERIES_MAX, self.config.max_attempts),
@@ -150,11 +160,10 @@ class Backend(BaseTaskBackend):
             raise BadRequest("run_after must be at most a year ahead")
 
     def _levels(self, queue_name: str, *, is_outdated: bool) -> Levels:
-        key, now = (self.client, self.source(queue_name).topic), time.monotonic()
-        levels, read_at = _known_levels.get(key, (Levels(), -math.inf))
-        if is_outdated or now - read_at > LEVELS_S:
-            _known_levels[key] = (levels := Levels.of(self.ensure(queue_name))), now
-        return levels
+        known, now = _known_levels(self.client, self.source(queue_name).topic), time.monotonic()
+        if is_outdated or now - known.read_at > LEVELS_S:
+            known.levels, known.read_at = Levels.of(self.ensure(queue_name)), now
+        return known.levels
 
     def _announce(self, result: Result) -> Result:
         signals.task_enqueued.send(type(self), task_result=result)
@@ -200,9 +209,7 @@ class Backend(BaseTaskBackend):
             raise missing
         queue_name, index, number, secret = found.groups()
         try:
-            topic, job_id = self.source(queue_name).topic, f"{int(index)}.{int(number)}"
-            find = self.client.unique_job if job_id == results.NO_JOB_ID else self.client.job
-            look_up = partial(_job, partial(find, topic, secret if job_id == results.NO_JOB_ID else job_id))
+            look_up = partial(self._job, self.source(queue_name).topic, f"{int(index)}.{int(number)}", secret)
             job = complete(current_task.get(), look_up)
             is_forgotten = job.status == "unknown" or (job.ended and not job.keep_outcome_ms)
             kept = None if job.has_message else results.unsealed(job, secret)
@@ -219,17 +226,17 @@ class Backend(BaseTaskBackend):
             raise missing
         return results.result_of(call.load(queue_name, self.alias), call, job)
 
+    def _job(self, topic: str, job_id: str, secret: str) -> JobInfo:
+        find, name = (self.client.unique_job, secret) if job_id == results.NO_JOB_ID else (self.client.job, job_id)
+        try:
+            return find(topic, name, consumer=CONSUMER)
+        except ConsumerNotFound:  # Someone else has created the topic, and no worker has run yet.
+            return find(topic, name)
+
 
 def _due_at(call: Call) -> datetime | None:
     is_naive = call.run_after is not None and timezone.is_naive(call.run_after)
     return timezone.make_aware(call.run_after, timezone.get_default_timezone()) if is_naive else call.run_after
-
-
-def _job(find: Callable[..., JobInfo]) -> JobInfo:
-    try:
-        return find(consumer=CONSUMER)
-    except ConsumerNotFound:  # Someone else has created the topic, and no worker has run yet.
-        return find()
 
 
 def _level(priority: int, levels: Levels) -> str:
