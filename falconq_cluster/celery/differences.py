@@ -8,6 +8,9 @@ from functools import cache, partial, wraps
 from typing import Any
 
 import celery
+import celery.app.utils
+
+from falconq_cluster.celery.secrets import masked
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +58,36 @@ def end_replacements_with_one_task() -> None:
         return replace(task, sig)
 
     celery.Task.replace = replace_with_one_end
+
+
+@cache
+def mask_addresses_in_reports() -> None:
+    """An earlier kombu raises an error when Celery has it hide the token of an address with several hosts."""
+    sanitize = celery.app.utils.maybe_sanitize_url
+
+    def sanitize_any(url: Any, *args: Any, **kwargs: Any) -> Any:
+        is_ours = isinstance(url, str) and url.startswith(("falconq://", "falconqs://"))
+        return masked(url) if is_ours else sanitize(url, *args, **kwargs)
+
+    celery.app.utils.maybe_sanitize_url = sanitize_any
+
+
+def keep_running_tasks(pool: Any) -> None:
+    """After a lost connection, an earlier prefork pool forgets its running tasks, whose leases would then never end."""
+    children = getattr(pool, "_pool", None)
+    if celery.VERSION >= (5, 7) or not hasattr(children, "_busy_workers"):
+        return
+    flush, jobs, busy = pool.flush, vars(children)["_cache"], vars(children)["_busy_workers"]
+
+    def flush_unstarted() -> None:
+        running = {number: job for number, job in jobs.items() if job.accepted()}
+        were_busy = set(busy)
+        flush()
+        running = {number: job for number, job in running.items() if not job.ready()}
+        jobs.update(running)
+        busy.update(were_busy & {job._write_to.inqW_fd for job in running.values() if job._write_to})  # noqa: SLF001
+
+    pool.flush = flush_unstarted
 
 
 def settle_at_once(consumer: Any) -> None:

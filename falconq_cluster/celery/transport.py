@@ -327,7 +327,9 @@ def _prepare_worker(sender: Any, **_: Any) -> None:
 with suppress(ImportError):  # Kombu can be used without Celery.
     from celery.signals import before_task_publish, worker_init
 
+    from falconq_cluster.celery.differences import mask_addresses_in_reports
     from falconq_cluster.celery.keys import pass_key_on
 
+    mask_addresses_in_reports()
     before_task_publish.connect(pass_key_on)
     worker_init.connect(_prepare_worker)

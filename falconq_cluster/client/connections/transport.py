@@ -168,9 +168,7 @@ class Transport:
 
     def _close_idle(self, node: Node) -> None:
         """Closes the idle connections to an address. Those in use are closed when their requests end."""
-        idle = self._idle.pop(node, None)
-        while idle and (connection := _pop(idle)):
-            connection.close()
+        _close_all(self._idle.pop(node, deque()))
 
     def _connect(self, send: Send, idle: deque[Connection]) -> Connection:
         """Returns an idle connection or a new one. Raises: OSError."""
@@ -183,7 +181,11 @@ class Transport:
 
     def _start(self, steps: Steps[None]) -> None:
         with suppress(RuntimeError):  # An interpreter that is exiting starts no thread.
-            threading.Thread(target=_run, args=(steps, self._send), name="falconq-probe", daemon=True).start()
+            threading.Thread(target=_run, args=(steps, self._probe), name="falconq-probe", daemon=True).start()
+
+    def _probe(self, send: Send) -> Reply | Broken:
+        """A probe in the background may outlast `close`, and must then leave no connection behind."""
+        return self._send(send, idle=self._idle.get(send.node, deque()))
 
     def _identity(self, send: Send) -> Mapping[str, str]:
         """Raises: OSError if the token function fails."""
@@ -195,9 +197,11 @@ class Transport:
         wait([called], send.timeout_s)
         return headers_of(called)
 
-    def _send(self, send: Send, streams: list[Connection] | None = None) -> Reply | Broken:
+    def _send(
+        self, send: Send, streams: list[Connection] | None = None, idle: deque[Connection] | None = None
+    ) -> Reply | Broken:
         """Sends one request. With `streams`, a successful response stays open and is added to that list."""
-        deadline, idle = time.monotonic() + send.left_s, self._idle[send.node]
+        deadline, idle = time.monotonic() + send.left_s, self._idle[send.node] if idle is None else idle
         is_stream = streams is not None and not isinstance(send, Probe)
         try:
             data = encode_request(send, self._identity(send))
@@ -216,11 +220,18 @@ class Transport:
         connection.heard(send, reply, began_at)
         if streams is not None and is_stream and reply.is_success:
             streams.append(connection)
-        elif connection.is_worth_keeping(send) and self._idle.get(send.node) is idle:
+        elif connection.is_worth_keeping(send):
             idle.append(connection)
+            if self._idle.get(send.node) is not idle:  # This pool was closed meanwhile.
+                _close_all(idle)
         else:
             connection.close()
         return reply
+
+
+def _close_all(idle: deque[Connection]) -> None:
+    while connection := _pop(idle):
+        connection.close()
 
 
 def _pop_of(idle: deque[Connection], member: str) -> Connection | None:

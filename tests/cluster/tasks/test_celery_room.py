@@ -6,6 +6,7 @@ import json
 import signal
 from uuid import uuid4
 
+import celery
 import pytest
 from celery import Celery, chain, chord, states
 from kombu import pools
@@ -37,6 +38,10 @@ def shared_node(tmp_path_factory):
 def node(shared_node):
     shared_node.restore()
     return shared_node
+
+
+REJECTED = states.FAILURE if celery.VERSION >= (5, 7) else states.PENDING
+"""An earlier Celery stores no state for a task that is rejected."""
 
 
 class Application:
@@ -267,7 +272,7 @@ def test_the_main_process_responds_and_keeps_the_leases_while_its_own_writes_wai
         application.node.restore()
         application.settle()
         application.until("all are recorded", lambda: application.states("unknown") == {states.FAILURE})
-    assert application.states("dies", "sleeps", "rejects") == {states.FAILURE}
+    assert (application.states("dies", "sleeps"), application.states("rejects")) == ({states.FAILURE}, {REJECTED})
     assert application.states("expired") == {states.REVOKED}
     assert application.noted("errback") == ["dies"]
     assert application.noted("received") == ["dies", "errback", "rejects", "sleeps"]
@@ -301,7 +306,7 @@ def test_a_warm_shutdown_waits_for_the_states(application, kind):
         application.outlast("plain", seconds=2 * FAULT_S if kind == "outage" else FAULT_S)
         end()
         assert process.wait(DEADLINE_SECONDS) == 0
-    assert (application.states("plain"), application.states("rejects")) == ({states.SUCCESS}, {states.FAILURE})
+    assert (application.states("plain"), application.states("rejects")) == ({states.SUCCESS}, {REJECTED})
     application.settle()
 
 

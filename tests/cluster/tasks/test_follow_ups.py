@@ -106,15 +106,14 @@ def test_dramatiq_pipelines_and_callbacks_have_the_key(url, client):
         for name in ("succeeded", "failed", "exhausted"):
             actor(name)
         sent = actor("sent")
+        exhausted = {"on_retry_exhausted": "exhausted"} if "on_retry_exhausted" in broker.actor_options else {}
         steps = [
             actor("first", lambda: sent.send().message_id).message_with_options(
                 partition_key=17, on_success="succeeded"
             ),
             actor("second").message(),
             actor("own").message_with_options(partition_key="own"),
-            actor(
-                "fails", lambda _: 1 / 0, max_retries=0, on_failure="failed", on_retry_exhausted="exhausted"
-            ).message(),
+            actor("fails", lambda _: 1 / 0, max_retries=0, on_failure="failed", **exhausted).message(),
         ]
         dramatiq.pipeline(steps, broker=broker).run()
         with dramatiq_worker(broker):
@@ -122,7 +121,7 @@ def test_dramatiq_pipelines_and_callbacks_have_the_key(url, client):
     keys = {json.loads(each.message)["actor_name"]: each.partition_key for each in stored(client, "dramatiq")}
     assert keys == (
         dict.fromkeys(("first", "second", "succeeded"), "17")
-        | dict.fromkeys(("own", "fails", "failed", "exhausted"), "own")
+        | dict.fromkeys(("own", "fails", "failed", *exhausted.values()), "own")
         | {"sent": None}
     )
 

@@ -10,14 +10,13 @@ from contextlib import AsyncExitStack, suppress
 
 import dramatiq
 from celery import Celery
-from dramatiq.errors import BrokerConnectionError
 from kombu import pools
 from kombu.exceptions import OperationalError
 from taskiq.exceptions import SendTaskError
 from taskiq.kicker import AsyncKicker
 
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.tasks.dramatiq import DramatiqBroker
+from falconq_cluster.tasks.dramatiq import BrokerConnectionError, DramatiqBroker
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.support.nginx import nginx
 from tests.cluster.support.task_apps.work import FAILS_IN_OUTAGE, recorded, worker

@@ -10,14 +10,13 @@ from uuid import uuid4
 
 import dramatiq
 import pytest
-from dramatiq.errors import BrokerConnectionError
 from dramatiq.middleware import Callbacks, Pipelines, Retries, ShutdownNotifications, TimeLimit
 from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware
 from taskiq.exceptions import SendTaskError
 
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections import async_transport, transport
-from falconq_cluster.tasks.dramatiq import DramatiqBroker
+from falconq_cluster.tasks.dramatiq import BrokerConnectionError, DramatiqBroker
 from falconq_cluster.tasks.queues import QUEUE_SETTINGS
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.support.small_disk import FULL, LOW, small_disk_node

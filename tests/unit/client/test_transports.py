@@ -15,12 +15,17 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, UnknownOutcome, Unreachable
 from falconq_cluster.client.calls import queues
 from falconq_cluster.client.connections import exchange, silence
+from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.connections.exchange import LIVE, Probe, Reply
+from falconq_cluster.client.connections.nodes import Nodes
+from falconq_cluster.client.connections.transport import Transport
 from tests.clients.balancer import balancer
 from tests.clients.workers.link import link
 
@@ -214,3 +219,12 @@ async def test_a_token_function_is_called_again_after_it_fails_and_cannot_outlas
         assert len(server.requests) == 1
     with pytest.raises(TypeError, match="must be a plain one"):
         kind(url, token=asyncio.sleep)
+
+
+def test_a_probe_that_outlasts_its_client_leaves_no_connection(monkeypatch) -> None:
+    connection = Mock(request=lambda *_, **__: Reply(200, {}, b""))
+    closed = Transport(Nodes("http://a", now=time.monotonic, chance=lambda: 0.0), Credentials(None, None), direct=False)
+    monkeypatch.setattr(closed, "_connect", lambda *_: connection)
+    closed.close()
+    closed._probe(Probe.of(closed.nodes.all[0], LIVE, 1.0))
+    connection.close.assert_called_once()

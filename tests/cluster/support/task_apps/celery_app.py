@@ -62,7 +62,7 @@ def is_killed():
     signal.raise_signal(signal.SIGKILL)
 
 
-@app.task(name="fails_for_good", acks_on_failure=False)
+@app.task(name="fails_for_good", acks_on_failure=False, acks_on_failure_or_timeout=False)
 def fails_for_good():
     raise ValueError("no such branch")
 
