@@ -292,18 +292,17 @@ def test_no_response_comes_from_the_cache_of_a_framework(script):
       if (!stored.has(url)) stored.set(url, await fetch(url, init));
       return stored.get(url).clone();
     }
-    const client = connect(url, { fetch: caching });
+    const cached = connect(url, { fetch: caching });
     const { id } = await client.publish(topic, 1, KEEP);
-    assert.equal((await client.job(topic, id)).status, "waiting");
+    assert.equal((await cached.job(topic, id)).status, "waiting");
     await client.worker(topic, "c", () => {}).drain();
-    assert.equal((await client.job(topic, id)).status, "acked");
+    assert.equal((await cached.job(topic, id)).status, "acked");
     """
     script(text)
 
 
 def test_a_drain_ends_under_fake_timers(script):
     text = """
-    const client = connect(url);
     await client.publishBatch(topic, [{ message: 1 }, { message: 2 }]);
     process.removeAllListeners("warning"); // Node.js 20 calls its fake timers experimental.
     (await import("node:test")).mock.timers.enable();

@@ -267,7 +267,7 @@ def test_a_worker_of_0_5_0_finds_the_job_that_kills_its_process(stage, monkeypat
 
 @once_per_language
 def test_a_suspect_that_is_killed_after_its_worker_was_asked_to_stop_has_not_crashed(stage):
-    stage.declare({"maxCrashes": 1})
+    stage.declare({"maxCrashes": 1, "retry": {"minMs": 0, "maxMs": 0}})
     [job_id], link = stage.publish(["wait"]), stage.link()
     for _ in range(2):
         assert stage.client.pull(stage.topic, CONSUMER, lease_ms=1_000, wait_ms=20_000)
