@@ -305,7 +305,7 @@ def test_a_drain_ends_under_fake_timers(script):
     text = """
     await client.publishBatch(topic, [{ message: 1 }, { message: 2 }]);
     process.removeAllListeners("warning"); // Node.js 20 calls its fake timers experimental.
-    (await import("node:test")).mock.timers.enable();
+    (await import("node:test")).mock.timers.enable({ apis: ["setTimeout", "setInterval", "Date"] });
     const seen = [];
     await client.worker(topic, "c", (job) => void seen.push(job.message)).drain();
     assert.deepEqual(seen.sort(), [1, 2]);

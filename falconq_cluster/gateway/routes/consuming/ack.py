@@ -316,7 +316,7 @@ def _actions(body: AckBody) -> list[LeaseAction]:
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=name) for name in body.release),
         # A release without a delay would go before all other messages, again and again.
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=each.id, ms=max(each.delay_ms, 1)) for each in body.postpone),
-        *(_crash_actions(body) if body.alone or body.crash else ()),
+        *(_crash_actions(body) if body.alone or body.crash or body.stopping else ()),
     ]
 
 
