@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from importlib.metadata import version
 from typing import Any
 
 from chaos.judge.pipeline import DEAD, FAILED, POISON, SUCCEEDED, UNSENT
@@ -127,7 +128,7 @@ class Tree:
         """
         status = {RAISE: FAILED, REJECT: DEAD}.get(plan.action, SUCCEEDED)
         self.jobs.append(Planned(name, CELERY, status, name if status == SUCCEEDED else None, parents=parents))
-        errback = self._signature(f"{name}.errback", (name,), UNSENT if status == SUCCEEDED else SUCCEEDED)
+        errback = self._signature(f"{name}.errback", (name,), SUCCEEDED if _calls_errback(status) else UNSENT)
         names = tuple(f"{name}.{number}" for number in range(len(plan.steps)))
         chain = [self._signature(step, (name,)) for step in names]
         if len(chain) > 1:
@@ -144,6 +145,11 @@ class Tree:
         result = " ".join((*parents, name)) if is_body else name
         self.jobs.append(Planned(name, CELERY, status, result, parents=parents, is_forwarded=False))
         return _signature_of(TASK, [self._orders(_TASK, name)], options={"task_id": name}, immutable=not is_body)
+
+
+def _calls_errback(status: str) -> bool:
+    """Before 5.7, Celery does not count a rejection as a failure."""
+    return status == FAILED or (status == DEAD and not version("celery").startswith(("5.4.", "5.5.", "5.6.")))
 
 
 def _signature_of(task: str, args: list[Any], **others: Any) -> dict[str, Any]:

@@ -63,7 +63,8 @@ def end_replacements_with_one_task() -> None:
 @cache
 def mask_addresses_in_reports() -> None:
     """An earlier kombu raises an error when Celery has it hide the token of an address with several hosts."""
-    sanitize = celery.app.utils.maybe_sanitize_url
+    if (sanitize := getattr(celery.app.utils, "maybe_sanitize_url", None)) is None:
+        return  # From 5.7 on, Celery hides them itself.
 
     def sanitize_any(url: Any, *args: Any, **kwargs: Any) -> Any:
         is_ours = isinstance(url, str) and url.startswith(("falconq://", "falconqs://"))

@@ -126,7 +126,8 @@ def results_and_bad_input():
     backend = task_backends["default"]
     result = finished(samples.echo.enqueue("breaks the receiver"))
     assert result.status == "SUCCESSFUL"
-    assert result.worker_ids == signals_of(result)[-1]["result"]["worker_ids"]
+    [ended] = (each for each in signals_of(result) if each["signal"] == "task_finished")
+    assert result.worker_ids == ended["result"]["worker_ids"]
     start, _, secret = result.id.rpartition("-")
     for wrong in (f"{start}-{secret[::-1]}", f"default-{'9' * 14}-99999-{secret}", f"other-1-0-{secret}", "", None):
         with raises(exceptions.TaskResultDoesNotExist, ""):

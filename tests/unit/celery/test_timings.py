@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 
+import celery
 import pytest
 from celery import Celery
 from celery.schedules import crontab, schedule
@@ -14,6 +15,8 @@ from falconq_cluster.celery.timings import timing_of
 from falconq_cluster.machine.commands.schedules import Timing
 
 START = datetime(2027, 1, 1, 0, 0, 30, tzinfo=UTC)
+IS_EARLY = celery.VERSION < (5, 7)
+"""Such a Celery knows no names of months."""
 
 
 def app_in(zone):
@@ -49,7 +52,7 @@ def runs_of_beat(entry, count, start=START):
         "0 9 1,15 * mon-fri",
         "0 9 2-8 * sat-sun",
         "0 9 */2 * tue",
-        "0 22-2 * nov-feb fri-mon",
+        "0 22-2 * 11-2 fri-mon" if IS_EARLY else "0 22-2 * nov-feb fri-mon",
         "*/90 */36 * * *",
         "5-59/15 3 * * */2",
         "*/7 */5 29 2 *",
@@ -93,6 +96,7 @@ def test_a_relative_interval_is_rounded_as_in_celery(minutes):
 
 @pytest.mark.parametrize("start", [datetime(2027, 3, 13, tzinfo=UTC), datetime(2027, 11, 6, tzinfo=UTC)])
 @pytest.mark.parametrize(("minute", "hour"), [(0, 9), (30, 1), (0, 2), (0, "*/2"), ("*/20", 1)])
+@pytest.mark.skipif(IS_EARLY, reason="Before 5.7, beat itself is an hour off on these days.")
 def test_each_time_of_the_day_runs_once_when_the_clocks_change(start, minute, hour):
     entry = crontab(minute, hour, app=app_in("America/New_York"))
     assert runs_in_the_cluster(entry, 50, start) == runs_of_beat(entry, 50, start)
