@@ -27,6 +27,7 @@ from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
 TOPIC, CONSUMER = "poison", "workers"
 JOBS = [b'"%b %d"' % (b"poison" if number in (1, 6) else b"sound", number) for number in range(10)]
+LATE_JOBS = [b'"late %d"' % number for number in range(3)]
 CRASHES_MAX, LEASE_MS = 2, 1000
 STARTS_MAX = 3 + CRASHES_MAX
 """Two leases may be lost beside other jobs, and one more after another job's crash has cleared the suspect."""
@@ -54,12 +55,13 @@ class Poison(BrokerClients):
         request = partial(
             TopicRequest, topic=TOPIC, is_change=False, given=given, later=LaterTopicSettings(crashes_max=CRASHES_MAX)
         )
-        self._until_ok(lambda node, ms: node.broker.set_topic(request(deadline_ms=ms)), self._publish)
+        publish = partial(self._publish, "all", JOBS, self._begin)
+        self._until_ok(lambda node, ms: node.broker.set_topic(request(deadline_ms=ms)), publish)
 
-    def _publish(self) -> None:
+    def _publish(self, key: str, jobs: list[bytes], then: Callable[[], None]) -> None:
         batch = PublishBatch(TOPIC)
-        batch.idempotency_key = "all"
-        for job in JOBS:
+        batch.idempotency_key = key
+        for job in jobs:
             batch.add(job)
 
         async def publish(node, deadline_ms):
@@ -67,7 +69,7 @@ class Poison(BrokerClients):
             if (error := error_of(result)) is not None:
                 raise error
 
-        self._until_ok(publish, self._begin)
+        self._until_ok(publish, then)
 
     def _begin(self) -> None:
         self._is_published = True
@@ -82,6 +84,13 @@ class Poison(BrokerClients):
             return
         request = partial(PullRequest, topic=TOPIC, consumer=CONSUMER, count=4, lease_ms=LEASE_MS, is_isolating=True)
         self._request(self._any_host(), lambda node, ms: node.broker.pull(request(deadline_ms=ms)), self._pulled)
+
+    def _pull_together(self) -> None:
+        """Workers that each want one job share an operation."""
+        self._is_published, host = True, self._any_host()
+        request = partial(PullRequest, topic=TOPIC, consumer=CONSUMER, count=1, lease_ms=LEASE_MS, is_isolating=True)
+        for _ in LATE_JOBS:
+            self._request(host, lambda node, ms: node.broker.pull(request(deadline_ms=ms)), self._pulled)
 
     def _pulled(self, result: Deliveries | FalconQError) -> None:
         if isinstance(result, FalconQError) or not result.count:
@@ -121,8 +130,10 @@ class Poison(BrokerClients):
         self._is_draining = True
         if self._has_stopped:
             self._pull_soon()
-        if not self._world.run(self._world.now_us + WITHIN_US, stop=self._have_all_ended):
-            raise Violation(f"{NOT_CONVERGED}: the jobs beside poisonous ones don't end: {self._starts}")
+        self._drain()
+        self._is_published = False
+        self._publish("late", LATE_JOBS, self._pull_together)
+        self._drain()
         self._is_draining = False
         dead = {each.message for each in messages_from(self._views(), f"{TOPIC}.dead", 0)}
         for job in JOBS:
@@ -130,6 +141,10 @@ class Poison(BrokerClients):
                 raise Violation(f"{job} has started {self._starts[job]} times, and the dead letters are {dead}")
             if b"sound" in job and job in dead and self._alone[job] < min(CRASHES_MAX, self._deliveries_max):
                 raise Violation(f"{job} is a dead letter, although it ran alone only {self._alone[job]} times")
+
+    def _drain(self) -> None:
+        if not self._world.run(self._world.now_us + WITHIN_US, stop=self._have_all_ended):
+            raise Violation(f"{NOT_CONVERGED}: the jobs beside poisonous ones don't end: {self._starts}")
 
     def _views(self) -> Views:
         machine = max(
