@@ -53,9 +53,11 @@ def publish(path, title, slug):
     response = browser.post(f"/admin/pages/{path}/", {"title": title, "slug": slug, "action-publish": "yes"})
     assert response.status_code == 302, response
 
+parent = Page.objects.get(depth=2)
+kind = parent.content_type
 for number in range(10):
     slug = f"{word}-{number}"
-    publish(f"add/home/homepage/{Page.objects.get(depth=2).pk}", "first draft", slug)
+    publish(f"add/{kind.app_label}/{kind.model}/{parent.pk}", "first draft", slug)
     publish(f"{Page.objects.get(slug=slug).pk}/edit", f"edited {word}", slug)
 """
 

@@ -62,24 +62,27 @@ def _parser_of(name: str) -> Callable[[str], object] | None:
 
 def with_units(body: Schema, named: Mapping[str, Schema]) -> Schema:
     """Returns the schema of a body that allows the strings which `without_units` replaces. It follows references."""
-
-    def widened(name: str, field: Schema) -> Schema:
-        notes = {key: field[key] for key in ("description", "default", "deprecated") if key in field}
-        choices = field.get("anyOf") or [{key: each for key, each in field.items() if key not in notes}]
-        choices = [inside(name, each) for each in choices] + [_TEXT] * (_parser_of(name) is not None)
-        return notes | ({"anyOf": choices} if len(choices) > 1 else choices[0])
-
-    def inside(name: str, choice: Schema) -> Schema:
-        if "$ref" in choice:
-            choice = {key: each for key, each in named[choice["$ref"].rpartition("/")[2]].items() if key != "title"}
-        if name in _BY_LEVEL and "additionalProperties" in choice:
-            return choice | {"additionalProperties": widened("ms", choice["additionalProperties"])}
-        if "properties" in choice:
-            return choice | {"properties": {key: widened(key, each) for key, each in choice["properties"].items()}}
-        return choice
-
     fields = body["properties"].items()
-    return body | {"properties": {name: widened(name, each) if _has_units(name) else each for name, each in fields}}
+    return body | {
+        "properties": {name: _widened(name, each, named) if _has_units(name) else each for name, each in fields}
+    }
+
+
+def _widened(name: str, field: Schema, named: Mapping[str, Schema]) -> Schema:
+    notes = {key: field[key] for key in ("description", "default", "deprecated") if key in field}
+    choices = field.get("anyOf") or [{key: each for key, each in field.items() if key not in notes}]
+    choices = [_widened_inside(name, each, named) for each in choices] + [_TEXT] * (_parser_of(name) is not None)
+    return notes | ({"anyOf": choices} if len(choices) > 1 else choices[0])
+
+
+def _widened_inside(name: str, choice: Schema, named: Mapping[str, Schema]) -> Schema:
+    if "$ref" in choice:
+        choice = {key: each for key, each in named[choice["$ref"].rpartition("/")[2]].items() if key != "title"}
+    if name in _BY_LEVEL and "additionalProperties" in choice:
+        return choice | {"additionalProperties": _widened("ms", choice["additionalProperties"], named)}
+    if "properties" in choice:
+        return choice | {"properties": {key: _widened(key, each, named) for key, each in choice["properties"].items()}}
+    return choice
 
 
 def _has_units(name: str) -> bool:
