@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import subprocess
 from uuid import uuid4
 
 import celery
@@ -292,7 +293,15 @@ def test_a_worker_answers_commands_while_the_state_of_a_revoked_task_waits(appli
     assert application.states("expired") == {states.REVOKED}
 
 
-@pytest.mark.parametrize("kind", ["disk", "outage"])
+MAY_NOT_EXIT = pytest.mark.xfail(
+    celery.VERSION < (5, 7),
+    reason="Open fault: an earlier Celery's worker sometimes does not exit after a warm shutdown during an outage.",
+    raises=subprocess.TimeoutExpired,
+    strict=False,
+)
+
+
+@pytest.mark.parametrize("kind", ["disk", pytest.param("outage", marks=MAY_NOT_EXIT)])
 def test_a_warm_shutdown_waits_for_the_states(application, kind):
     application.task("plain").delay()
     application.task("rejects").delay()
