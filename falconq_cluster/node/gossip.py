@@ -4,6 +4,7 @@ Rules:
 - Bulletins bypass the log, because they matter most while there is no leader (docs/internals/design.md).
 - Each has a digest of the sender's events. A member with another digest is sent all events, once a second; that repairs
   lost bulletins, partitions and restarts alike.
+- A member that connects gets one at once, so that a ready cluster has the reports of all its members.
 - Fields are only added, with a default: members of other releases read them.
 """
 
@@ -132,7 +133,7 @@ class Bulletins:
         self._is_due = False
         while self._mailbox.unread:
             self._read(*self._mailbox.unread.popleft())
-        if self._history.unsent:
+        if self._history.unsent or self._history.has_new_peer:
             self._write(self.own_report(), all_events_to=set())
 
     def _read(self, member: str, data: bytes) -> None:
@@ -162,6 +163,7 @@ class Bulletins:
     ) -> None:
         events, new = self._history.events, list(self._history.unsent)
         self._history.unsent.clear()
+        self._history.has_new_peer = False
         digest = events.digest()
         for member, takes_bulletins in self._mailbox.takers.items():
             if takes_bulletins:

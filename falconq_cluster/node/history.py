@@ -90,7 +90,9 @@ class History:
         self.unsent: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
         """This node's events wait here until a bulletin carries them."""
         self.on_event: Callable[[], None] = lambda: None
-        """It is called after each of this node's events."""
+        """It is called after each of this node's events, and after the first connection to a member."""
+        self.has_new_peer = False
+        """Whether a member has been connected for the first time since the last bulletin."""
         self._leader: tuple[str, int] | None = None
         """The last known leader and its term."""
         self._cause = ""
@@ -212,7 +214,10 @@ class History:
             self._tell("members_changed", f"the members are {', '.join(self._members)}; they were {', '.join(before)}")
         for member in self._members:
             is_connected, was_connected = cluster.is_connected(member), self._connected.get(member)
-            if is_connected and was_connected is False:
+            if is_connected and was_connected is None:
+                self.has_new_peer = True
+                self.on_event()
+            elif is_connected and not was_connected:
                 self._tell("member_connected", FOUND.format(node=self._node_id, peer=member))
             elif was_connected and not is_connected:
                 self._tell("member_lost", LOST.format(node=self._node_id, peer=member))

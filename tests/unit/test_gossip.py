@@ -17,6 +17,7 @@ from falconq_cluster.node.workers import ANNOUNCED_MAX, Workers
 from falconq_cluster.raft.frames import Bulletin, Frame
 from falconq_cluster.raft.mailbox import Mailbox
 from tests.unit.broker.manual_clock import ManualClock
+from tests.unit.test_history import SetCluster
 
 PERIOD_MS = 100
 NAMES = ("n1", "n2", "n3")
@@ -112,3 +113,14 @@ def test_every_member_learns_of_all_workers_in_bulletins_of_bounded_size() -> No
     members.run(6 * REPORT_MS)
     assert [workers.take_seen().keys() for workers in members.workers.values()] == [members.pulling["n2"]] * 3
     assert max(size for _, size in members.sent) < 20 * ANNOUNCED_MAX
+
+
+def test_a_member_that_connects_gets_a_report_before_the_next_periodic_one() -> None:
+    members, cluster = Members(), SetCluster(lost={"n2", "n3"})
+    members.histories["n1"].watch(cluster)
+    members.run(PERIOD_MS)
+    members.sent.clear()
+    cluster.lost.remove("n2")
+    members.histories["n1"].look_soon()
+    members.run(2 * PERIOD_MS)
+    assert [to for to, _ in members.sent].count("n2") == 1
