@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial, wraps
+from multiprocessing.connection import wait
 from typing import Any
 
 import celery
@@ -13,6 +14,9 @@ import celery.app.utils
 from falconq_cluster.celery.secrets import masked
 
 log = logging.getLogger(__name__)
+
+REST_OF_RESULT_S = 5.0
+"""A child that has begun to send its result sends the rest within this time, unless it was killed."""
 
 
 def scheduled_requests() -> Iterable[Any]:
@@ -89,6 +93,20 @@ def keep_running_tasks(pool: Any) -> None:
         busy.update(were_busy & {job._write_to.inqW_fd for job in running.values() if job._write_to})  # noqa: SLF001
 
     pool.flush = flush_unstarted
+
+
+def read_results_whole(pool: Any) -> None:
+    """An earlier prefork pool forgets a half-read result when its event loop ends, and then waits for it for ever."""
+    handler: Any = getattr(getattr(pool, "_pool", None), "_result_handler", None)
+    if celery.VERSION >= (5, 7) or (receive := getattr(handler, "_recv_message", None)) is None:
+        return
+
+    def receive_whole(add_reader: Any, descriptor: int, callback: Any) -> Iterator[None]:
+        for _ in receive(add_reader, descriptor, callback):
+            if not wait([descriptor], REST_OF_RESULT_S):
+                yield
+
+    handler._recv_message = receive_whole  # noqa: SLF001
 
 
 def settle_at_once(consumer: Any) -> None:

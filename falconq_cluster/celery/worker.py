@@ -15,7 +15,12 @@ from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 
 from falconq_cluster.celery.channel import DECLARE_S, EVENT_S
-from falconq_cluster.celery.differences import keep_running_tasks, scheduled_requests, settle_at_once
+from falconq_cluster.celery.differences import (
+    keep_running_tasks,
+    read_results_whole,
+    scheduled_requests,
+    settle_at_once,
+)
 from falconq_cluster.celery.failures import ReportFailures, mix_into_requests
 from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.celery.pools import adapt_pool, is_terminating
@@ -138,6 +143,7 @@ class ReleasePrefetched(bootsteps.StartStopStep):
         self._worker = worker
         signals.worker_shutting_down.connect(self._stop_consuming)
         keep_running_tasks(worker.pool)
+        read_results_whole(worker.pool)
         if isinstance(worker.pool, ThreadPool):
             _keep_futures_reachable(worker.pool)
 

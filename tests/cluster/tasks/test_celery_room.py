@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
+import os
+import pickle
 import signal
-import subprocess
+import threading
+from itertools import islice
+from types import SimpleNamespace
 from uuid import uuid4
 
 import celery
 import pytest
 from celery import Celery, chain, chord, states
+from celery.concurrency.asynpool import ResultHandler
 from kombu import pools
 from kombu.exceptions import OperationalError
 
+from falconq_cluster.celery.differences import read_results_whole
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import DiskLow, QuotaExceeded, TopicFull
@@ -293,15 +299,7 @@ def test_a_worker_answers_commands_while_the_state_of_a_revoked_task_waits(appli
     assert application.states("expired") == {states.REVOKED}
 
 
-MAY_NOT_EXIT = pytest.mark.xfail(
-    celery.VERSION < (5, 7),
-    reason="Open fault: an earlier Celery's worker sometimes does not exit after a warm shutdown during an outage.",
-    raises=subprocess.TimeoutExpired,
-    strict=False,
-)
-
-
-@pytest.mark.parametrize("kind", ["disk", pytest.param("outage", marks=MAY_NOT_EXIT)])
+@pytest.mark.parametrize("kind", ["disk", "outage"])
 def test_a_warm_shutdown_waits_for_the_states(application, kind):
     application.task("plain").delay()
     application.task("rejects").delay()
@@ -317,6 +315,21 @@ def test_a_warm_shutdown_waits_for_the_states(application, kind):
         assert process.wait(DEADLINE_SECONDS) == 0
     assert (application.states("plain"), application.states("rejects")) == ({states.SUCCESS}, {REJECTED})
     application.settle()
+
+
+@pytest.mark.skipif(celery.VERSION >= (5, 7), reason="A later Celery completes such a result when it stops.")
+def test_a_prefork_pool_leaves_no_result_half_read():
+    reader, writer = os.pipe()
+    os.set_blocking(reader, False)
+    handler, results, body = object.__new__(ResultHandler), [], pickle.dumps("the result")
+    read_results_whole(SimpleNamespace(_pool=SimpleNamespace(_result_handler=handler)))
+    os.write(writer, len(body).to_bytes(4, "big"))
+    (rest := threading.Timer(0.2, os.write, (writer, body))).start()
+    pauses = list(islice(handler._recv_message(lambda *_: None, reader, results.append), 1))
+    rest.join()
+    os.close(reader)
+    os.close(writer)
+    assert (pauses, results) == ([], ["the result"])
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
