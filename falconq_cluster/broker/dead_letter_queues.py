@@ -19,6 +19,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import dead_le
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.views.delivery_state import MessagePosition
+from falconq_cluster.machine.views.jobs import ENDED
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.sqs_queues import QueueViews
 from falconq_cluster.machine.views.topics import Views
@@ -108,7 +109,9 @@ def is_undeleted(views: Views, queue: TopicState, message: DeliveredMessage) -> 
     """Whether the queue still holds this stored message."""
     log_index, number = map(int, message.id.split("."))
     place = MessagePosition(message.partition, message.level, message.offset)
-    view = views.messages.explain(
-        queue.name, log_index, number, place, log_time_ms=0, elapsed_ms=0, consumer=SQS_CONSUMER
+    if views.messages.at(queue, (log_index, number), place, 0) is None:
+        return False
+    job = views.jobs(0).follow(queue.name, log_index, number, place, SQS_CONSUMER)
+    return job is not None and (
+        job.together.status == "expired" or (job.together.status not in ENDED and not job.together.redrive_count)
     )
-    return view is not None and view.together.state not in ("acked", "dead")

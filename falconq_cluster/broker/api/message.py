@@ -10,8 +10,8 @@ from falconq_cluster.broker.api.token_quota import TokenQuota
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.api.workers import WorkerInfo
 from falconq_cluster.machine.commands.deliver import WorkerName
-from falconq_cluster.machine.views.delivery_state import MessageState
 from falconq_cluster.machine.views.jobs import JobState, Status
+from falconq_cluster.machine.views.message_states import DeliveryState
 
 JOB_STATUS = "jobStatus"
 """This member of a `message_not_found` error says what is known of the job."""
@@ -80,33 +80,14 @@ class JobReport(msgspec.Struct, frozen=True, gc=False):
     worker: WorkerInfo | WorkerName | None = None
 
 
-class MessageDeliveryState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Delivery state of a message for one consumer."""
-
-    consumer: str
-    job: JobReport
-    state: MessageState | Status
-    """This is the job's status if the message is gone or has expired."""
-    ahead: int | None
-    """The number of messages ahead of this one. It is None unless the message is ready and they could be counted."""
-    deliveries: int | None
-    """Number of deliveries; None when it was settled and the number is forgotten."""
-    due_ms: int | None
-    """Log time of the redelivery; None unless it is delayed."""
-    lease_ends_ms: int | None
-    """The log time at which the lease ends, or None if the message is not leased."""
-    waits_for: str | None = None
-    """What its key makes it wait for, as in `machine.views.keys.WaitsFor`."""
-
-
 class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A message and its delivery state at one log index."""
 
     topic: str
     id: str
-    message: bytes
+    message: bytes = b"null"
     """JSON text, as published. Once the message is gone, this and the headers are its dead letter's or redrive's."""
-    has_message: bool = True
+    has_message: bool = False
     """Otherwise `message` is `null`, and the headers are None."""
     job_id: str
     """The id of the job's publish."""
@@ -120,24 +101,19 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     partition: int
     timestamp_ms: int | None
     """Log time at which it entered its level; None while it is delayed."""
-    headers: bytes | None
-    partition_key: str | None
+    headers: bytes | None = None
+    partition_key: str | None = None
     job: JobReport
     keep_outcome_ms: int
     result_count: int
     """The number of consumers that have a result."""
-    state: MessageState | Status
-    waits_for: str | None = None
-    ahead: int | None
-    deliveries: int | None
-    """The last four fields describe the requested consumer, or else all consumers together."""
-    due_ms: int | None
-    """Log time at which it enters its level or is redelivered; None unless it is delayed."""
+    delivery: DeliveryState
+    """This and `job` describe the requested consumer, or else all consumers together."""
     expires_ms: int | None
     """The log time at which the message expires. None means never, or not known yet."""
-    consumers: Sequence[MessageDeliveryState]
+    consumers: Sequence[tuple[JobReport, DeliveryState]] = ()
     """The requested consumer, or a page sorted by name; empty before the message has entered its level."""
-    has_more: bool
+    has_more: bool = False
     """Whether consumers follow this page."""
     index: int
     """Log index of the state shown."""

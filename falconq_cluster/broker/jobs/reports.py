@@ -8,20 +8,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.message import (
-    JOB_STATUS,
-    JobLookup,
-    JobReport,
-    LookupRequest,
-    MessageDeliveryState,
-    MessageId,
-)
+from falconq_cluster.broker.api.message import JOB_STATUS, JobLookup, JobReport, LookupRequest, MessageId
 from falconq_cluster.broker.delivery.results import known_config
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.dead_letters.dead_letters import job_id_of, own_headers
-from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition
+from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
+from falconq_cluster.machine.views.message_states import DeliveryState, MessageStates
 from falconq_cluster.machine.views.messages import MessageView
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
@@ -37,20 +31,17 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
     """
     views, topic, message = engine.views(), request.topic, request.id
     job = check_known(views, request, job)
-    view = _delivery_view(engine, request, job.position)
-    if view is None:
-        _check_outlives_message(request, job)
     reports = Reports(engine, topic)
+    now_ms = engine.raft.log_time_ms()
+    delivery = MessageStates(reports.jobs, views.state.topics[topic], job, (message.log_index, message.number), now_ms)
+    if (view := delivery.view) is None:
+        _check_outlives_message(request, job)
     states = (
         [] if view is not None and view.due_ms else [each for each in job.consumers if each.consumer > request.after]
     )
-    parts = {} if view is None else {part.consumer: part for part in view.consumers}
-    redriven = _redriven_view(engine, request, job.together)
-    later_parts = {} if redriven is None else {part.consumer: part for part in redriven.consumers}
-    page: list[MessageDeliveryState] = []
+    page: list[tuple[JobReport, DeliveryState]] = []
     for state in states[: request.limit]:
-        later = later_parts.get(state.consumer) if state.id == job.together.id else None
-        page.append(_delivery_state(reports.of(state), parts.get(state.consumer), later))
+        page.append((reports.of(state), delivery.of(state)))
         if reports.is_full:
             break
     together, result_count = reports.overall(job)
@@ -60,16 +51,7 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
     job_id = job.facts.job_id or job_id_of(str(message), None if body is None else body.headers)
     if body is not None and body.id != str(message):
         body = replace(body, offset=-1, timestamp_ms=0, headers=own_headers(body.headers))
-    shown = _explained(
-        engine,
-        topic,
-        str(message),
-        job.last_position,
-        body,
-        _delivery_state(
-            together, None if view is None else view.together, None if redriven is None else redriven.together
-        ),
-    )
+    shown = _explained(engine, topic, str(message), job.last_position, body, (together, delivery.of_all()))
     return replace(
         shown,
         job_id=job_id,
@@ -104,7 +86,7 @@ def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> JobLo
     views, name = engine.views(), view.message.id
     job = JobReport(JobState(consumer="", status="delayed", id=name, tries=0, due_ms=view.due_ms))
     position = MessagePosition(view.message.partition, view.message.level, -1)
-    shown = _explained(engine, topic, name, position, view.message, _delivery_state(job, view.together))
+    shown = _explained(engine, topic, name, position, view.message, (job, DeliveryState("delayed", 0, view.due_ms)))
     keep_ms = views.messages.keep_ms(views.state.topics[topic], *map(int, name.split(".")))
     return replace(shown, expires_ms=view.expires_ms or None, keep_outcome_ms=keep_ms)
 
@@ -122,32 +104,6 @@ def not_found(topic: str, message: MessageId) -> FalconQError:
         "cancelled or removed, or never existed; a publish with 'keepOutcomeMs' keeps the outcome for that long"
     )
     return FalconQError("message_not_found", text, details={JOB_STATUS: "unknown"})
-
-
-def _redriven_view(engine: BrokerEngine, request: LookupRequest, state: JobState) -> MessageView | None:
-    """Returns the message in which a redrive has continued the job, unless there is none or the job has ended."""
-    if not state.redrive_count:
-        return None
-    return _delivery_view(engine, replace(request, id=MessageId.of(state.id)), state.position)
-
-
-def _delivery_view(
-    engine: BrokerEngine, request: LookupRequest, position: MessagePosition | None
-) -> MessageView | None:
-    """Returns None if the message is gone or has expired."""
-    if position is None:
-        return None
-    return engine.views().messages.explain(
-        request.topic,
-        request.id.log_index,
-        request.id.number,
-        position,
-        log_time_ms=engine.raft.log_time_ms(),
-        elapsed_ms=engine.raft.elapsed_ms(),
-        consumer=request.consumer,
-        after=request.after,
-        limit=request.limit,
-    )
 
 
 def _check_outlives_message(request: LookupRequest, job: JobView) -> None:
@@ -216,33 +172,13 @@ class Reports:
         return self.is_full and state.consumer not in self._read
 
 
-def _delivery_state(
-    job: JobReport, part: ConsumersPart | None, redriven: ConsumersPart | None = None
-) -> MessageDeliveryState:
-    """`part` is None if the message is no longer delivered, or its consumer was deleted.
-
-    `redriven` is of the message that continues the job. It tells what the job waits for.
-    """
-    latest = redriven or part
-    return MessageDeliveryState(
-        consumer=job.state.consumer,
-        job=job,
-        state=job.state.status if part is None or job.state.status == "cancelled" else part.state,
-        ahead=None if latest is None else latest.ahead,
-        waits_for=None if latest is None else latest.waits_for,
-        deliveries=job.state.tries if part is None else part.deliveries,
-        due_ms=part.until_ms if part is not None and part.state == "delayed" else None,
-        lease_ends_ms=latest.until_ms if latest is not None and latest.state == "leased" else None,
-    )
-
-
 def _explained(
     engine: BrokerEngine,
     topic: str,
     name: str,
     position: MessagePosition,
     body: DeliveredMessage | None,
-    together: MessageDeliveryState,
+    together: tuple[JobReport, DeliveryState],
 ) -> JobLookup:
     return JobLookup(
         topic=topic,
@@ -257,16 +193,10 @@ def _explained(
         timestamp_ms=None if body is None else body.timestamp_ms or None,
         headers=None if body is None else body.headers,
         partition_key=None if body is None else body.key,
-        job=together.job,
+        job=together[0],
         keep_outcome_ms=0,
         result_count=0,
-        state=together.state,
-        waits_for=together.waits_for,
-        ahead=together.ahead,
-        deliveries=together.deliveries,
-        due_ms=together.due_ms,
+        delivery=together[1],
         expires_ms=None,
-        consumers=(),
-        has_more=False,
         index=engine.raft.applied_index,
     )

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
-from msgspec.structs import replace
 
 from falconq_cluster.broker.api.message import JobReport
 from falconq_cluster.gateway.declarations import describe
@@ -118,12 +117,18 @@ def duration_ms(state: JobState) -> int | None:
     )
 
 
+_FOR_PUBLISHER = (
+    *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "steps"),
+    *("is_cancelling", "is_abandoned", "is_lease_expired"),
+)
+"""Errors and reasons are not among these, because they quote messages."""
+
+
 def for_publisher(job: JobReport) -> JobReport:
-    """Keeps only what the role `publish` may learn. Errors and reasons are left out, because they quote messages."""
-    texts = dict.fromkeys(("consumer", "reason", "error", "traceback", "earlier_error"), "")
-    if job.state.status == "unknown":
-        del texts["reason"]  # This one is the node's own.
-    return replace(job, state=replace(job.state, dead_letter=None, **texts), worker=None)
+    """Keeps only what a token without the role `consume` may learn."""
+    reason = job.state.reason if job.state.status == "unknown" else ""  # This one is the node's own.
+    state = JobState(consumer="", reason=reason, **{name: getattr(job.state, name) for name in _FOR_PUBLISHER})
+    return JobReport(state, job.result, job.result_error, job.running_ms)
 
 
 def shown_time(time_ms: int | None) -> str | None:

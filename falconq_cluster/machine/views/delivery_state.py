@@ -1,4 +1,4 @@
-"""Delivery state of one message, per consumer and overall.
+"""How far one message is from its next delivery: what it waits for, and how many messages go before it.
 
 Rules:
 - It is derived from counters, messages in flight and key queues; no message is read.
@@ -7,8 +7,8 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from typing import Literal
+from collections.abc import Iterable
+from operator import attrgetter
 
 import msgspec
 
@@ -17,7 +17,6 @@ from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.rates import total_allowed
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.delivery.taken import TakenBits
-from falconq_cluster.machine.format.keys import consumer_hash
 from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -34,10 +33,6 @@ CONSUMER_COST = 10
 KEY_QUEUES_COST = 500
 """The cost of finding a message in a consumer's key queues, in levels."""
 
-MessageState = Literal["delayed", "ready", "leased", "acked", "dead"]
-ORDER: tuple[MessageState, ...] = ("leased", "ready", "delayed", "dead", "acked")
-"""The overall state is the first in this list that any consumer has."""
-
 
 class MessagePosition(msgspec.Struct, frozen=True, gc=False):
     """The position of a message in its topic."""
@@ -48,26 +43,18 @@ class MessagePosition(msgspec.Struct, frozen=True, gc=False):
     """-1 while it is delayed."""
 
 
-class ConsumersPart(msgspec.Struct, frozen=True, gc=False):
-    """The delivery state of a message, for one consumer or overall."""
+class Wait(msgspec.Struct, frozen=True, gc=False):
+    """The place of a ready message in a consumer's queue."""
 
-    consumer: str
-    """Empty for the overall state."""
-    state: MessageState
-    """`delayed` waits for redelivery; `acked` was delivered and settled, or skipped."""
-    ahead: int | None
+    ahead: int | None = None
     """Messages that go before it if no new ones arrive, including those that will be skipped; in its own level only
-    those of its partition. None if it will not be delivered, or there are too many to count."""
-    deliveries: int | None
-    """Number of deliveries; None once the message is settled and the number forgotten."""
-    until_ms: int
-    """Log time at which its lease ends, or from which it may be redelivered; otherwise 0."""
+    those of its partition. None if there are too many to count."""
     waits_for: WaitsFor | None = None
-    """What its key or a rate makes it wait for. It is None unless the message is ready."""
+    """What its key or a rate makes it wait for."""
 
 
-class MessageStates:
-    """Computes the delivery states of one message at one time."""
+class Waits:
+    """Finds one message in the queues of its consumers, at one time."""
 
     def __init__(
         self,
@@ -78,96 +65,42 @@ class MessageStates:
         *,
         key: str | None,
         before_count: int,
-        dead_lettered: Collection[int],
-        only_for: int,
         elapsed_ms: int,
-        ahead_ms: int,
     ) -> None:
         self._state, self._topic, self._key = state, topic, key
         self._store = KeyStore(reader)
         self._position = position
         self._before_count = before_count
         """Number of messages that ever entered its level before it."""
-        self._dead_lettered = dead_lettered
-        """Numbers of the consumers that dead-lettered it."""
-        self._only_for = only_for
         self._elapsed_ms = elapsed_ms
-        self._ahead_ms = ahead_ms
-        """Log time minus elapsed time."""
         self._counted_left = COUNTED_MAX
 
-    def of(self, consumer: ConsumerState) -> ConsumersPart:
-        """The state for this consumer."""
-        held = self._unsettled(consumer)
+    def of(self, consumer: ConsumerState) -> Wait:
+        """The message must be ready for this consumer."""
+        held = unsettled(self._store.rows, self._topic, consumer, self._position.partition, self._position.offset)
         if held is not None:
-            return self._held(consumer, held)
-        if self._is_passed(consumer):
-            state: MessageState = "dead" if consumer.number in self._dead_lettered else "acked"
-            return ConsumersPart(consumer.name, state, None, None, 0)
+            return Wait(self._ahead_of_held(consumer, held), "key_order" if held.is_held_back else None)
         waits_for, ahead = self._waiting(consumer)
-        return ConsumersPart(consumer.name, "ready", ahead, 0, 0, waits_for)
+        return Wait(ahead, waits_for)
 
-    def of_all(self) -> ConsumersPart:
-        """The overall state, with the least `ahead`, the earliest time and the most known deliveries."""
-        if not self._topic.consumers:
-            return self.of_new_consumer()
-        parts: list[ConsumersPart] = []
-        fresh: list[ConsumerState] = []
-        has_acked = False
-        for consumer in self._topic.consumers.values():
-            held = self._unsettled(consumer)
-            if held is None and not self._is_passed(consumer):
-                fresh.append(consumer)
-            elif held is not None or consumer.number in self._dead_lettered:
-                parts.append(self.of(consumer))
-            else:
-                has_acked = True
-        if fresh:
-            parts.append(self._of_fresh(fresh))
-        if has_acked:
-            parts.append(ConsumersPart("", "acked", None, None, 0))
-        return _together(parts)
-
-    def _of_fresh(self, consumers: Iterable[ConsumerState]) -> ConsumersPart:
-        """The state for the consumer with the smallest `ahead`, or for the first one for which it can't be counted."""
-        found: list[tuple[int, WaitsFor | None]] = []
+    def shortest(self, consumers: Iterable[ConsumerState]) -> Wait:
+        """Returns the wait with the smallest `ahead`, or the first one for which that can't be counted."""
+        found: list[Wait] = []
         for consumer in consumers:
-            waits_for, ahead = self._waiting(consumer)
-            if ahead is None:
-                return ConsumersPart("", "ready", None, 0, 0, waits_for)
-            found.append((ahead, waits_for))
-        least, waits_for = min(found, key=lambda each: each[0])
-        return ConsumersPart("", "ready", least, 0, 0, waits_for)
+            if (wait := self.of(consumer)).ahead is None:
+                return wait
+            found.append(wait)
+        return min(found, key=attrgetter("ahead"))
 
-    def of_new_consumer(self) -> ConsumersPart:
-        """The state for a future consumer, which starts at the oldest message."""
+    def of_new_consumer(self) -> Wait:
+        """Returns the wait for a future consumer, which starts at the oldest message."""
         if self._topic.fairness != NO_FAIRNESS:
-            return ConsumersPart("", "ready", None, 0, 0, "turn")
+            return Wait(None, "turn")
         position, partitions = self._position, self._topic.partitions
         ahead = self._before_count - partitions[position.partition].levels[position.level].trimmed_count
         if self._topic.config.scheduler.policy != WEIGHTED:
             ahead += sum(level.retained_count for p in partitions for level in p.levels[position.level + 1 :])
-        return ConsumersPart("", "ready", ahead, 0, 0)
-
-    def _unsettled(self, consumer: ConsumerState) -> InFlightMessage | None:
-        return unsettled(self._store.rows, self._topic, consumer, self._position.partition, self._position.offset)
-
-    def _is_passed(self, consumer: ConsumerState) -> bool:
-        if self._only_for and self._only_for != consumer_hash(consumer.name):
-            return True
-        return has_passed(self._store, self._topic, consumer, self._position, self._before_count)
-
-    def _held(self, consumer: ConsumerState, held: InFlightMessage) -> ConsumersPart:
-        row, count, now_ms = held.row, held.row.acquired_count, self._elapsed_ms
-        if row.nonce and row.until_ms > now_ms:
-            return ConsumersPart(consumer.name, "leased", None, count, row.until_ms + self._ahead_ms)
-        if held.phase is Phase.DEAD or (row.nonce and row.is_last):
-            return ConsumersPart(consumer.name, "dead", None, count, 0)
-        until_ms = row.until_ms + (row.backoff_ms if row.nonce else 0)
-        if held.phase is not Phase.BLOCKED and until_ms > now_ms:
-            return ConsumersPart(consumer.name, "delayed", None, count, until_ms + self._ahead_ms)
-        waits_for: WaitsFor | None = "key_order" if held.is_held_back else None
-        return ConsumersPart(consumer.name, "ready", self._ahead_of_held(consumer, held), count, 0, waits_for)
+        return Wait(ahead)
 
     def _ahead_of_held(self, consumer: ConsumerState, held: InFlightMessage) -> int | None:
         if held.is_stored or consumer.retries:
@@ -239,17 +172,3 @@ def has_passed(
         return cursor.next_offset > position.offset
     level = topic.partitions[position.partition].levels[position.level]
     return bool(TakenBits(store, consumer, level, cursor).read(before_count, 1))
-
-
-def _together(parts: Collection[ConsumersPart]) -> ConsumersPart:
-    """Combines the states of several consumers."""
-    state = min((part.state for part in parts), key=ORDER.index)
-    those = [part for part in parts if part.state == state]
-    return ConsumersPart(
-        consumer="",
-        state=state,
-        ahead=min((part.ahead for part in those if part.ahead is not None), default=None),
-        deliveries=max((part.deliveries for part in parts if part.deliveries is not None), default=None),
-        until_ms=min(part.until_ms for part in those) if state == "delayed" else 0,
-        waits_for=next((part.waits_for for part in those if part.waits_for), None),
-    )

@@ -99,8 +99,8 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The position of that message, unless it has ended."""
     tries: int | None = None
     """That message's `InFlightRow.try_count`, or None if it is not known."""
-    is_held: bool = False
-    """Whether the consumer has received the message and not settled it."""
+    deliveries: int = 0
+    """Its deliveries, also those that were given back. It is 0 unless the consumer has received and not settled it."""
     redrive_count: int = 0
     nonce: bytes = b""
     """The end of the nonce of the last pull that leased it, which is its worker's tag."""
@@ -108,6 +108,7 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """That worker, if its name is stored."""
     started_ms: int = 0
     """The start of the running delivery, or of the last one of a job that has ended."""
+    lease_ends_ms: int = 0
     due_ms: int = 0
     """The time of the next try."""
     ended_ms: int = 0
@@ -133,6 +134,10 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """`JobViews.result` reads the result by this key. It is empty without a result."""
     result_error: str = ""
     """Why there is no result, although the worker has sent one."""
+
+    @property
+    def is_held(self) -> bool:
+        return self.deliveries > 0
 
 
 class JobFacts(msgspec.Struct, frozen=True, gc=False):
@@ -174,7 +179,7 @@ class JobViews:
         """A quiet cluster writes no entries, so `passed_ms` may name a log time that every later entry will exceed."""
         self.machine, self.elapsed_ms = machine, max(elapsed_ms, machine.elapsed_ms)
         self.passed_ms = max(passed_ms, machine.log_time_ms)
-        self.messages = MessageViews(machine.state, machine.reader, machine.ahead_ms)
+        self.messages = MessageViews(machine.state, machine.reader)
         self.store = KeyStore(machine.reader)
 
     def follow(
@@ -218,7 +223,7 @@ class JobViews:
             id=message_id,
             position=MessagePosition(held.partition, row.level, held.offset),
             tries=row.try_count,
-            is_held=row.acquired_count > 0,
+            deliveries=row.acquired_count,
             error=row.error,
             traceback=row.traceback,
             progress=progress_of(self.store.rows, topic, consumer, (held.partition, held.offset), row),
@@ -231,9 +236,8 @@ class JobViews:
         # A last delivery ends only with the entry that dead-letters it, because its ack may be on the way.
         if row.nonce and (row.until_ms > self.elapsed_ms or row.is_last):
             started_ms = 0 if row.received is None else row.received[1] + machine.ahead_ms
-            return replace(
-                state, status="running", nonce=row.nonce, started_ms=started_ms, is_cancelling=row.is_cancelled
-            )
+            state = replace(state, started_ms=started_ms, lease_ends_ms=row.until_ms + machine.ahead_ms)
+            return replace(state, status="running", nonce=row.nonce, is_cancelling=row.is_cancelled)
         if not row.nonce and 0 < row.expires_ms <= self.passed_ms:
             return replace(state, status="expired", ended_ms=row.expires_ms)
         due_ms = held.ready_ms + machine.ahead_ms

@@ -31,7 +31,7 @@ class Locator:
 
     def __init__(self, machine: Machine, topic: TopicState, ids: Collection[Id]) -> None:
         self._reader, self._topic = machine.reader, topic
-        self._messages = MessageViews(machine.state, machine.reader, machine.ahead_ms)
+        self._messages = MessageViews(machine.state, machine.reader)
         self._missing = {each for each in ids if 0 <= each[0] <= keys.INDEX_MAX and 0 <= each[1] <= keys.NUMBER_MAX}
         self.found: dict[Id, MessagePosition] = {}
 

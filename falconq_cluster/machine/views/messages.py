@@ -1,4 +1,4 @@
-"""Views of single messages, with their delivery state for each consumer. locating.py finds their positions.
+"""Views of single messages. locating.py finds their positions.
 
 An answer describes the applied index, and is valid only until the next `apply`.
 """
@@ -6,7 +6,6 @@ An answer describes the applied index, and is valid only until the next `apply`.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from heapq import nsmallest
 
 import msgspec
 
@@ -21,13 +20,13 @@ from falconq_cluster.machine.operations.delayed.waiting import find_waiting
 from falconq_cluster.machine.operations.splitting import find_placed
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import State, TopicState
-from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition, MessageStates
+from falconq_cluster.machine.views.delivery_state import MessagePosition, Waits
 from falconq_cluster.machine.views.reading import DeliveredMessage, read_messages
 from falconq_cluster.storage.store import Reader
 
 
 class MessageView(msgspec.Struct, frozen=True, gc=False):
-    """A message with its delivery state."""
+    """A message that is still to be delivered."""
 
     message: DeliveredMessage
     """Has the offset -1 and the timestamp 0 while it is delayed."""
@@ -35,22 +34,16 @@ class MessageView(msgspec.Struct, frozen=True, gc=False):
     """Log time at which it enters its level; 0 if it is not delayed."""
     expires_ms: int
     """Log time from which it is no longer delivered; 0 for never."""
-    together: ConsumersPart
-    """State for the requested consumer, or overall."""
-    consumers: list[ConsumersPart]
-    """Sorted by name; empty while it is delayed."""
-    has_more: bool
-    """Whether there are consumers after the last one."""
+    before_count: int = 0
+    """The number of messages that entered its level before it."""
 
 
 class MessageViews:
     """Reads a state and its store."""
 
-    def __init__(self, state: State, reader: Reader, ahead_ms: int) -> None:
-        """`ahead_ms` is `Machine.ahead_ms`."""
+    def __init__(self, state: State, reader: Reader) -> None:
         self._state = state
         self._reader = reader
-        self._ahead_ms = ahead_ms
 
     def keep_ms(self, topic: TopicState, log_index: int, number: int) -> int:
         """Returns for how long the message's outcome is kept, or 0. A kept message is located without a search."""
@@ -58,62 +51,35 @@ class MessageViews:
         run = kept_run(self._reader, topic, log_index, number) if is_id else None
         return 0 if run is None else run.keep_ms
 
-    def explain(
-        self,
-        topic: str,
-        log_index: int,
-        number: int,
-        position: MessagePosition,
-        *,
-        log_time_ms: int,
-        elapsed_ms: int,
-        consumer: str | None = None,
-        after: str = "",
-        limit: int = 100,
+    def at(
+        self, topic: TopicState, message_id: tuple[int, int], position: MessagePosition, log_time_ms: int
     ) -> MessageView | None:
-        """The message at this position, with its state for one consumer, or overall and for the consumers after a name.
-
-        None if it is not there or no longer delivered: moved, cancelled, trimmed or expired. Raises: RecordError.
-        """
-        found = self._state.topics.get(topic)
-        if found is None:
-            return None
+        """Returns the message, or None if it was moved, cancelled or trimmed, or has expired. Raises: RecordError."""
         if position.offset < 0:
-            return self.delayed(found, log_index, number)
-        at = self._batch_at(found, position)
+            return self.delayed(topic, *message_id)
+        at = self._batch_at(topic, position)
         if at is None or at[0].is_expired(log_time_ms):
             return None
         batch, value = at
-        header = read_batch_header(value)
-        if (header.log_index, header.first_id + position.offset - batch.base) != (log_index, number):
+        header, skipped = read_batch_header(value), position.offset - batch.base
+        if (header.log_index, header.first_id + skipped) != message_id:
             return None
         only = Range(position.partition, position.level, batch.base, position.offset, 1)
-        before_count = header.before_count + position.offset - batch.base
-        dead_lettered = self.dead_lettered(found, position)
-        message = next(read_messages(value, only))
+        return MessageView(next(read_messages(value, only)), 0, batch.expires_ms, header.before_count + skipped)
 
-        def states() -> MessageStates:
-            return MessageStates(
-                self._state,
-                self._reader,
-                found,
-                position,
-                key=message.key,
-                before_count=before_count,
-                dead_lettered=dead_lettered,
-                only_for=batch.only_for,
-                elapsed_ms=elapsed_ms,
-                ahead_ms=self._ahead_ms,
-            )
-
-        if consumer is not None:
-            asked = found.consumers.get(consumer)
-            part = states().of_new_consumer() if asked is None else states().of(asked)
-            return MessageView(message, 0, batch.expires_ms, part, [] if asked is None else [part], has_more=False)
-        names = [name for name in found.consumers if name > after]
-        page, shown = states(), nsmallest(limit, names)
-        parts = [page.of(found.consumers[name]) for name in shown]
-        return MessageView(message, 0, batch.expires_ms, states().of_all(), parts, len(names) > len(shown))
+    def waits(self, topic: TopicState, view: MessageView, elapsed_ms: int) -> Waits:
+        """The message must not be delayed."""
+        message = view.message
+        position = MessagePosition(message.partition, message.level, message.offset)
+        return Waits(
+            self._state,
+            self._reader,
+            topic,
+            position,
+            key=message.key,
+            before_count=view.before_count,
+            elapsed_ms=elapsed_ms,
+        )
 
     def dead_lettered(self, topic: TopicState, position: MessagePosition) -> frozenset[int]:
         """Numbers of the consumers that dead-lettered the message."""
@@ -192,7 +158,6 @@ class MessageViews:
         """The messages of a delayed group, from the one with this number on."""
         row = decode_row(self._get(keys.delayed_key(waiting)), DelayedRow)
         expires_ms = waiting.due_ms + row.ttl_ms if row.ttl_ms else 0
-        waits = ConsumersPart("", "delayed", None, 0, waiting.due_ms)
         records = iter_records(row.records[skip_records(row.records, 0, first - waiting.first_id) :])
         for number, record in enumerate(map(as_json, records), start=first):
             shown = DeliveredMessage(
@@ -205,7 +170,7 @@ class MessageViews:
                 headers=record.headers,
                 key=record.key,
             )
-            yield MessageView(shown, waiting.due_ms, expires_ms, waits, [], has_more=False)
+            yield MessageView(shown, waiting.due_ms, expires_ms)
 
 
 def kept_run(reader: Reader, topic: TopicState, log_index: int, number: int) -> JobRun | None:

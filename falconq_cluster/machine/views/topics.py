@@ -199,7 +199,7 @@ class Views(StoredMessages):
     @property
     def messages(self) -> MessageViews:
         """Views of single messages, for the current applied index."""
-        return MessageViews(self._machine.state, self._reader, self._machine.ahead_ms)
+        return MessageViews(self._machine.state, self._reader)
 
     def holdings(self, elapsed_ms: int) -> QuotaUsage:
         """Views of keys and messages in flight at this elapsed time, for the current applied index."""

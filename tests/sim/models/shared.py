@@ -262,20 +262,20 @@ class SharedModel:
         bodies = {(sent.topic, sent.published.id): body for body, sent in self.sent.items() if sent.published}
         for lookup in self.lookups:
             topic, body = lookup.topic, bodies[lookup.topic, lookup.id]
-            for each in (each for each in lookup.consumers if each.consumer in self._consumers[topic]):
-                consumer = self._consumers[topic][each.consumer]
+            for job in (job for job, _ in lookup.consumers if job.state.consumer in self._consumers[topic]):
+                consumer = self._consumers[topic][job.state.consumer]
                 is_possible = {
                     "acked": not consumer.acked.isdisjoint(self._positions.get(body, ())),
                     "dead": body in consumer.received,
-                    "cancelled": (topic, each.job.state.id) in self._cancelled
+                    "cancelled": (topic, job.state.id) in self._cancelled
                     or any(one is None or one.message == body for one in consumer.cancelled.values()),
                     "expired": self.sent[body].ttl_ms > 0,
                     "purged": topic in self._purged_at,
                     "dropped": views.state.topics[topic].config.retention.messages > 0,
                 }
-                is_own_result = each.job.result in (None, result_of(body, each.consumer))
-                if not is_possible.get(each.job.state.status, True) or not is_own_result:
-                    raise Violation(f"{body.decode()} is told as {each.job}")
+                is_own_result = job.result in (None, result_of(body, job.state.consumer))
+                if not is_possible.get(job.state.status, True) or not is_own_result:
+                    raise Violation(f"{body.decode()} is told as {job}")
 
     def _check_steps(self, found: JobSteps) -> None:
         for number, step in enumerate(found.steps):

@@ -82,9 +82,14 @@ async def test_a_delayed_message_is_explained_by_a_node_that_did_not_take_it():
     for node in ("n1", "n2"):
         shown = await rig.explain(id_of(published), node)
         assert (shown.id, shown.message, shown.headers, shown.partition_key) == (published.id, b'"a"', b'{"h":1}', "k")
-        assert (shown.state, shown.offset, shown.timestamp_ms, shown.ahead) == ("delayed", None, None, None)
-        assert (shown.priority, shown.due_ms) == ("high", published.due_ms)
-        assert (shown.consumers, shown.has_more, shown.deliveries) == ([], False, 0)
+        assert (shown.delivery.state, shown.offset, shown.timestamp_ms, shown.delivery.wait.ahead) == (
+            "delayed",
+            None,
+            None,
+            None,
+        )
+        assert (shown.priority, shown.delivery.due_ms) == ("high", published.due_ms)
+        assert (shown.consumers, shown.has_more, shown.delivery.deliveries) == ([], False, 0)
         assert shown.index == rig.cluster[node].engine.raft.applied_index
 
 
@@ -93,13 +98,12 @@ async def test_a_delayed_message_is_changed_through_any_node_and_shown_at_the_in
     published = await rig.publish(delay_ms=1_000)
     before = rig.cluster["n1"].engine.raft.applied_index
     shown = await rig.until_done(rig.changing(id_of(published), "n2", priority="high", delay_ms=60_000))
-    assert (shown.state, shown.priority, shown.index) == ("delayed", "high", before + 1)
-    assert shown.due_ms is not None
+    assert (shown.delivery.state, shown.priority, shown.index) == ("delayed", "high", before + 1)
     assert published.due_ms is not None
-    assert shown.due_ms >= published.due_ms + 59_000
+    assert shown.delivery.due_ms >= published.due_ms + 59_000
     assert [node.engine.metrics.changed_count for node in rig.cluster.nodes.values()] == [0, 1]
-    again = await rig.until_done(rig.changing(id_of(published), "n1", due_ms=shown.due_ms))
-    assert (again.due_ms, again.priority) == (shown.due_ms, "high")
+    again = await rig.until_done(rig.changing(id_of(published), "n1", due_ms=shown.delivery.due_ms))
+    assert (again.delivery.due_ms, again.priority) == (shown.delivery.due_ms, "high")
 
 
 async def test_a_cancelled_message_is_gone_for_everybody_and_cancelling_it_again_says_so():
@@ -118,23 +122,23 @@ async def test_a_message_is_shown_with_each_consumer_and_with_all_of_them_togeth
     rig = MessageRig("n1")
     published = [await rig.publish(f"{number}") for number in range(3)]
     ids = [id_of(each) for each in published]
-    assert (await rig.explain(ids[2])).state == "ready"
+    assert (await rig.explain(ids[2])).delivery.state == "ready"
     assert await rig.consume(1, "b") == ["0"]
     assert await rig.consume(2, "a") == ["0", "1"]
     shown = await rig.explain(ids[1])
-    assert [(each.consumer, each.state, each.ahead) for each in shown.consumers] == [
+    assert [(job.state.consumer, each.state, each.wait.ahead) for job, each in shown.consumers] == [
         ("a", "acked", None),
         ("b", "ready", 0),
     ]
-    assert (shown.state, shown.ahead, shown.offset, shown.due_ms) == ("ready", 0, 1, None)
+    assert (shown.delivery.state, shown.delivery.wait.ahead, shown.offset, shown.delivery.due_ms) == ("ready", 0, 1, 0)
     assert shown.timestamp_ms == published[1].timestamp_ms
     last = await rig.explain(ids[2])
-    assert [(each.consumer, each.ahead) for each in last.consumers] == [("a", 0), ("b", 1)]
-    assert (last.state, last.ahead) == ("ready", 0)
-    assert (await rig.explain(ids[0])).state == "acked"
-    (only,) = (await rig.explain(ids[1], consumer="a")).consumers
-    assert (only.consumer, only.state) == ("a", "acked")
-    assert (await rig.explain(ids[1], consumer="a")).state == "acked"
+    assert [(job.state.consumer, each.wait.ahead) for job, each in last.consumers] == [("a", 0), ("b", 1)]
+    assert (last.delivery.state, last.delivery.wait.ahead) == ("ready", 0)
+    assert (await rig.explain(ids[0])).delivery.state == "acked"
+    ((job, only),) = (await rig.explain(ids[1], consumer="a")).consumers
+    assert (job.state.consumer, only.state) == ("a", "acked")
+    assert (await rig.explain(ids[1], consumer="a")).delivery.state == "acked"
     assert await rig.code_of(rig.explaining(ids[1], consumer="nobody")) == "consumer_not_found"
 
 
@@ -145,10 +149,10 @@ async def test_consumers_are_shown_page_by_page_and_together_as_if_on_one_page()
         await rig.consume(1, name)
     await rig.publish()
     first = await rig.explain(message, limit=2)
-    assert ([each.consumer for each in first.consumers], first.has_more) == (["a", "b"], True)
+    assert ([job.state.consumer for job, _ in first.consumers], first.has_more) == (["a", "b"], True)
     rest = await rig.explain(message, limit=2, after="b")
-    assert ([each.consumer for each in rest.consumers], rest.has_more) == (["c"], False)
-    assert (first.state, rest.state) == ("acked", "acked")
+    assert ([job.state.consumer for job, _ in rest.consumers], rest.has_more) == (["c"], False)
+    assert (first.delivery.state, rest.delivery.state) == ("acked", "acked")
 
 
 async def test_what_a_node_does_not_have_yet_it_makes_sure_of_first():
@@ -164,10 +168,10 @@ async def test_what_a_node_does_not_have_yet_it_makes_sure_of_first():
     cluster["n1"].apply()
     assert cluster["n2"].engine.raft.applied_index == behind
     message = id_of(await late)
-    assert (await rig.explain(message, "n2")).state == "delayed"
+    assert (await rig.explain(message, "n2")).delivery.state == "delayed"
     assert cluster["n2"].engine.raft.applied_index > behind
     rounds = cluster["n2"].engine.metrics.fresh_round_count
-    assert (await rig.explain(id_of(published), "n2")).state == "delayed"
+    assert (await rig.explain(id_of(published), "n2")).delivery.state == "delayed"
     assert cluster["n2"].engine.metrics.fresh_round_count == rounds
 
 
@@ -208,7 +212,7 @@ async def test_a_search_lets_others_work_and_its_answer_is_of_one_index(far_away
     assert await rig.run(rig.services["n1"].pull(consume("c", 40))) is not None
     assert not task.done()
     shown = await rig.until_done(as_coroutine(task))
-    assert [(each.consumer, each.state) for each in shown.consumers] == [("c", "acked")]
+    assert [(job.state.consumer, each.state) for job, each in shown.consumers] == [("c", "acked")]
     assert shown.index == rig.cluster["n1"].engine.raft.applied_index > published.index
 
 
@@ -222,7 +226,7 @@ async def test_a_search_goes_on_in_the_state_that_a_snapshot_brought(far_away):
     views = node.engine.views()
     node.machine, node.store = deepcopy(node.machine), deepcopy(node.store)
     assert not node.engine.views().is_same_as(views)
-    assert (await rig.until_done(as_coroutine(task))).state == "ready"
+    assert (await rig.until_done(as_coroutine(task))).delivery.state == "ready"
 
 
 async def test_a_search_that_has_no_time_left_is_given_up(far_away):
@@ -232,7 +236,7 @@ async def test_a_search_that_has_no_time_left_is_given_up(far_away):
     await asyncio.sleep(0)
     rig.cluster.advance(5_000)
     assert await rig.code_of(as_coroutine(task)) == "overloaded"
-    assert (await rig.explain(message)).state == "ready"
+    assert (await rig.explain(message)).delivery.state == "ready"
 
 
 async def test_how_many_look_for_messages_is_bounded_and_one_who_leaves_makes_room(far_away):
@@ -245,7 +249,7 @@ async def test_how_many_look_for_messages_is_bounded_and_one_who_leaves_makes_ro
     await asyncio.sleep(0)
     three = asyncio.ensure_future(rig.explaining(message))
     for task in (two, three):
-        assert (await rig.until_done(as_coroutine(task))).state == "ready"
+        assert (await rig.until_done(as_coroutine(task))).delivery.state == "ready"
 
 
 async def test_a_level_that_another_node_added_is_known_to_a_change():
@@ -267,8 +271,13 @@ async def test_a_message_in_its_level_is_changed_and_cancelled_until_somebody_wa
     rig = MessageRig("n1", "n2")
     first, second, third = [id_of(await rig.publish(f"{number}")) for number in range(3)]
     raised = await rig.until_done(rig.changing(third, "n2", priority="high"))
-    assert (raised.state, raised.priority, raised.offset, raised.ahead) == ("ready", "high", 3, 0)
-    assert (await rig.explain(first)).ahead == 1
+    assert (raised.delivery.state, raised.priority, raised.offset, raised.delivery.wait.ahead) == (
+        "ready",
+        "high",
+        3,
+        0,
+    )
+    assert (await rig.explain(first)).delivery.wait.ahead == 1
     later = await rig.until_done(rig.changing(second, "n1", delay_ms=500))
     assert (later.state, later.offset, later.timestamp_ms) == ("delayed", None, None)
     assert await rig.consume(1) == ["2"]
@@ -297,12 +306,12 @@ async def test_a_message_may_enter_its_level_while_its_change_is_on_its_way(is_c
     assert cluster["n2"].engine.outbox.waiting_count == 1
     cluster.advance(1_100)
     assert not task.done()
-    assert (await rig.explain(message, "n1")).state == "ready"
+    assert (await rig.explain(message, "n1")).delivery.state == "ready"
     cluster.cut.clear()
     cluster.reconnect("n2")
     answer = await rig.until_done(as_coroutine(task))
     if isinstance(answer, JobLookup):
-        assert (answer.state, answer.priority, answer.offset) == ("ready", "high", 1)
+        assert (answer.delivery.state, answer.priority, answer.offset) == ("ready", "high", 1)
     else:
         assert await rig.code_of(rig.explaining(message)) == "message_not_found"
     assert await rig.consume() == ([] if is_cancelled else ['"a"'])

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import NamedTuple
+
+from msgspec.structs import asdict
+
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
 from falconq_cluster.machine.views.delivery_state import MessagePosition
-from falconq_cluster.machine.views.messages import MessageView
+from falconq_cluster.machine.views.message_states import MessageStates
 from tests.unit.machine.helpers import Node
 
 NOWHERE = MessagePosition(-1, -1, -1)
@@ -29,14 +34,31 @@ def locate(node: Node, message_id: str, topic: str = "t") -> MessagePosition | N
     return position_of(node.views, topic, *split_id(message_id))
 
 
-def explain(node: Node, message_id: str, topic: str = "t", consumer: str | None = None) -> MessageView | None:
-    place = locate(node, message_id, topic)
-    if place is None:
+class Part(NamedTuple):
+    """The delivery state for one consumer, or overall. `until_ms` is the end of a lease or of a delay."""
+
+    consumer: str
+    state: str
+    ahead: int | None
+    deliveries: int | None
+    until_ms: int
+
+
+def explain(node: Node, message_id: str, topic: str = "t", consumer: str | None = None) -> SimpleNamespace | None:
+    """Returns the fields of the message's view, with its `Part`s as `together` and `consumers`."""
+    ids, jobs = split_id(message_id), node.views.jobs(node.elapsed_ms)
+    if (job := jobs.follow(topic, *ids, locate(node, message_id, topic), consumer)) is None:
         return None
-    ids = split_id(message_id)
-    return node.views.messages.explain(
-        topic, *ids, place, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms, consumer=consumer
-    )
+    states = MessageStates(jobs, node.views.state.topics[topic], job, ids, node.now_ms)
+    if states.view is None:
+        return None
+
+    def part(name, found):
+        return Part(name, found.state, found.wait.ahead, found.deliveries, found.due_ms or found.lease_ends_ms)
+
+    consumers = [] if states.view.due_ms else [part(each.consumer, states.of(each)) for each in job.consumers]
+    together = consumers[0] if consumer and consumers else part("", states.of_all())
+    return SimpleNamespace(**asdict(states.view), together=together, consumers=consumers)
 
 
 def changing(

@@ -14,8 +14,8 @@ from falconq_cluster.broker.api.message import (
     CONSUMERS_SHOWN,
     ChangeRequest,
     JobLookup,
+    JobReport,
     LookupRequest,
-    MessageDeliveryState,
     MessageId,
 )
 from falconq_cluster.broker.api.response import JSON, Response
@@ -47,8 +47,8 @@ from falconq_cluster.gateway.routes.base import Backend, Routes, check_token, ne
 from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
 from falconq_cluster.machine.format.records import UNIQUE_KEY, read_headers
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
-from falconq_cluster.machine.views.delivery_state import MessageState
 from falconq_cluster.machine.views.jobs import ORDER
+from falconq_cluster.machine.views.message_states import DeliveryState, MessageState
 
 CANCELLED = "message cancelled"
 STATES = list(dict.fromkeys((*get_args(MessageState), *ORDER)))
@@ -194,38 +194,46 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
         headers=msgspec.Raw(message.headers or b"null"),
         partition_key=message.partition_key,
         unique_key=read_headers(message.headers).get(UNIQUE_KEY),
-        state=message.state,
-        ahead=message.ahead,
-        waits_for=message.waits_for,
-        deliveries=message.deliveries,
-        due_at=shown_time(message.due_ms),
+        state=message.delivery.state,
+        ahead=message.delivery.wait.ahead,
+        waits_for=message.delivery.wait.waits_for,
+        deliveries=message.delivery.deliveries,
+        due_at=shown_time(message.delivery.due_ms),
         expires_at=shown_time(message.expires_ms),
         keep_outcome_ms=message.keep_outcome_ms or None,
         result_count=message.result_count,
-        consumers=[_shown_consumer(consumer) for consumer in message.consumers],
-        following=message.consumers[-1].consumer if message.has_more else None,
+        consumers=[_shown_consumer(*each) for each in message.consumers],
+        following=_following(message),
         **job_fields(message.job),
     )
 
 
-def _shown_consumer(state: MessageDeliveryState) -> ConsumerStateAnswer:
-    lease_ends, due = shown_time(state.lease_ends_ms), shown_time(state.due_ms)
+def _shown_consumer(job: JobReport, delivery: DeliveryState) -> ConsumerStateAnswer:
     return ConsumerStateAnswer(
-        state.consumer,
-        state.state,
-        state.ahead,
-        state.deliveries,
-        due,
-        lease_ends,
-        state.waits_for,
-        **job_fields(state.job),
+        job.state.consumer,
+        delivery.state,
+        delivery.wait.ahead,
+        delivery.deliveries,
+        shown_time(delivery.due_ms),
+        shown_time(delivery.lease_ends_ms),
+        delivery.wait.waits_for,
+        **job_fields(job),
     )
+
+
+def _following(message: JobLookup) -> str | None:
+    return message.consumers[-1][0].state.consumer if message.has_more else None
+
+
+_FOR_PUBLISHER = (
+    *("topic", "id", "job_id", "published_ms", "priority", "level", "offset", "partition", "timestamp_ms"),
+    *("keep_outcome_ms", "result_count", "delivery", "expires_ms", "index"),
+)
 
 
 def _for_publisher(message: JobLookup) -> JobLookup:
     """Ids can be guessed, so the job may be another publisher's."""
-    content = {"message": b"null", "has_message": False, "headers": None, "partition_key": None, "forwarded_by": None}
-    return msgspec.structs.replace(message, **content, consumers=(), has_more=False, job=for_publisher(message.job))
+    return JobLookup(job=for_publisher(message.job), **{name: getattr(message, name) for name in _FOR_PUBLISHER})
 
 
 COUNT_MAX = 1000
@@ -401,8 +409,7 @@ class SingleMessageRoutes(Routes):
         check_token(request)
         if is_publisher:
             found = _for_publisher(found)
-        after = found.consumers[-1].consumer if found.has_more else None
-        return _response(found, next_page(request, limit, after, *filters))
+        return _response(found, next_page(request, limit, _following(found), *filters))
 
     async def _change(self, request: Request, topic: str, message: MessageId) -> Response:
         body = await self._read_body(request, MessageChangeBody)

@@ -7,8 +7,8 @@ import pytest
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.stored_settings import WEIGHTED, Scheduler, TopicConfig
-from falconq_cluster.machine.views.delivery_state import COUNTED_MAX, ConsumersPart
-from tests.unit.machine.edits import explain
+from falconq_cluster.machine.views.delivery_state import COUNTED_MAX
+from tests.unit.machine.edits import Part, explain
 from tests.unit.machine.helpers import Node
 
 NONCE = b"n" * 16
@@ -32,7 +32,7 @@ def settle(node: Node, consumer: str, kind: SettleKind, ms: int = 0) -> None:
     node.result(Settle(0, "t", consumer, [SettleItem(kind, 0, 0, NONCE, ms=ms)]))
 
 
-def together(node: Node, name: str, consumer: str | None = None) -> ConsumersPart:
+def together(node: Node, name: str, consumer: str | None = None) -> Part:
     view = explain(node, name, consumer=consumer)
     assert view is not None
     return view.together
@@ -51,17 +51,17 @@ def test_a_message_stands_with_all_where_it_does_with_the_one_that_is_least_done
     for consumer in consumers:
         part = together(node, name, consumer)
         assert (part.consumer, part.state) == (consumer, consumer)
-    assert together(node, name) == ConsumersPart("", "leased", None, 1, 0)
+    assert together(node, name) == Part("", "leased", None, 1, 0)
     settle(node, "leased", SettleKind.ACK)
-    assert together(node, name) == ConsumersPart("", "ready", 0, 1, 0)
+    assert together(node, name) == Part("", "ready", 0, 1, 0)
     node.consume(1, consumer="ready")
-    assert together(node, name) == ConsumersPart("", "delayed", None, 1, node.now_ms + 500)
+    assert together(node, name) == Part("", "delayed", None, 1, node.now_ms + 500)
     node.now_ms += 500
     lease(node, "delayed")
     settle(node, "delayed", SettleKind.ACK)
-    assert together(node, name) == ConsumersPart("", "dead", None, None, 0)
+    assert together(node, name) == Part("", "dead", None, None, 0)
     node.reload()
-    assert together(node, name) == ConsumersPart("", "dead", None, None, 0)
+    assert together(node, name) == Part("", "dead", None, None, 0)
 
 
 def test_a_message_that_all_have_settled_is_acked():
@@ -70,7 +70,7 @@ def test_a_message_that_all_have_settled_is_acked():
     make(node, "b", "c")
     for consumer in ("b", "c"):
         node.consume(1, consumer=consumer)
-    assert together(node, name) == ConsumersPart("", "acked", None, None, 0)
+    assert together(node, name) == Part("", "acked", None, None, 0)
 
 
 def test_ahead_is_the_least_of_all_that_are_still_to_be_given_it():
@@ -81,7 +81,7 @@ def test_ahead_is_the_least_of_all_that_are_still_to_be_given_it():
     node.consume(3, consumer="second")
     node.consume(4, consumer="third")
     assert [together(node, name, consumer).ahead for consumer in ("first", "second", "third")] == [2, 0, None]
-    assert together(node, name) == ConsumersPart("", "ready", 0, 0, 0)
+    assert together(node, name) == Part("", "ready", 0, 0, 0)
 
 
 @pytest.mark.parametrize(("policy", "ahead"), [("strict", 3), (WEIGHTED, 1)])
@@ -92,7 +92,7 @@ def test_without_consumers_a_message_is_as_far_back_as_for_one_that_comes_next(p
     (name,) = published(node, "a")
     node.publish("x", level=1)
     node.publish("y", level=1, partition=1)
-    assert together(node, name) == ConsumersPart("", "ready", ahead, 0, 0)
+    assert together(node, name) == Part("", "ready", ahead, 0, 0)
     make(node, "c")
     assert together(node, name, "c").ahead == ahead
 
@@ -106,7 +106,7 @@ def test_what_would_take_too_long_to_count_is_not_counted_and_the_state_is_known
     make(node, *names)
     view = explain(node, name)
     assert view is not None
-    assert view.together == ConsumersPart("", "ready", None, 0, 0)
+    assert view.together == Part("", "ready", None, 0, 0)
     assert {part.state for part in view.consumers} == {"ready"}
     assert [part.ahead for part in view.consumers][:3] == [0, 0, 0]
     assert view.consumers[-1].ahead is None

@@ -9,8 +9,8 @@ from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleIt
 from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.stored_settings import WEIGHTED, Retry, Scheduler, TopicConfig
 from falconq_cluster.machine.views import locating
-from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition
-from tests.unit.machine.edits import cancel, change, explain, locate, split_id
+from falconq_cluster.machine.views.delivery_state import MessagePosition
+from tests.unit.machine.edits import Part, cancel, change, explain, locate, split_id
 from tests.unit.machine.helpers import Node, node_at_once
 
 NONCE = b"n" * 16
@@ -21,7 +21,7 @@ def published(node: Node, *messages: str, level: int = 0, partition: int = 0) ->
     return [f"{node.machine.applied_index}.{appended.first_id + place}" for place in range(len(messages))]
 
 
-def part(node: Node, name: str, consumer: str = "c") -> ConsumersPart:
+def part(node: Node, name: str, consumer: str = "c") -> Part:
     view = explain(node, name, consumer=consumer)
     assert view is not None
     (found,) = view.consumers
@@ -44,7 +44,7 @@ def test_a_message_is_shown_as_it_is():
     message = view.message
     assert (message.id, message.message, message.level, message.offset) == (name, b"b", 1, 1)
     assert (message.timestamp_ms, view.due_ms, view.expires_ms) == (node.now_ms, 0, 0)
-    assert (view.consumers, view.has_more) == ([], False)
+    assert view.consumers == []
 
 
 def test_a_message_is_ready_then_leased_then_acked():
@@ -52,11 +52,11 @@ def test_a_message_is_ready_then_leased_then_acked():
     node.publish("first")
     lease(node, 1)
     (name,) = published(node, "a")
-    assert part(node, name) == ConsumersPart("c", "ready", 0, 0, 0)
+    assert part(node, name) == Part("c", "ready", 0, 0, 0)
     lease(node, 1)
-    assert part(node, name) == ConsumersPart("c", "leased", None, 1, node.now_ms + 1000)
+    assert part(node, name) == Part("c", "leased", None, 1, node.now_ms + 1000)
     settle(node, SettleKind.ACK, 1)
-    assert part(node, name) == ConsumersPart("c", "acked", None, None, 0)
+    assert part(node, name) == Part("c", "acked", None, None, 0)
 
 
 def test_what_was_given_back_waits_for_its_time_and_is_ready_then():
@@ -64,26 +64,26 @@ def test_what_was_given_back_waits_for_its_time_and_is_ready_then():
     (name,) = published(node, "a")
     lease(node, 1)
     settle(node, SettleKind.NACK, 0, ms=500)
-    assert part(node, name) == ConsumersPart("c", "delayed", None, 1, node.now_ms + 500)
+    assert part(node, name) == Part("c", "delayed", None, 1, node.now_ms + 500)
     node.now_ms += 500
     node.command(Expire([("t", "c")], []))
-    assert part(node, name) == ConsumersPart("c", "ready", 0, 1, 0)
+    assert part(node, name) == Part("c", "ready", 0, 1, 0)
     lease(node, 1)
     node.now_ms += 1000
     assert part(node, name).state == "ready"
 
 
-def test_a_dead_message_is_dead_while_it_is_in_hand_and_after_it_was_buried():
+def test_a_last_try_is_dead_only_once_an_entry_has_ended_it():
     node = Node()
     node.add_topic("t", TopicConfig(deliveries_max=1, retry=Retry(0, 0)))
     first, second = published(node, "a", "b")
     lease(node, 2)
     settle(node, SettleKind.REJECT, 0)
     node.now_ms += 1000
-    assert part(node, first) == ConsumersPart("c", "dead", None, None, 0)
-    assert part(node, second) == ConsumersPart("c", "dead", None, 1, 0)
+    assert part(node, first) == Part("c", "dead", None, None, 0)
+    assert part(node, second) == Part("c", "leased", None, 1, node.now_ms)  # Its acknowledgement may be on the way.
     node.command(Expire([("t", "c")], []))
-    assert part(node, second) == ConsumersPart("c", "dead", None, None, 0)
+    assert part(node, second) == Part("c", "dead", None, None, 0)
     (dead,) = (m for m in node.views.peek("t.dead", partition=0, offset=0, count=9) if m.message == b"b")
     view = explain(node, dead.id, topic="t.dead")
     assert view is not None
@@ -118,49 +118,22 @@ def test_ahead_of_what_was_given_back_are_more_urgent_ones_and_what_came_back_be
     assert [part(node, name).ahead for name in ids] == [4, 3, 5]
 
 
-def test_consumers_are_shown_page_by_page_in_the_order_of_their_names():
-    node = Node()
-    (name,) = published(node, "a")
-    for consumer in ("d", "b", "c", "a"):
-        node.consume(consumer=consumer)
-    place = locate(node, name)
-    assert place is not None
-    views, names = node.views.messages, []
-    after, has_more = "", True
-    while has_more:
-        view = views.explain(
-            "t", *split_id(name), place, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms, after=after, limit=3
-        )
-        assert view is not None
-        names += [found.consumer for found in view.consumers]
-        after, has_more = names[-1], view.has_more
-    assert names == ["a", "b", "c", "d"]
-    one = views.explain(
-        "t", *split_id(name), place, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms, consumer="nobody"
-    )
-    assert one is not None
-    assert one.consumers == []
-
-
 def test_what_is_trimmed_cancelled_or_elsewhere_is_not_there():
     node = Node()
     ids = published(node, *"abc")
     places = [locate(node, name) for name in ids]
     cancel(node, ids[0])
     change(node, ids[1], level=1)
-    views = node.views.messages
+    views, topic = node.views.messages, node.views.state.topics["t"]
     for name, place in zip(ids[:2], places, strict=False):
         assert place is not None
-        assert views.explain("t", *split_id(name), place, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms) is None
+        assert views.at(topic, split_id(name), place, node.now_ms) is None
     assert locate(node, ids[0]) is None
     assert locate(node, ids[1]) == MessagePosition(0, 1, 3)
     node.result(Purge(0, "t"))
     assert [locate(node, name) for name in ids] == [None] * 3 or explain(node, ids[1]) is None
     nowhere = MessagePosition(7, 7, 0)
-    assert views.explain("t", *split_id(ids[2]), nowhere, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms) is None
-    assert (
-        views.explain("other", *split_id(ids[2]), nowhere, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms) is None
-    )
+    assert views.at(topic, split_id(ids[2]), nowhere, node.now_ms) is None
 
 
 def test_a_search_finds_what_changed_its_place_while_it_went_on(monkeypatch):
