@@ -18,6 +18,8 @@ class Role(StrEnum):
     """Any of the following roles is enough."""
     PUBLISH = "publish"
     CONSUME = "consume"
+    TRACK = "track"
+    """A token with this role may look up kept jobs without their messages, and cancel them with their steps."""
     MANAGE = "manage"
     METRICS = "metrics"
     ADMIN = "admin"

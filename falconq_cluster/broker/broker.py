@@ -13,13 +13,13 @@ from functools import partial
 from itertools import islice
 from typing import TypeVar
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
 from falconq_cluster.broker.api.deliveries import IN_FLIGHT_FULL, Deliveries
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, JobSteps, LookupRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
@@ -34,7 +34,7 @@ from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
 from falconq_cluster.broker.delivery import retried_pulls
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.lease_ids import key_of, leases_of
+from falconq_cluster.broker.delivery.forwards import Forwarding
 from falconq_cluster.broker.delivery.results import known_topic, partition_statuses, peeked, replayed, topic_info
 from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.broker.delivery.streams import Stream
@@ -58,7 +58,6 @@ from falconq_cluster.broker.room.fill import drops_for_size, fill_of, lost_dead_
 from falconq_cluster.broker.schedules.management import Schedules
 from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.errors import FalconQError, bad_field, copied, detached
-from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.consumers import (
     ConsumerOperation,
@@ -68,7 +67,7 @@ from falconq_cluster.machine.commands.consumers import (
     PauseConsumer,
     Redriven,
 )
-from falconq_cluster.machine.commands.deliver import AckAndAppend, AckAndAppendKept, ForwardJobs, LeaseSettled
+from falconq_cluster.machine.commands.deliver import LeaseSettled
 from falconq_cluster.machine.commands.topics import (
     DeleteOutcomes,
     DeleteTopic,
@@ -99,7 +98,7 @@ class Broker:
         self._waits = AsyncEngine(engine, loop)
         publisher = Publisher(engine)
         self.begin_publish = publisher.publish
-        self.check_room = publisher.check_room
+        self.check_room, self._plan_beside = publisher.check_room, publisher.plan_beside
         self.refusal, self.turned_away = engine.refusal, engine.limits.turned_away
         self._pulls = Dispatcher(engine)
         self.responses, self.work = self._pulls.responses, self._pulls.work
@@ -110,7 +109,7 @@ class Broker:
         self._messages = Messages(engine, self._waits, search)
         self.job_waits = JobWaits(engine)
         self._lookups = Lookups(engine, self._waits, search, self.job_waits, self.responses, self.confirm_read)
-        self._steps = StepLookups(engine, self._waits, self._lookups, self.confirm_read)
+        self.steps = StepLookups(engine, self._waits, self._lookups, self.confirm_read)
         self.jobs = JobLists(engine, self._waits)
         self.selections = Selections(engine, self._waits, self.confirm_read)
         self.schedules = Schedules(engine, self._waits, self.confirm_read, self._create_topic)
@@ -241,33 +240,13 @@ class Broker:
         self, request: ForwardRequest, *, account: Account | None = None, deadline_ms: int
     ) -> PublishResult:
         """Acknowledges messages and publishes their results in one atomic operation."""
-        leases = leases_of(request)
-
-        def wrap(append: AppendMany) -> AckAndAppend:
-            fields = NO_DEADLINE, request.topic, request.consumer, leases
-            if self._engine.views().version >= ForwardJobs.since:
-                kept = AppendManyKept(**{"keeps_ms": [0] * len(append.parts)} | asdict(append))
-                return ForwardJobs(*fields, kept, self.workers.names(*fields[1:3], (each[2] for each in leases)))
-            return (
-                AckAndAppendKept(*fields, append)
-                if isinstance(append, AppendManyKept)
-                else AckAndAppend(*fields, append)
-            )
-
-        result = await self.publish(
-            replace(
-                request.results,
-                idempotency_key=key_of(leases),
-                uses_reserve=True,
-                source=(request.topic, request.consumer),
-                leases=leases,
-            ),
-            account=account,
-            deadline_ms=deadline_ms,
-            wrap=wrap,
-        )
+        forward = Forwarding(self._engine, request)
+        if forward.final_batch is not None:
+            await self.confirm_absence(forward.final_batch.topic)
+            forward.final = self._plan_beside(forward.final_batch, account)
+        result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
         if not result.ranges[0].first.duplicate:
-            self._engine.metrics.count_acked(request.topic, len(leases))
+            self._engine.metrics.count_acked(request.topic, len(forward.leases))
         return result
 
     async def peek(self, request: PeekRequest) -> Deliveries:
@@ -291,10 +270,6 @@ class Broker:
     async def look_up_job(self, request: LookupRequest) -> JobLookup:
         """Returns a message and what has become of its job, if need be after waiting for the job's end."""
         return await self._lookups.look_up(request)
-
-    async def look_up_steps(self, request: LookupRequest, check_topic: Callable[[str], None]) -> JobSteps:
-        """Returns a job with all its later steps, if need be after waiting for their end."""
-        return await self._steps.look_up(request, check_topic)
 
     async def unique_jobs(self, topic: str, unique_key: str, deadline_ms: int) -> list[MessageId]:
         """Returns the latest job that any node has acknowledged for this key, and then one that may wait before it."""

@@ -65,6 +65,7 @@ class BrokerLimits:
     result_bytes_max: int = _DEFAULTS.result_bytes_max
     progress_bytes_max: int = _DEFAULTS.progress_bytes_max
     job_steps_max: int = _DEFAULTS.job_steps_max
+    flow_steps_max: int = _DEFAULTS.flow_steps_max
     schedules_max: int = _DEFAULTS.schedules_max
     schedule_bytes_max: int = _DEFAULTS.schedule_bytes_max
     schedule_late_ms_max: int = _DEFAULTS.schedule_late_ms_max

@@ -259,7 +259,10 @@ class Settings(FromAllSources):
         le=16 * KIB,
         description="Bytes of a job's progress. 0 allows none. The clients' workers report at most 1 KiB.",
     )
-    job_steps_max: int = Field(2_000, ge=1, le=10_000, description="Jobs that one lookup of a job's steps follows.")
+    job_steps_max: int = Field(2_000, ge=1, le=10_000, description="Steps of a job in one response.")
+    flow_steps_max: int = Field(
+        100_000, ge=1, le=1_000_000, description="Steps of a flow that has a final job (412 beyond it)."
+    )
     schedules_max: int = Field(20_000, ge=0, description="Schedules in a shard (429 beyond it).")
     schedule_bytes_max: int = Field(64 * KIB, ge=KIB, le=MIB, description="Bytes of a schedule's message and headers.")
     schedule_late_ms_max: int = Field(

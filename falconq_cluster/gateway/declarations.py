@@ -173,8 +173,8 @@ class HttpOperation:
     tag: str
     role: Role
     """The role that a token needs, for the path's topic if there is one."""
-    limited_role: Role | None = None
-    """A token with this role is admitted too, and the handler limits what it may do."""
+    limited_roles: tuple[Role, ...] = ()
+    """A token with one of these roles is admitted too, and the handler limits what it may do."""
     text: str = ""
     on_retry: str = ""
     """What a retry after a lost response gets, as the end of a sentence. It is empty if that is the same response."""

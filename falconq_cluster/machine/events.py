@@ -99,6 +99,17 @@ class JobsChanged(msgspec.Struct, frozen=True, gc=False):
     """This is the number in their ids, divided by `job_rows.PAGE_SIZE`."""
 
 
+class FlowTaskAdded(msgspec.Struct, frozen=True, gc=False):
+    """A final job waits for its steps, or a flow was cancelled."""
+
+    key: bytes
+    """The key of the task's row."""
+
+
+class FlowsAdvanced(msgspec.Struct, frozen=True, gc=False):
+    """An AdvanceFlows was applied."""
+
+
 class ResultsLeftOut(msgspec.Struct, frozen=True, gc=False):
     """Jobs were acknowledged without their results, because the topic had no room for those."""
 
@@ -212,6 +223,8 @@ Event = (
     | KeysExpired
     | DeadLettered
     | JobsChanged
+    | FlowTaskAdded
+    | FlowsAdvanced
     | ResultsLeftOut
     | ExpireApplied
     | LeftUndone

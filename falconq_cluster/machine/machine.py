@@ -66,6 +66,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessage,
     RedrivenInOrder,
 )
+from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.commands.schedules import (
     DeleteSchedule,
@@ -102,6 +103,7 @@ from falconq_cluster.machine.operations.delayed.release import release_delayed
 from falconq_cluster.machine.operations.directory import manage_directory
 from falconq_cluster.machine.operations.edit import cancel_message, change_message
 from falconq_cluster.machine.operations.erasure import erase_deleted
+from falconq_cluster.machine.operations.flows import advance_flows, cancel_flow
 from falconq_cluster.machine.operations.forgetting import delete_outcomes, help_forgetting
 from falconq_cluster.machine.operations.gaps import remove_settled
 from falconq_cluster.machine.operations.homes import fence
@@ -373,6 +375,10 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return changed
         case CancelMessage():
             return cancel_message(tx, operation)
+        case CancelFlow():
+            return cancel_flow(tx, operation)
+        case AdvanceFlows():
+            advance_flows(tx, operation)
         case OpenOrigin():
             _open_origin(tx, operation)
         case Form() | SetDisk() | RaiseVersion() | AddMember() | RemoveMember() | CountMember() | DropMember():

@@ -27,6 +27,7 @@ from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.versions import (
+    FLOWS_VERSION,
     JOB_FACTS_VERSION,
     JOBS_VERSION,
     OWN_TIMES_VERSION,
@@ -209,6 +210,10 @@ class Transaction:
     @property
     def forgets_singly(self) -> bool:
         return self.state.cluster.version >= OWN_TIMES_VERSION
+
+    @property
+    def has_flows(self) -> bool:
+        return self.state.cluster.version >= FLOWS_VERSION
 
     @property
     def job_pages(self) -> JobPages:

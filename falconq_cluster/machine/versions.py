@@ -161,6 +161,10 @@ IDLE_CONSUMERS_VERSION = 12
 """With `retention.acked`, an unused consumer expires only after another one has worked for a week without it."""
 CRASHES_VERSION = 12
 """A message remembers the deliveries that ended with their worker's process (machine/delivery/crashes.py)."""
+FLOWS_VERSION = 12
+"""A step has a source, a position and a flow, which can be joined and cancelled (machine/delivery/flows.py)."""
+STARTS_VERSION = 12
+"""A redelivery stores the log time at which it began."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

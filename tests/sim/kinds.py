@@ -21,6 +21,7 @@ from tests.sim.clients.batches import DelayedBatches
 from tests.sim.clients.busy_queue import BusyQueue
 from tests.sim.clients.deduplication import RetryingPublishers, WindowChanges
 from tests.sim.clients.failover import Failover
+from tests.sim.clients.flows import Flows
 from tests.sim.clients.jobs import Jobs
 from tests.sim.clients.keyed_batches import KeyedBatches
 from tests.sim.clients.ordered import OrderedConsumers, StreamConsumers
@@ -153,6 +154,7 @@ KINDS: dict[str, Kind] = {
     "sick_member": Kind(0.5, "after healing, clients beside a sick member may wait only briefly", Failover),
     "limits": Kind(1.0, "a pipeline is filled to its limits, and all its jobs must end under them", FullPipeline),
     "poison": Kind(0.15, "jobs kill their workers, and must become dead letters without their neighbours", Poison),
+    "flows": Kind(0.15, "final jobs wait for steps that die, expire and are retried, and flows are cancelled", Flows),
     "producers": Kind(0.2, "bursts of publishes are coalesced, retried and cancelled", Producers),
     "long_polls": Kind(0.2, "pulls wait, share operations and are cancelled", Pollers),
     "topic_changes": Kind(0.4, "topics are created, changed and deleted", TopicAdmin),

@@ -23,6 +23,8 @@ SCRIPT_ROUTES = {
     "GET /v1/topics/{topic}/unique",
     "DELETE /v1/topics/{topic}/unique",
     "GET /v1/topics/{topic}/messages/{id}/steps",
+    "GET /v1/topics/{topic}/messages/{id}/steps/progress",
+    "POST /v1/topics/{topic}/messages/{id}/steps/cancel",
     "POST /v1/topics/{topic}/messages:batch",
     "PUT /v1/topics/{topic}/consumers/{consumer}",
     "PATCH /v1/topics/{topic}/consumers/{consumer}",

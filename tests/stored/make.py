@@ -111,6 +111,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessage,
     RedriveMessageToFailed,
 )
+from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps, JobRef
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.commands.schedules import (
     DueRun,
@@ -460,6 +461,14 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
         items = [SettleItem(kind, 0, offset, NONCE) for offset, kind in kinds]
         yield 0, [SettleCrashes(0, "crashing", "c", items, [b""] * 2, {})]
         yield 0, [WorkerPull(0, "crashing", "c", 1, 1 << 20, 3_600_000, 0, NONCE, 0)]
+    yield 0, [AppendManyKept(0, "flows", parts[:1], may_create=True, keeps_ms=[10**9]), lease("flows", "c", 2)]
+    first = JobRef("flows", machine.state.topics["flows"].receipt_number, machine.id_index, 0)
+    final = AppendManyKept(0, "flows", [Part(0, 0, 1, records("final"))], may_create=False, keeps_ms=[0])
+    for offset in (0, 1):
+        steps = AppendManyKept(0, "flows", parts, False, (), DedupeId(f"flow{offset}", 0, bytes(16)), keeps_ms=[0, 0])
+        yield 0, [ForwardSteps(0, "flows", "c", [(0, offset, NONCE)], steps, {}, (2, 0, 3, 1), (), final)]
+    yield 0, [CancelFlow(0, "flows", first.topic_number, first.log_index, first.number)]
+    yield 0, [AdvanceFlows([CancelJobs(0, "flows", first.topic_number, "c", [(0, 2)])], [(first, 1)])]
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

@@ -131,6 +131,7 @@ MAY_AWAIT = (
     "broker/broker",
     "broker/async_engine",
     "broker/consumers",
+    "broker/jobs/tallies",
     "broker/quotas/publishes_in_progress",
     "broker/pacing",
     "broker/reads/shared_reads",

@@ -33,7 +33,6 @@ class JobPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     following: ListPosition | None
     """The `start` of the next page, or None on the last page."""
     scanned_count: int
-    log_time_ms: int
     index: int
 
 

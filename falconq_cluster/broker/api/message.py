@@ -10,7 +10,7 @@ from falconq_cluster.broker.api.token_quota import TokenQuota
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.api.workers import WorkerInfo
 from falconq_cluster.machine.commands.deliver import WorkerName
-from falconq_cluster.machine.views.jobs import JobState, Status
+from falconq_cluster.machine.views.jobs import JobState
 from falconq_cluster.machine.views.message_states import DeliveryState
 
 JOB_STATUS = "jobStatus"
@@ -53,6 +53,8 @@ class LookupRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     token_quota: TokenQuota | None = None
     is_only_kept: bool = False
     """Whether a message whose outcome is not kept counts as missing."""
+    partition_key: str | None = None
+    """If this is given, a job with another key counts as missing."""
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -76,7 +78,6 @@ class JobReport(msgspec.Struct, frozen=True, gc=False):
     result: bytes | None = None
     """JSON text."""
     result_error: str = ""
-    running_ms: int | None = None
     worker: WorkerInfo | WorkerName | None = None
 
 
@@ -117,26 +118,3 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether consumers follow this page."""
     index: int
     """Log index of the state shown."""
-
-
-class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A job, or one that descends from it by forwards."""
-
-    topic: str
-    id: str
-    parent: int | None
-    """The position of the step that has forwarded it."""
-    is_last: bool
-    """Whether it has forwarded nothing."""
-    partition_key: str | None = None
-    published_ms: int | None = None
-    job: JobReport
-
-
-class JobSteps(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A job with all its later steps, each after its parent."""
-
-    status: Status
-    steps: Sequence[JobStep]
-    is_truncated: bool
-    index: int

@@ -151,6 +151,10 @@ class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True):
     lease_ids: Sequence[str]
     results: PublishBatch
     """This batch is atomic. The broker derives its idempotency key from the leases."""
+    sources: Sequence[int] = ()
+    """For each message, the place of its job in `lease_ids`. Empty means all those jobs together."""
+    final: PublishBatch | None = None
+    """This batch is atomic, and has the one message that is due once the others have ended."""
 
 
 class Published(msgspec.Struct, frozen=True, gc=False):

@@ -61,7 +61,6 @@ class JobLists:
             levels=levels,
             following=following,
             scanned_count=scanned_count,
-            log_time_ms=raft.log_time_ms(),
             index=raft.applied_index,
         )
 

@@ -27,7 +27,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.format.job_rows import PAGE_BITS
 from falconq_cluster.machine.operations.homes import FAMILY_MOVING, misplaced
 from falconq_cluster.machine.views.delivery_state import MessagePosition
-from falconq_cluster.machine.views.jobs import ENDED, JobView
+from falconq_cluster.machine.views.jobs import ENDED, JobView, JobViews
 
 EXPIRY_MARGIN_MS = 1000
 """A lookup reports an expiry that no entry has recorded only this long after its time."""
@@ -92,6 +92,10 @@ class Lookups:
         """Returns a job that needs no search, as this node has it now. Raises: wrong_shard."""
         return self._follow(request, None, self._passed_ms())
 
+    def views(self) -> JobViews:
+        """These are valid in this loop iteration."""
+        return self._engine.views().jobs(self._engine.raft.elapsed_ms(), self._passed_ms())
+
     def _passed_ms(self) -> int:
         return self._engine.raft.log_time_ms() - EXPIRY_MARGIN_MS
 
@@ -118,7 +122,12 @@ class Lookups:
             raise FalconQError(refused.code, refused.detail)
         jobs = views.jobs(self._engine.raft.elapsed_ms(), passed_ms)
         job = jobs.follow(request.topic, request.id.log_index, request.id.number, position, request.consumer)
-        return None if job is None or (request.is_only_kept and not job.keep_ms) else job
+        if job is None or (request.is_only_kept and not job.keep_ms):
+            return None
+        if request.partition_key is None or job.facts.published_ms:
+            return job if request.partition_key in (None, job.facts.key) else None
+        body = jobs.body(request.topic, request.id.log_index, request.id.number, job.position)
+        return job if body is not None and body.key == request.partition_key else None
 
     def _unconfirmed(self, request: LookupRequest, job: JobView | None, *, has_run_out: bool) -> JobLookup | None:
         """Returns the response if it needs no confirmation."""

@@ -128,7 +128,6 @@ class Reports:
     def __init__(self, engine: BrokerEngine, topic: str) -> None:
         self._topic, self._workers = topic, engine.workers
         self.jobs = engine.views().jobs(engine.raft.elapsed_ms())
-        self._now_ms = engine.raft.log_time_ms()
         self._bytes_left = engine.limits.pull_bytes_max
         self._read: dict[str, JobReport] = {}
 
@@ -140,12 +139,10 @@ class Reports:
         found = self._read.get(state.consumer)
         if found is None:
             result, error = self.jobs.result(state)
-            self._bytes_left -= len(result or error) + (0 if state.steps is None else _STEP_BYTES * state.steps.count)
-            running_ms = (
-                max(self._now_ms - state.started_ms, 0) if state.started_ms and state.status == "running" else None
-            )
+            step_count = 0 if state.forwarded is None else len(state.forwarded.order)
+            self._bytes_left -= len(result or error) + _STEP_BYTES * step_count
             worker = state.worker or self._workers.of_nonce(self._topic, state.consumer, state.nonce)
-            found = self._read[state.consumer] = JobReport(state, result, error, running_ms, worker)
+            found = self._read[state.consumer] = JobReport(state, result, error, worker)
         return found
 
     def overall(self, job: JobView) -> tuple[JobReport, int]:
@@ -159,7 +156,7 @@ class Reports:
         together = self.of(job.together)
         if not any(each.result_key and (self._is_too_much(each) or self.of(each).result is not None) for each in given):
             return together, 0
-        is_complete = job.together.status == "acked" and not job.together.steps
+        is_complete = job.together.status == "acked" and not job.together.forwarded
         nulls = given[:1] if is_complete else []
         given = [each for each in given if self._is_too_much(each) or self.of(each).result != b"null"] or nulls
         if len(given) != 1:

@@ -410,9 +410,10 @@ class _Action:
 
 def _has_ended(state: JobState) -> str:
     text = f"the job has ended, and its status is {state.status}"
-    if state.steps is None:
+    if state.forwarded is None or (steps := state.forwarded.steps or state.forwarded.links.final) is None:
         return text
-    return f"{text}; it has forwarded its work to topic {state.steps.topic!r}, so name its steps there"
+    advice = "name its steps there, or cancel the job together with its steps"
+    return f"{text}; it has forwarded its work to topic {steps.topic!r}, so {advice}"
 
 
 def _cancellation(topic: str, message: MessageId, at: MessagePosition) -> CancelMessage:

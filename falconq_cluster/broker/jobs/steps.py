@@ -1,162 +1,297 @@
-"""Looks up a kept job together with its steps: the jobs that it has forwarded, and those that they have forwarded.
+"""Lists, counts and cancels a kept job together with its steps (machine/views/steps.py).
 
-Rules (P25):
-- The acknowledgement that ends a step stores its later steps, so a walk never sees a step end without seeing them.
-- Each walk follows a confirmation of this node's state, and other work runs between its parts.
-- A step that can't be followed is `unknown`, and so is the whole, unless another step is pending or has failed.
-  Its `reason` says why.
+Each request follows a confirmation of this node's state, and other work runs between the parts of its walks. The status
+is always that of all steps, however few of them a response has.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.message import JobReport, JobStep, JobSteps, LookupRequest, MessageId
+from falconq_cluster.broker.api.message import JobReport, LookupRequest, MessageId
+from falconq_cluster.broker.api.steps import FIRST_PAGE, Cancellation, FlowProgress, JobStep, JobSteps, StepsRequest
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.format.job_rows import Steps
+from falconq_cluster.broker.jobs.tallies import Tallies, Tally
+from falconq_cluster.broker.proposals.waiters import accepted
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
+from falconq_cluster.machine.commands.flows import CancelFlow, JobRef
+from falconq_cluster.machine.format.job_rows import Awaited, Steps
 from falconq_cluster.machine.operations.homes import misplaced
-from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView, rank_of
+from falconq_cluster.machine.views.jobs import JobView
+from falconq_cluster.machine.views.steps import WORK_MAX, Path, Seen, StepViews, Walk
 
-STEP_JOBS, STEP_CONSUMERS = 10, 100
-"""Other work runs after this many jobs were read, or their states for this many consumers."""
+CANCEL_POLL_MS = 20
+_ID_BYTES = 10
 _GONE = "topic_not_found", "message_not_found", "consumer_not_found", "wrong_shard"
-_UNKNOWN = JobState(consumer="", status="unknown", id="")
-_TOO_MUCH = "the results of the steps are too large for one response; look this step up by its id"
+_TOO_MUCH = "the steps are too many or too large for one response; read them by pages, or look this step up by its id"
 _SEVERAL = "several consumers have a result; name one of them as the consumer"
-_MOVED = "its topic has moved to another shard than the first step's, so look this step up by its own topic and id"
-_DELETED = "its topic was deleted"
-_FORGOTTEN = "its keepOutcomeMs is over, which counts from the end of each step, or its outcome was deleted"
 
 
 class StepLookups:
-    """The lookups of steps of one node."""
+    """The requests for steps of one node. Each method raises FalconQError."""
 
     def __init__(
         self, engine: BrokerEngine, waits: AsyncEngine, lookups: Lookups, confirm_read: Callable[[int], Awaitable[None]]
     ) -> None:
         self._engine, self._waits, self._lookups, self._confirm_read = engine, waits, lookups, confirm_read
+        self._tallies = Tallies(engine.clock, waits, self._views)
 
-    async def look_up(self, request: LookupRequest, check_topic: Callable[[str], None]) -> JobSteps:
-        """Returns the steps once all have ended, or else when the wait is over. Raises: FalconQError.
+    async def look_up(self, request: StepsRequest) -> JobSteps:
+        """Returns steps once all have ended, or else when the wait is over."""
+        start, _ = await self._wait_for_end(request)
+        page = _Page(self._engine, request)
+        walk = await self._walk_to(start, request)
+        while not page.add_some(self._views(request.job.consumer), walk):
+            await self._waits.rest(0)
+        tally, cause = page.tally, page.cause
+        if walk.branch is not None or request.start not in (None, FIRST_PAGE):
+            whole = await self._tallies.count(start, request.job.consumer)
+            if whole.cause is not None and (cause is None or whole.rank < tally.rank):
+                views = self._views(request.job.consumer)
+                cause = page.shown(views.follow(whole.cause))
+                cause = replace(cause, job=JobReport(replace(cause.job.state, status=whole.status)))
+                tally.status = whole.status
+            tally.stages, tally.has_ended = whole.stages, tally.has_ended and whole.has_ended
+        self._check(request, tally)
+        steps, following = page.finish(walk)
+        return JobSteps(
+            status=tally.status,
+            has_ended=tally.has_ended,
+            cause=cause,
+            steps=steps,
+            is_truncated=walk.branch is not None,
+            following=following,
+            index=self._engine.raft.applied_index,
+        )
 
-        `check_topic` raises if the caller may not look up the jobs of a topic.
-        """
-        clock = self._engine.clock
+    async def progress(self, request: StepsRequest) -> FlowProgress:
+        """Counts the steps once all have ended, or else when the wait is over."""
+        start, first = await self._wait_for_end(request)
+        return await self._progress(request, start, first, may_lag=not request.job.wait_ms)
+
+    async def cancel(self, request: StepsRequest) -> FlowProgress:
+        """Cancels the job with its steps, and waits for half the request's time until that has taken effect."""
+        clock, asked = self._engine.clock, request.job
+        until_ms = (clock.monotonic_ms() + asked.deadline_ms) // 2
+        start, first = await self._wait_for_end(request)
+        is_step = self._first(asked).facts.first is not None  # The machine refuses it, and says why.
+        if is_step or self._cancellation(first) is None:
+            before = await self._progress(request, start, first, may_lag=False)  # It checks the topics of all steps.
+            if before.status == "acked" and not is_step:
+                return before
+            assert start.steps is not None
+            named = asked.topic, start.steps.topic_number, asked.id.log_index, asked.id.number
+            accepted(await self._waits.outcome(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms), Done)
+        while self._cancellation(first) == "pending" and clock.monotonic_ms() < until_ms:
+            if self._lookups.is_cut_short(asked):
+                break
+            await self._waits.rest(CANCEL_POLL_MS)
+        return await self._progress(request, start, first, may_lag=False)
+
+    async def _progress(self, request: StepsRequest, start: Awaited, first: JobRef, *, may_lag: bool) -> FlowProgress:
+        cancellation = self._cancellation(first)
+        tally = await self._tallies.count(start, request.job.consumer, may_lag=may_lag)
+        self._check(request, tally)
+        return FlowProgress(
+            status=tally.status,
+            has_ended=tally.has_ended,
+            stages=tally.stages,
+            cancellation=cancellation,
+            index=self._engine.raft.applied_index,
+        )
+
+    def _cancellation(self, first: JobRef) -> Cancellation | None:
+        self._check_home(first.topic)
+        views = self._views(None)
+        if not views.flow_state(first).is_cancelled:
+            return None
+        return "pending" if views.has_task(first) else "effective"
+
+    async def _wait_for_end(self, request: StepsRequest) -> tuple[Awaited, JobRef]:
+        """Returns where the request's walks start, and the first job of their flow."""
+        clock, asked = self._engine.clock, request.job
         began_ms = clock.monotonic_ms()
-        timeout_ms = request.deadline_ms - began_ms
-        until_ms = began_ms + (request.wait_ms if request.wait is None else request.wait.left_ms(request.wait_ms))
-        while True:
+        timeout_ms = asked.deadline_ms - began_ms
+        until_ms = began_ms + (asked.wait_ms if asked.wait is None else asked.wait.left_ms(asked.wait_ms))
+        await self._confirm_read(asked.deadline_ms)
+        start, first = self._start(request)
+        walk, has_waited = Walk(start.steps, start.order), False
+        while walk.branch is not None and (now_ms := clock.monotonic_ms()) < until_ms:
+            if self._lookups.is_cut_short(asked) or self._engine.raft.unfit is not None:
+                break
+            if (step := self._first_pending(request, walk)) is not None:
+                wait_ms, has_waited = asked.wait_ms - (now_ms - began_ms), True
+                await self._wait(replace(asked, wait_ms=wait_ms, deadline_ms=now_ms + timeout_ms), step)
+            await self._waits.rest(0)
+        if has_waited:
             await self._confirm_read(clock.monotonic_ms() + timeout_ms)
-            found = await self._walk(request, check_topic)
-            pending = [(each.topic, each.id) for each in found.steps if each.job.state.status not in ENDED]
-            if not pending or clock.monotonic_ms() >= until_ms or self._lookups.is_cut_short(request):
-                return found
-            del found  # The results must not stay in memory during the wait.
-            for topic, job in pending:
-                if (now_ms := clock.monotonic_ms()) >= until_ms or self._lookups.is_cut_short(request):
-                    break
-                wait_ms, deadline_ms = request.wait_ms - (now_ms - began_ms), now_ms + timeout_ms
-                await self._wait(replace(self._of_step(request, topic, job), wait_ms=wait_ms, deadline_ms=deadline_ms))
+            return self._start(request)
+        return start, first
 
-    async def _wait(self, request: LookupRequest) -> None:
+    def _first_pending(self, request: StepsRequest, walk: Walk) -> JobRef | None:
+        """Nothing can be waited for in another shard."""
+        for seen in self._views(request.job.consumer).read(walk):
+            request.check_topic(seen.branch.steps.topic)
+            if not seen.has_ended and not seen.is_elsewhere:
+                return seen.branch.job
+        return None
+
+    async def _wait(self, request: LookupRequest, step: JobRef) -> None:
+        has_consumer = request.consumer and self._engine.views().consumer_exists(step.topic, request.consumer)
+        consumer, step_id = request.consumer if has_consumer else None, MessageId(step.log_index, step.number)
         try:
-            await self._lookups.look_up(request)
+            await self._lookups.look_up(
+                replace(
+                    request,
+                    topic=step.topic,
+                    id=step_id,
+                    consumer=consumer,
+                    limit=1,
+                    is_only_kept=True,
+                    partition_key=None,
+                )
+            )
         except FalconQError as error:
             if error.code.code not in _GONE:
                 raise
-        await self._waits.rest(0)
 
-    def _of_step(self, request: LookupRequest, topic: str, job: str) -> LookupRequest:
-        """The consumer that the request names applies to each topic that has one of this name."""
-        has_consumer = request.consumer is not None and self._engine.views().consumer_exists(topic, request.consumer)
-        consumer = request.consumer if has_consumer else None
-        return replace(request, topic=topic, id=MessageId.of(job), consumer=consumer, limit=1, is_only_kept=True)
-
-    async def _walk(self, request: LookupRequest, check_topic: Callable[[str], None]) -> JobSteps:
-        first, no_consumer = self._first(request)
-        room, bytes_left = self._engine.limits.job_steps_max - 1, self._engine.limits.pull_bytes_max
-        left: deque[tuple[Steps | None, str, int | None]] = deque([(None, str(request.id), None)])
-        steps: list[JobStep] = []
-        # Each forward, which may have acknowledged many jobs, with the part of its steps that had room.
-        followed: dict[Steps, Steps] = {}
-        state_count = 0
-        while left:
-            source, job_id, parent = left.popleft()
-            topic = request.topic if source is None else source.topic
-            check_topic(topic)
-            job, why_unknown = (first, "") if source is None else self._later(request, source, job_id)
-            if no_consumer and request.consumer and self._engine.views().consumer_exists(topic, request.consumer):
-                no_consumer = None
-            later = [] if job is None else [each.steps for each in job.consumers if each.steps is not None]
-            for each in (each for each in later if each not in followed):
-                part = followed[each] = replace(each, count=min(each.count, room))
-                left.extend((each, step, len(steps)) for step in part.ids)
-                room -= part.count
-            unknown = JobReport(replace(_UNKNOWN, id=job_id, reason=why_unknown))
-            step_report = unknown if job is None else self._report(topic, job)
-            if (own := step_report.state.steps) is not None:
-                step_report = replace(step_report, state=replace(step_report.state, steps=followed[own]))
-            bytes_left -= len(step_report.result or b"")
-            if bytes_left < 0 and step_report.result is not None:
-                step_report = replace(step_report, result=None, result_error=_TOO_MUCH)
-            shown = JobStep(topic=topic, id=job_id, parent=parent, is_last=not later, job=step_report)
-            steps.append(
-                shown
-                if job is None
-                else replace(shown, partition_key=job.facts.key, published_ms=job.facts.published_ms)
-            )
-            state_count += 0 if job is None else len(job.consumers)
-            if not len(steps) % STEP_JOBS or state_count >= STEP_CONSUMERS:
-                state_count = 0
+    async def _walk_to(self, start: Awaited, request: StepsRequest) -> Walk:
+        walk, views = Walk(start.steps, start.order), self._views(request.job.consumer)
+        path = () if request.start in (None, FIRST_PAGE) else request.start or ()
+        for depth, position in enumerate(position for position, count in path for _ in range(count)):
+            if depth and walk.branch is not None:
+                walk.descend(views.follow(walk.branch).forwards)
+            if not walk.seek(depth, position):
+                raise bad_field("after", "parameter 'after' names no step that is known; read the steps from the start")
+            if views.work >= WORK_MAX:
                 await self._waits.rest(0)
-        is_truncated = any(whole != part for whole, part in followed.items())
-        worst = min([*(each.job.state for each in steps), *[_UNKNOWN] * is_truncated], key=_rank_of_step)
-        if no_consumer is not None and worst.status == "acked":
-            raise no_consumer  # The success of other consumers must not pass for that of this one.
-        return JobSteps(
-            status=worst.status, steps=steps, is_truncated=is_truncated, index=self._engine.raft.applied_index
+                views = self._views(request.job.consumer)
+        return walk
+
+    def _views(self, consumer: str | None) -> StepViews:
+        return StepViews(self._lookups.views(), consumer)
+
+    def _check(self, request: StepsRequest, tally: Tally) -> None:
+        """Raises: why the caller does not get this count."""
+        asked, views = request.job, self._engine.views()
+        for topic in tally.stages:
+            request.check_topic(topic)
+            self._check_home(topic)
+        if asked.consumer is None or tally.status != "acked":
+            return
+        if not any(views.consumer_exists(topic, asked.consumer) for topic in tally.stages):
+            job = self._lookups.follow(replace(asked, is_only_kept=True))
+            if job is None or not has_consumer(views, asked, job):
+                raise consumer_not_found(asked)  # The success of other consumers must not pass for that of this one.
+
+    def _check_home(self, topic: str) -> None:
+        """The new home of a moving topic may already be delivering its messages."""
+        if (refused := misplaced(self._engine.views().state, topic)) is not None and refused.code != "wrong_shard":
+            raise FalconQError(refused.code, refused.detail)
+
+    def _start(self, request: StepsRequest) -> tuple[Awaited, JobRef]:
+        asked, job = request.job, self._first(request.job)
+        own = JobRef(
+            asked.topic,
+            self._engine.views().state.topics[asked.topic].receipt_number,
+            asked.id.log_index,
+            asked.id.number,
         )
+        published = MessageId.of(job.facts.job_id or own.id)
+        published_as = replace(own, log_index=published.log_index, number=published.number)
+        if (start := job.facts.awaited if request.is_awaited else Awaited(Steps.of(own), ())) is None:
+            text = f"job {own.id} of topic {own.topic!r} is no final job, which a forward names with 'then'"
+            raise FalconQError("precondition_failed", text)
+        return start, job.facts.first or published_as
 
-    def _report(self, topic: str, job: JobView) -> JobReport:
-        report, result_count = Reports(self._engine, topic).overall(job)
-        return replace(report, result_error=_SEVERAL) if result_count > 1 else report
-
-    def _first(self, request: LookupRequest) -> tuple[JobView, FalconQError | None]:
-        """Returns the job, and an error if its topic lacks the request's consumer, which a later step's may have.
-
-        Raises: FalconQError, if the topic has moved, or the job's outcome is not kept.
-        """
+    def _first(self, request: LookupRequest) -> JobView:
+        """Raises: FalconQError, if the topic has moved, or the job's outcome is not kept."""
         if (refused := misplaced(self._engine.views().state, request.topic)) is not None:
             raise FalconQError(refused.code, refused.detail)
-        request, no_consumer = replace(request, is_only_kept=True), None
-        job = self._lookups.follow(request)
-        if job is not None and not has_consumer(self._engine.views(), request, job):
-            request, no_consumer = replace(request, consumer=None), consumer_not_found(request)
-            job = self._lookups.follow(request)
-        job = check_known(self._engine.views(), request, job)
+        request = replace(request, is_only_kept=True, consumer=None)
+        job = check_known(self._engine.views(), request, self._lookups.follow(request))
         if not job.facts.published_ms:
             text = f"job {request.id} was published before all nodes had release 0.5.0, so its steps are not known"
             raise FalconQError("precondition_failed", text)
-        return job, no_consumer
-
-    def _later(self, request: LookupRequest, source: Steps, job_id: str) -> tuple[JobView | None, str]:
-        """Returns the step, or None and the reason."""
-        state = self._engine.views().state
-        if (refused := misplaced(state, source.topic)) is not None and refused.code != "wrong_shard":
-            raise FalconQError(refused.code, refused.detail)
-        topic = state.topics.get(source.topic)
-        if refused is not None or topic is None or topic.receipt_number != source.topic_number:
-            return None, _DELETED if refused is None else _MOVED
-        return self._lookups.follow(self._of_step(request, source.topic, job_id)), _FORGOTTEN
+        return job
 
 
-def _rank_of_step(state: JobState) -> int:
-    """A step that no consumer was meant to run is no success either."""
-    return rank_of(replace(state, is_abandoned=state.status == "skipped"))
+class _Page:
+    """The steps of one response, while they are read."""
+
+    def __init__(self, engine: BrokerEngine, request: StepsRequest) -> None:
+        self._engine, self._request = engine, request
+        self._limit = min(request.limit or engine.limits.job_steps_max, engine.limits.job_steps_max)
+        self._result_bytes_left = self._id_bytes_left = engine.limits.pull_bytes_max
+        self._steps: list[JobStep] = []
+        self._latest: dict[int, int] = {}
+        """By depth, the position of the last step. That of the depth above is the parent of the next step."""
+        self.tally = Tally()
+        self.cause: JobStep | None = None
+
+    def add_some(self, views: StepViews, walk: Walk) -> bool:
+        """Returns whether the page is complete."""
+        while (branch := walk.branch) is not None and not self._is_full:
+            if views.work >= WORK_MAX:
+                return False
+            self._request.check_topic(branch.steps.topic)
+            seen = views.follow(branch)
+            step = replace(self.shown(seen), parent=self._latest.get(branch.depth - 1))
+            if self._result_bytes_left < 0 and step.job.result is not None:
+                step = _without_result(step)
+            self._result_bytes_left -= len(step.job.result or b"")
+            self._id_bytes_left -= _ID_BYTES * sum(len(each.order) for each in seen.forwards)
+            self._latest[branch.depth], cause = len(self._steps), self.tally.cause
+            self._steps.append(step)
+            self.tally.add(seen, views)
+            self.cause = self.cause if self.tally.cause is cause else step
+            walk.descend(seen.forwards)
+        return True
+
+    @property
+    def _is_full(self) -> bool:
+        has_all_results = self._request.start is not None and self._result_bytes_left < 0
+        return len(self._steps) >= self._limit or self._id_bytes_left < 0 or has_all_results
+
+    def shown(self, seen: Seen) -> JobStep:
+        branch, job, report = seen.branch, seen.job, JobReport(seen.state)
+        if job is not None:
+            report, result_count = Reports(self._engine, branch.steps.topic).overall(job)
+            report = replace(report, result_error=_SEVERAL) if result_count > 1 else report
+        return JobStep(
+            topic=branch.steps.topic,
+            id=branch.job.id,
+            depth=branch.depth,
+            position=branch.position,
+            is_last=not seen.forwards and branch.joint is None,
+            is_final=branch.is_final,
+            is_shared=branch.is_shared,
+            partition_key=None if job is None else job.facts.key,
+            published_ms=None if job is None else job.facts.published_ms,
+            job=report,
+        )
+
+    def finish(self, walk: Walk) -> tuple[list[JobStep], Path | None]:
+        """Returns the steps, and where to read on. Without pages, they are sorted by depth."""
+        steps = self._steps
+        if self._request.start is not None:
+            return steps, None if walk.branch is None else walk.branch.path
+        if walk.branch is not None and self.tally.status == "acked":
+            # A program that knows no pages would take a part of the results for all of them.
+            steps[-1] = replace(_without_result(steps[-1]), is_last=True)
+        order = sorted(range(len(steps)), key=lambda at: steps[at].depth)
+        places: dict[int | None, int] = {old: new for new, old in enumerate(order)}
+        is_whole = walk.branch is None and all(each.job.result_error is not _TOO_MUCH for each in steps)
+        return [
+            replace(steps[at], parent=places.get(steps[at].parent)) for at in order
+        ], None if is_whole else FIRST_PAGE
+
+
+def _without_result(step: JobStep) -> JobStep:
+    return replace(step, job=replace(step.job, result=None, result_error=_TOO_MUCH))

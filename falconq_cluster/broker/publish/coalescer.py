@@ -91,7 +91,7 @@ class Coalescer:
 
     def __init__(self, engine: BrokerEngine) -> None:
         self._engine = engine
-        self._planner = Planner(engine.limits, engine.views)
+        self.planner = Planner(engine.limits, engine.views)
         self._groups: list[_Group] = []
         self._open: dict[str, _Group] = {}
         """Each topic's last group, if it has single publishes. Joining an earlier one would overtake the later ones."""
@@ -139,7 +139,7 @@ class Coalescer:
             batch, records = _merged([each.batch for each in members])
             deadline_ms = min([each.deadline_ms for each in members])
         group.submission = Submission(
-            self._engine, self._planner, batch, records, deadline_ms=deadline_ms, done=group.finish, wrap=first.wrap
+            self._engine, self.planner, batch, records, deadline_ms=deadline_ms, done=group.finish, wrap=first.wrap
         )
         group.submission.start()
 

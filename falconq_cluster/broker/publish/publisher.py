@@ -10,13 +10,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from msgspec.structs import replace
+
 from falconq_cluster.broker.api.publish import PublishBatch, PublishResult
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.publish.coalescer import Coalescer, PendingPublish
+from falconq_cluster.broker.publish.planner import Plan
 from falconq_cluster.broker.publish.submission import Done, Wrap
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.room.claims import claim_of_batch
-from falconq_cluster.errors import FalconQError, detached
+from falconq_cluster.errors import FalconQError, copied, detached
+from falconq_cluster.machine.commands.append import AppendMany
 from falconq_cluster.machine.room import Claim
 
 
@@ -70,6 +74,22 @@ class Publisher:
             raise
         return pending
 
+    def plan_beside(self, batch: PublishBatch, account: Account | None) -> AppendMany:
+        """Charges and plans a batch that another one's operation will carry, and that a token's quotas admit with it.
+
+        Raises: FalconQError.
+        """
+        topic = self._engine.topic_row(batch.topic)
+        plan = Plan(self._coalescer.planner, batch, batch.records, range(len(batch.records)), topic)
+        if plan.errors:
+            raise copied(plan.errors[0])
+        self._engine.limiters.check(batch.topic)
+        if account is not None and account.usage is not None:
+            account.usage.take(len(batch.records), batch.payload_bytes)
+        [(append, _)] = plan.operations()
+        assert isinstance(append, AppendMany)
+        return replace(append, routed_by=0)  # It is not planned again if the topic gains partitions.
+
     def _claim_of(self, batch: PublishBatch) -> Claim:
         source = "" if batch.source is None else batch.source[0]
         return Claim(
@@ -102,8 +122,11 @@ class Publisher:
                 pending.finish(detached(error))
 
     def _admit(self, pending: PendingPublish, account: Account | None) -> None:
-        if account is not None and account.usage is not None:
-            usage, batch = account.usage, pending.batch
+        self._charge(pending.batch, account)
+        self._coalescer.add(pending)
+
+    def _charge(self, batch: PublishBatch, account: Account | None) -> None:
+        if account is not None and (usage := account.usage) is not None:
             usage.check_rates()
             if not usage.has_room(size := batch.payload_bytes):
                 views = self._engine.views()
@@ -112,4 +135,3 @@ class Publisher:
                 added = sum(map(len, batch.records)) if claim.freed_bytes else size
                 usage.check_stored(added, claim, views.backlog_bytes(batch.topic), len(batch.records))
             usage.take(len(batch.records), size)
-        self._coalescer.add(pending)

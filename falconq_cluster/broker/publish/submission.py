@@ -39,8 +39,9 @@ _APPENDED = Appended, AppendedMany
 
 Done = Callable[[PublishResult | FalconQError], None]
 """The callback of a publish. An error instead of a result applies to all messages."""
-Wrap = Callable[[AppendMany], ClientOperation]
-"""A function that embeds the append of an atomic batch in another operation."""
+Wrap = Callable[[AppendMany, Sequence[int]], ClientOperation]
+"""A function that embeds the append of an atomic batch in another operation. It also gets the indexes of the messages
+in the order of their ids."""
 
 
 class Submission:
@@ -145,7 +146,9 @@ class Submission:
             append, indexes = next(self._operations)
             work += OPERATION_WORK + len(indexes)
             self._unsubmitted_count -= 1
-            operation = self._wrap(append) if self._wrap is not None and isinstance(append, AppendMany) else append
+            operation = (
+                self._wrap(append, indexes) if self._wrap is not None and isinstance(append, AppendMany) else append
+            )
             done = partial(self._applied, indexes)
             try:
                 waiter = self._engine.submit(

@@ -15,6 +15,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendMany
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import AckAndAppend
+from falconq_cluster.machine.commands.flows import ForwardSteps
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, exceeded
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
@@ -99,6 +100,8 @@ class TopicLimiters:
     def spend(self, operation: ClientOperation, *, is_promised: bool) -> None:
         """Counts what the operation publishes. Raises: quota_exceeded, unless it was checked for its whole batch."""
         if isinstance(operation, AckAndAppend):
+            if isinstance(operation, ForwardSteps) and operation.final is not None:
+                self.spend(operation.final, is_promised=True)
             operation = operation.append
         limiter = self._of(operation.topic)
         if limiter is None or not isinstance(operation, Append | AppendMany):

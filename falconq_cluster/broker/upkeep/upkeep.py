@@ -1,4 +1,4 @@
-"""Upkeep on the leader: passes applied events to retention, expiry, delayed messages and schedules."""
+"""Upkeep on the leader: passes applied events to retention, expiry, delayed messages, schedules and flows."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
 from falconq_cluster.broker.upkeep.delayed import DelayedRelease
+from falconq_cluster.broker.upkeep.flows import FlowRunner
 from falconq_cluster.broker.upkeep.retention import RetentionSweep
 from falconq_cluster.broker.upkeep.schedules import ScheduleRunner
 from falconq_cluster.broker.upkeep.ticks import Ticks
@@ -27,7 +28,10 @@ from falconq_cluster.machine.events import (
     Erased,
     Event,
     ExpireApplied,
+    FlowsAdvanced,
+    FlowTaskAdded,
     InFlightChanged,
+    JobsChanged,
     KeysExpired,
     LeftUndone,
     LevelGrew,
@@ -75,6 +79,7 @@ class Upkeep:
         self._expiry = ExpirySweep(raft=raft, machine=machine, clock=clock, limits=limits)
         self._delayed = DelayedRelease(raft=raft, state=lambda: machine().state, clock=clock)
         self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits, waits=room_waits)
+        self._flows = FlowRunner(raft=raft, views=views, clock=clock)
         self.schedule_shares = self._schedules.shares
         self.ticks = Ticks(raft=raft, machine=machine, clock=clock)
 
@@ -87,6 +92,7 @@ class Upkeep:
             *self._expiry.take(),
             *self._delayed.take(),
             *self._schedules.take(),
+            *self._flows.take(),
             *self.ticks.take(),
         ]
 
@@ -94,18 +100,26 @@ class Upkeep:
         """Passes an entry's events on, and counts removed messages and consumers."""
         for event in events:
             match event:
+                case JobsChanged():
+                    if self._flows.watched:
+                        self._flows.changed(event)
                 case Erased():
                     self._retention.applied(keeps_up=event.keeps_up)
                     self._count_trimmed(event)
                 case TopicPurged():
+                    self._flows.topic_changed(event.topic)
                     self._retention.consider()
                     self._count_trimmed(event)
                     self.noticed(event)
                 case TopicDeleted():
+                    self._flows.topic_changed(event.topic)
                     self._retention.consider()
                     if not is_foreign(self._machine().state, event.topic):  # Otherwise it has only moved.
                         self.noticed(event)
-                case ConsumerUnlinked() | KeysExpired():
+                case ConsumerUnlinked():
+                    self._flows.topic_changed(event.topic)
+                    self._retention.consider()
+                case KeysExpired():
                     self._retention.consider()
                 case ClockSetBack():
                     self.consider()
@@ -114,7 +128,14 @@ class Upkeep:
                     self._delayed.consider()
                 case DelayedReleased():
                     self._delayed.applied()
-                case ScheduleChanged() | DirectoryChanged():
+                case FlowTaskAdded():
+                    self._flows.added(event.key)
+                case FlowsAdvanced():
+                    self._flows.applied()
+                case DirectoryChanged():
+                    self._flows.resume()
+                    self._schedules.consider()
+                case ScheduleChanged():
                     self._schedules.consider()
                 case SchedulesRan():
                     self._schedules.applied(event)
@@ -166,6 +187,7 @@ class Upkeep:
         self._retention.consider()
         self._expiry.consider()
         self._schedules.resume()
+        self._flows.resume()
         self._delayed.consider()
         self.ticks.consider()
 
@@ -174,5 +196,6 @@ class Upkeep:
         self._retention.stop()
         self._expiry.stop()
         self._schedules.stop()
+        self._flows.stop()
         self._delayed.stop()
         self.ticks.stop()

@@ -36,7 +36,7 @@ KNOWN_MAX = 4096
 """The number of cached `Authorization` values. They take 32 MiB at most, and usually 4 MiB."""
 REFUSALS = ("unauthenticated", "forbidden")
 """A handler refuses access with these codes, for a topic in the body or a token that was revoked while it waited."""
-_AUDITED = (Role.MANAGE, Role.ADMIN)
+_AUDITED = (Role.TRACK, Role.MANAGE, Role.ADMIN)
 
 
 def digest_of(secret: str) -> bytes:
@@ -248,8 +248,7 @@ class Access:
 
 
 def _has_limited_role(caller: Caller, request: Request) -> bool:
-    role = request.operation.limited_role
-    return role is not None and caller.may(role, request.topic)
+    return any(caller.may(role, request.topic) for role in request.operation.limited_roles)
 
 
 def _secret_in(value: str) -> str:

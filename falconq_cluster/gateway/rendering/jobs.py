@@ -10,8 +10,7 @@ import msgspec
 from falconq_cluster.broker.api.message import JobReport
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.rendering.workers import WorkerAnswer, shown_worker
-from falconq_cluster.machine.format.job_rows import Steps
-from falconq_cluster.machine.views.jobs import ENDED, ORDER, JobState
+from falconq_cluster.machine.views.jobs import ENDED, ORDER, Forwarded, JobState
 from falconq_cluster.times import rfc3339
 
 
@@ -22,11 +21,18 @@ class JobDeadLetterAnswer(msgspec.Struct, frozen=True):
     id: Annotated[str, describe("Id of the dead letter in that topic.")]
 
 
+class JobAddressAnswer(msgspec.Struct, frozen=True):
+    """Names a job."""
+
+    topic: Annotated[str, describe("Topic name.")]
+    id: Annotated[str, describe("The job's id.")]
+
+
 class ForwardedAnswer(msgspec.Struct, frozen=True):
     """The next steps of a job."""
 
     topic: Annotated[str, describe("The topic to which it has forwarded them.")]
-    ids: Annotated[list[str], describe("Their ids in that topic.")]
+    ids: Annotated[list[str], describe("Their ids in that topic, in the order of the forward.")]
 
 
 class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -58,6 +64,7 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         bool, describe("Whether it is `skipped` because its consumer was moved past it or deleted. That is no success.")
     ]
     forwarded: Annotated[ForwardedAnswer | None, describe("The jobs that an `acked` job has forwarded, if it is kept.")]
+    final_job: Annotated[JobAddressAnswer | None, describe("The job that its forward has named with `then`.")]
     redrives: Annotated[int, describe("How often the job was redriven.")]
     current_id: Annotated[str, describe("Id of the job's latest message. A redrive makes a new one.")]
     dead_letter: Annotated[
@@ -74,13 +81,16 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ] = msgspec.UNSET
 
 
-def shown_forward(steps: Steps) -> ForwardedAnswer:
-    return ForwardedAnswer(steps.topic, steps.ids)
+def shown_forward(forwarded: Forwarded) -> ForwardedAnswer | None:
+    return None if forwarded.steps is None else ForwardedAnswer(forwarded.steps.topic, forwarded.ids)
 
 
-def job_fields(job: JobReport, show_forward: Callable[[Steps], ForwardedAnswer] = shown_forward) -> dict[str, Any]:
+def job_fields(
+    job: JobReport, show_forward: Callable[[Forwarded], ForwardedAnswer | None] = shown_forward
+) -> dict[str, Any]:
     """Returns the values of `JobFields`."""
     state = job.state
+    final = None if state.forwarded is None else state.forwarded.links.final
     return {
         "status": state.status,
         "ended": state.status in ENDED,
@@ -92,13 +102,14 @@ def job_fields(job: JobReport, show_forward: Callable[[Steps], ForwardedAnswer] 
         "reason": state.reason or None,
         "lease_expired": state.is_lease_expired,
         "started_at": shown_time(state.started_ms),
-        "running_ms": job.running_ms,
+        "running_ms": state.running_ms,
         "worker": shown_worker(job.worker),
         "duration_ms": duration_ms(state),
         "earlier_error": state.earlier_error or None,
         "cancel_requested": state.is_cancelling,
         "abandoned": state.is_abandoned,
-        "forwarded": None if state.steps is None else show_forward(state.steps),
+        "forwarded": None if state.forwarded is None else show_forward(state.forwarded),
+        "final_job": None if final is None else JobAddressAnswer(final.topic, final.id),
         "progress": msgspec.Raw(state.progress) if state.progress else msgspec.UNSET,
         "redrives": state.redrive_count,
         "current_id": state.id,
@@ -118,8 +129,8 @@ def duration_ms(state: JobState) -> int | None:
 
 
 _FOR_PUBLISHER = (
-    *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "steps"),
-    *("is_cancelling", "is_abandoned", "is_lease_expired"),
+    *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "forwarded"),
+    *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired"),
 )
 """Errors and reasons are not among these, because they quote messages."""
 
@@ -128,7 +139,7 @@ def for_publisher(job: JobReport) -> JobReport:
     """Keeps only what a token without the role `consume` may learn."""
     reason = job.state.reason if job.state.status == "unknown" else ""  # This one is the node's own.
     state = JobState(consumer="", reason=reason, **{name: getattr(job.state, name) for name in _FOR_PUBLISHER})
-    return JobReport(state, job.result, job.result_error, job.running_ms)
+    return JobReport(state, job.result, job.result_error)
 
 
 def shown_time(time_ms: int | None) -> str | None:

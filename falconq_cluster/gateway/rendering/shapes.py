@@ -13,6 +13,7 @@ import msgspec
 
 from falconq_cluster.broker.api.deliveries import REASONS
 from falconq_cluster.gateway.declarations import describe, reference
+from falconq_cluster.gateway.rendering.jobs import JobAddressAnswer
 
 COMMITTED = "message committed"
 Headers = Annotated[
@@ -138,3 +139,4 @@ class BatchResultsAnswer(msgspec.Struct, frozen=True):
     ] = msgspec.UNSET
     count: Annotated[int | msgspec.UnsetType, describe("Number of messages; all are stored.")] = msgspec.UNSET
     ranges: Annotated[list[RangeAnswer] | msgspec.UnsetType, describe("Positions of the messages.")] = msgspec.UNSET
+    then: Annotated[JobAddressAnswer | msgspec.UnsetType, describe("The final job of a forward.")] = msgspec.UNSET

@@ -156,7 +156,7 @@ def next_page(request: Request, limit: int, after: str | None, *filters: Paramet
 def link_to(request: Request, parameters: Mapping[str, int | str]) -> dict[str, str]:
     """Returns the `Link` header for a next page with these parameters, and with the same consistency as this one."""
     asked, path = request.parameters, request.route.pattern.format_map(request.variables)
-    if asked.text(CONSISTENCY) == LINEARIZABLE:
+    if asked.has(CONSISTENCY) and asked.text(CONSISTENCY) == LINEARIZABLE:
         parameters = {**parameters, CONSISTENCY.name: LINEARIZABLE}
     if asked.has(SHARD):
         parameters = {**parameters, SHARD.name: asked.text(SHARD) or ""}

@@ -72,6 +72,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged, RedriveInOrder, RedrivenInOrder
+from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps
 from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules, ScheduleOperation, ScheduleSet
 from falconq_cluster.machine.commands.sqs import SqsOperation
@@ -124,6 +125,8 @@ ClientOperation = (
     | AckAndAppend
     | AckAndAppendKept
     | ForwardJobs
+    | ForwardSteps
+    | CancelFlow
     | RetryJobs
     | GiveUpJobs
     | CancelJobs
@@ -156,6 +159,7 @@ NodeOperation = (
     | DropOverflow
     | RunDueSchedules
     | RewindSchedules
+    | AdvanceFlows
     | Expire
     | ReleaseDelayed
     | WithinCapacity

@@ -15,11 +15,14 @@ from falconq_cluster.machine.commands.deliver import TAG_BYTES, WorkerName
 from falconq_cluster.machine.delivery.outcomes import has_room_for_outcomes, pages_of, runs_at
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
+    NO_LINKS,
     PAGE_BITS,
     PAGE_SIZE,
     FactsRow,
+    Flow,
     JobRun,
     JobsRow,
+    Links,
     NotesRow,
     Steps,
     TriesRow,
@@ -135,18 +138,25 @@ def note_success(
         _write_notes(tx, topic, consumer, job, notes)
 
 
-def note_steps(tx: Transaction, topic: TopicState, consumer: str, jobs: Sequence[JobRun], steps: Steps) -> None:
-    """Links acknowledged jobs with the messages that they have forwarded in this entry. Those name the first job."""
-    for job in jobs:
-        _write_notes(tx, topic, consumer, job, replace(_notes(tx, topic, consumer, job), steps=steps))
-    target, first_job = tx.state.topics[steps.topic], jobs[0]
-    facts = tx.job_pages.read(
-        keys.job_key(keys.JOB_FACTS, topic.number, first_job.log_index, first_job.number >> PAGE_BITS), FactsRow
-    )
-    source = dict(facts.job_ids).get(first_job.number % PAGE_SIZE, f"{first_job.log_index}.{first_job.number}")
+def note_steps(
+    tx: Transaction, topic: TopicState, consumer: str, job: JobRun, steps: Steps | None, links: Links = NO_LINKS
+) -> None:
+    """Links an acknowledged job with the messages that it has forwarded in this entry."""
+    _write_notes(tx, topic, consumer, job, replace(_notes(tx, topic, consumer, job), steps=steps, links=links))
+
+
+def note_origin(
+    tx: Transaction, steps: Steps, places: Sequence[int], source: tuple[str, str] | None, flow: Flow | None
+) -> None:
+    """Records where some of these new messages come from, or all of them if no `places` are given."""
+    target, own = tx.state.topics[steps.topic], sum(1 << each for each in places) or (1 << steps.count) - 1
     for page, first, count in pages_of(steps.number, steps.count):
-        if tx.job_pages.read(keys.job_key(keys.JOB_FACTS, target.number, steps.log_index, page), FactsRow).published_ms:
-            _facts(tx, target, steps.log_index, page).sources.append((_members(first, count), topic.name, source))
+        members = (own >> first - steps.number & (1 << count) - 1) << first % PAGE_SIZE
+        key = keys.job_key(keys.JOB_FACTS, target.number, steps.log_index, page)
+        if members and tx.job_pages.read(key, FactsRow).published_ms:
+            facts = tx.job_pages.change(key, FactsRow)
+            facts.sources += [] if source is None else [(members, *source)]
+            facts.flows += () if flow is None else ((members, flow),)
 
 
 def drop_notes(tx: Transaction, topic: TopicState, consumer: str, position: tuple[int, int]) -> None:
@@ -192,7 +202,7 @@ def _write_notes(tx: Transaction, topic: TopicState, consumer: str, job: JobRun,
     if notes != NO_NOTES and tx.forgets_singly:
         notes = replace(notes, is_counted=True)
         if not has_room_for_outcomes(tx, topic):
-            notes = NotesRow(notes.error[:ERROR_CHARS_WITHOUT_ROOM], steps=notes.steps)
+            notes = NotesRow(notes.error[:ERROR_CHARS_WITHOUT_ROOM], steps=notes.steps, links=notes.links)
     if notes == _notes(tx, topic, consumer, job):
         return
     key = keys.job_key(keys.JOB_NOTES, topic.number, job.log_index, job.number, consumer)

@@ -11,6 +11,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.deliver import WorkerName
+from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.format.rows import Row, decode_row
 from falconq_cluster.machine.times import DurationMs, ElapsedMs, ElapsedMsOrZero, LogTimeMs
 
@@ -149,18 +150,65 @@ class EndsRow(Row, frozen=True):
     ends: list[End] = msgspec.field(default_factory=list)
 
 
+class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What each step knows of its flow."""
+
+    first: JobRef
+    """The id of the first job's publish."""
+    keep_ms: DurationMs
+    """The first job's outcome was to be kept for this long, which is also the longest wait of a final job."""
+
+
+class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What is stored with the first job of a flow, once that has a final job or is cancelled."""
+
+    keep_ms: DurationMs = 0
+    """This is `Flow.keep_ms` from the first final job on, and 0 before."""
+    step_count: int = 0
+    """The steps that were forwarded since then."""
+    revision: int = 0
+    """This rises when a step that had ended is redriven."""
+    is_cancelled: bool = False
+
+
+class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The steps for which a final job waits, or a caller."""
+
+    steps: Steps | None
+    order: tuple[int, ...]
+    """This is as in `Links`."""
+
+
 class FactsRow(Row, frozen=False):  # type: ignore[misc]
     """What the messages of one page of ids said about their jobs. It is written by the entry that gave those ids.
 
     Each pair has a message's position in the page.
     """
 
+    written_count: ClassVar[int] = 4
     published_ms: LogTimeMs = 0
     keys: list[tuple[int, bytes]] = msgspec.field(default_factory=list)
     job_ids: list[tuple[int, str]] = msgspec.field(default_factory=list)
     """The id of the publish, for a message that a redrive has made."""
     sources: list[tuple[int, str, str]] = msgspec.field(default_factory=list)
     """Each has members as in `End`, and the topic and the id of the job that forwarded them."""
+    flows: tuple[tuple[int, Flow], ...] = ()
+    """Each has members as in `End`, which are steps of that flow."""
+    flow_states: tuple[tuple[int, FlowState], ...] = ()
+    awaited: tuple[tuple[int, Awaited], ...] = ()
+    """Each final job has this, so that it finds its steps whatever becomes of the job that named it."""
+
+    def source_of(self, number: int) -> tuple[str, str] | None:
+        return next(((topic, job) for members, topic, job in self.sources if members >> number % PAGE_SIZE & 1), None)
+
+    def flow_of(self, number: int) -> Flow | None:
+        return next((flow for members, flow in self.flows if members >> number % PAGE_SIZE & 1), None)
+
+    def awaited_by(self, number: int) -> Awaited | None:
+        return next((steps for member, steps in self.awaited if member == number % PAGE_SIZE), None)
+
+    def state_of(self, number: int) -> FlowState | None:
+        return next((state for member, state in self.flow_states if member == number % PAGE_SIZE), None)
 
 
 class Try(msgspec.Struct, array_like=True, gc=False):
@@ -197,9 +245,34 @@ class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: int
     count: int
 
-    @property
-    def ids(self) -> list[str]:
-        return [f"{self.log_index}.{number}" for number in range(self.number, self.number + self.count)]
+    @classmethod
+    def of(cls, job: JobRef) -> Steps:
+        return cls(job.topic, job.topic_number, job.log_index, job.number, 1)
+
+    def job(self, place: int) -> JobRef:
+        return JobRef(self.topic, self.topic_number, self.log_index, self.number + place)
+
+
+class Links(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What the ids of a job's steps don't tell."""
+
+    order: tuple[int, ...] = ()
+    """The places of the job's own steps among the `Steps`, in the order of the forward. Empty means all, by id."""
+    final: JobRef | None = None
+    is_shared: bool = False
+    """Whether the forward acknowledged several jobs, without saying which of them each step came from."""
+
+
+NO_LINKS = Links()
+
+
+class FlowTaskRow(Row, frozen=True):
+    """Work for the leader. It releases a final job once its steps have ended, or cancels the steps of a first job."""
+
+    job: JobRef
+    first: JobRef
+    awaited: Steps | None
+    """The steps before a final job. It is None for a cancellation."""
 
 
 class NotesRow(Row, frozen=True):
@@ -212,6 +285,11 @@ class NotesRow(Row, frozen=True):
     steps: Steps | None = None
     is_counted: bool = True
     """It is false once the outcome has had its time. Only the steps are left then, which count with the message."""
+    links: Links = NO_LINKS
+
+    @property
+    def has_forwarded(self) -> bool:
+        return self.steps is not None or self.links.final is not None
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -214,6 +214,10 @@ JOB_NOTES = _table(
 UNIQUE = _table(
     0x4D, "unique key", Owner.TOPIC, "key", job_rows.UniqueRow, since=11, room=Room.OUTCOMES, size=job_rows.unique_size
 )
+FLOW_TASK = _table(
+    0x4E, "task of a flow", Owner.TOPIC, "index:Q number:I", job_rows.FlowTaskRow, since=12, room=Room.OVERHEAD
+)
+"""There is one for each final job that waits, and for each cancellation that has not reached all steps."""
 SCHEDULE = _table(0x50, "schedule", Owner.TOPIC, "name", rows.ScheduleRow, since=9, room=Room.OVERHEAD)
 SCHEDULE_MESSAGE = _table(0x51, "message of a schedule", Owner.TOPIC, "name", since=9, room=Room.OVERHEAD)
 DEDUPE = _table(

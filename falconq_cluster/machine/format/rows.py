@@ -783,8 +783,8 @@ class InFlightRow(Row, frozen=True):
     stream_before: tuple[bytes, int] | None = None
     """(lineage, number) of its delivery to an event stream that was replaced since; None without one."""
     received: tuple[LogTimeMs, ElapsedMs] | None = None
-    """The log time of its first delivery and the elapsed time of its latest. Before cluster version 10, only the
-    messages of SQS queues have them."""
+    """The log time and the elapsed time of its latest delivery. In an SQS queue, and before cluster version 12, the log
+    time is that of its first one. Before version 10, only the messages of SQS queues have them."""
     key_hash: bytes = b""
     """The hash of its key, once a retry has taken that key's turn. It is empty if `order_key` has it."""
     is_postponed: bool = False

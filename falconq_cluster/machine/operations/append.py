@@ -181,12 +181,23 @@ def append_many(
     topic = tx.state.topics.get(operation.topic)
     if operation.dedupe_id and (due_ms := fifo_due_ms(tx, topic, (operation.dedupe_id.name,))) is not None:
         operation = replace(operation, parts=[replace(part, delay_ms=0, due_ms=due_ms) for part in operation.parts])
-    keeps_ms, answer = _keeps_ms(operation), refusal_of_many(tx, operation, topic, is_new=is_new)
-    if answer is None and topic is not None and _has_size_limit(topic):
-        kept_count = sum(part.count for part, keep_ms in zip(operation.parts, keeps_ms, strict=True) if keep_ms)
-        answer = refusal_of_full(tx, topic, operation.parts, kept_count)
-    if answer is not None:
-        return answer
+    return (
+        refusal_of_many(tx, operation, topic, is_new=is_new)
+        or refusal_of_room(tx, operation, topic)
+        or store_many(tx, operation)
+    )
+
+
+def refusal_of_room(tx: Transaction, operation: AppendMany, topic: TopicState | None) -> Refused | None:
+    if topic is None or not _has_size_limit(topic):
+        return None
+    kept = zip(operation.parts, _keeps_ms(operation), strict=True)
+    return refusal_of_full(tx, topic, operation.parts, sum(part.count for part, keep_ms in kept if keep_ms))
+
+
+def store_many(tx: Transaction, operation: AppendMany) -> Appended | AppendedMany:
+    """Stores or schedules all parts. The caller has validated them."""
+    topic, keeps_ms = tx.state.topics.get(operation.topic), _keeps_ms(operation)
     if topic is None:
         topic = create_topic(tx, operation.topic, new_config(tx))
     first_id = tx.message_count

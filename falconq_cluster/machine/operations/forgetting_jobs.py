@@ -72,9 +72,8 @@ def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str,
         key = keys.job_key(keys.JOB_NOTES, topic.number, page[0], _number(page, member), consumer)
         if (value := tx.key_store.rows.get(key)) is not None and (notes := decode_row(value, NotesRow)).is_counted:
             # Without its steps, the job would seem to have forwarded nothing.
-            tx.put_outcome(
-                topic, key, None if notes.steps is None else encode_row(NotesRow(steps=notes.steps, is_counted=False))
-            )
+            rest = NotesRow(steps=notes.steps, is_counted=False, links=notes.links)
+            tx.put_outcome(topic, key, encode_row(rest) if rest.has_forwarded else None)
         cost += 1
     if members & ~row.uncounted:
         row = tx.job_pages.change(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)
@@ -86,11 +85,15 @@ def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str,
 def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) -> int:
     """Takes the jobs out of the page's facts, ends and tries. Returns how many keys that has written."""
     count, key = 0, keys.job_key(keys.JOB_FACTS, topic.number, *page)
-    if (facts := tx.job_pages.read(key, FactsRow)).keys or facts.job_ids or facts.sources:
+    facts = tx.job_pages.read(key, FactsRow)
+    if facts.keys or facts.job_ids or facts.sources or facts.flows or facts.flow_states:  # A final job has a flow.
         facts, count = tx.job_pages.change(key, FactsRow), 1
         facts.keys = [each for each in facts.keys if not members >> each[0] & 1]
         facts.job_ids = [each for each in facts.job_ids if not members >> each[0] & 1]
         facts.sources = [(rest, name, job) for own, name, job in facts.sources if (rest := own & ~members)]
+        facts.flows = tuple((rest, flow) for own, flow in facts.flows if (rest := own & ~members))
+        facts.flow_states = tuple(each for each in facts.flow_states if not members >> each[0] & 1)
+        facts.awaited = tuple(each for each in facts.awaited if not members >> each[0] & 1)
     for key in islice(tx.reader.scan_keys(*keys.job_range(keys.JOB_ENDS, topic.number, *page)), _CONSUMERS_MAX):
         ends, count = tx.job_pages.change(key, EndsRow).ends, count + 1
         ends[:] = [replace(each, members=rest) for each in ends if (rest := each.members & ~members)]

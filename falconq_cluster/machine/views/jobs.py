@@ -8,7 +8,7 @@ Rules (P25):
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import islice
 from operator import attrgetter
@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.deliver import Range, WorkerName
+from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.delivery.progress import progress_of
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.delivery.starts import has_unknown_start, starts_of, was_owed
@@ -26,12 +27,14 @@ from falconq_cluster.machine.format.job_rows import (
     NO_RESULT,
     PAGE_BITS,
     PAGE_SIZE,
+    Awaited,
     DeadRow,
     End,
     Ending,
     EndsRow,
     FactsRow,
     LevelStart,
+    Links,
     NotesRow,
     Removal,
     Steps,
@@ -47,6 +50,7 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import index_of
+from falconq_cluster.machine.versions import STARTS_VERSION
 from falconq_cluster.machine.views.delivery_state import MessagePosition, has_passed
 from falconq_cluster.machine.views.messages import MessageViews, kept_run
 from falconq_cluster.machine.views.reading import DeliveredMessage, read_messages
@@ -71,7 +75,7 @@ ENDED = frozenset(ORDER[ORDER.index("dead") :])
 REDRIVES_MAX = 100
 """A lookup follows this many redrives. Beyond them the status is unknown, and the caller can go on from `id`."""
 
-_REMOVED: dict[Removal, Status] = {
+STATUS_OF_REMOVAL: dict[Removal, Status] = {
     Removal.SETTLED: "skipped",
     Removal.EXPIRED: "expired",
     Removal.CANCELLED: "cancelled",
@@ -80,11 +84,32 @@ _REMOVED: dict[Removal, Status] = {
 }
 _DEATHS_READ_MAX = 5
 """A message that is gone is looked for in the dead letters of this many consumers."""
-_ENDINGS: dict[Ending, Status] = {Ending.DEAD: "dead", Ending.CANCELLED: "cancelled"}
+STATUS_OF_ENDING: dict[Ending, Status] = {Ending.DEAD: "dead", Ending.CANCELLED: "cancelled"}
 _OVER_QUOTA = "the topic had used up its quota storedBytes, or the bytes of its retention"
 _DELETED = "the topic's outcomes were deleted"
 _FORGOTTEN = "it was kept only for the message's keepOutcomeMs, which is over"
 RowT = TypeVar("RowT", bound=Row)
+
+
+class Forwarded(msgspec.Struct, frozen=True, gc=False):
+    """What a job has forwarded for one consumer."""
+
+    steps: Steps | None
+    """This is None if it has named only a final job."""
+    links: Links
+
+    @classmethod
+    def of(cls, notes: NotesRow) -> Forwarded | None:
+        return cls(notes.steps, notes.links) if notes.has_forwarded else None
+
+    @property
+    def order(self) -> Sequence[int]:
+        """The places of its own steps, in the order of the forward."""
+        return self.links.order or range(0 if self.steps is None else self.steps.count)
+
+    @property
+    def ids(self) -> list[str]:
+        return [] if (steps := self.steps) is None else [f"{steps.log_index}.{steps.number + n}" for n in self.order]
 
 
 class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -108,6 +133,8 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """That worker, if its name is stored."""
     started_ms: int = 0
     """The start of the running delivery, or of the last one of a job that has ended."""
+    running_ms: int | None = None
+    """For how long it has been running, without the time of an outage."""
     lease_ends_ms: int = 0
     due_ms: int = 0
     """The time of the next try."""
@@ -121,7 +148,7 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The last error of a job that has succeeded since."""
     progress: bytes = b""
     """This is JSON, or empty."""
-    steps: Steps | None = None
+    forwarded: Forwarded | None = None
     is_cancelling: bool = False
     """Whether it is running, and was cancelled."""
     is_abandoned: bool = False
@@ -149,6 +176,10 @@ class JobFacts(msgspec.Struct, frozen=True, gc=False):
     """The id of its publish, if a redrive has made this message."""
     forwarded_by: tuple[str, str] | None = None
     """The topic and the id of the job of which it is a step."""
+    first: JobRef | None = None
+    """The first job of its flow, if it is a step."""
+    awaited: Awaited | None = None
+    """The steps before it, if it is a final job."""
 
 
 class JobView(msgspec.Struct, frozen=True, gc=False):
@@ -194,7 +225,7 @@ class JobViews:
             return None
         names = message.consumer_names() if consumer is None else [consumer]
         states = [message.state_for(name) for name in names]
-        together = min(states, key=lambda each: (rank_of(each), not each.steps, not each.progress), default=None)
+        together = min(states, key=lambda each: (rank_of(each), not each.forwarded, not each.progress), default=None)
         if together is None or (consumer is None and together.status == "skipped" and not together.is_abandoned):
             together = message.state_without_consumers(is_skipped=bool(states))
         where = message.last_position, message.is_stored, message.expires_ms
@@ -235,8 +266,12 @@ class JobViews:
             return replace(state, status="dead", reason=row.reason, ended_ms=ended_ms, is_lease_expired=bool(row.nonce))
         # A last delivery ends only with the entry that dead-letters it, because its ack may be on the way.
         if row.nonce and (row.until_ms > self.elapsed_ms or row.is_last):
-            started_ms = 0 if row.received is None else row.received[1] + machine.ahead_ms
-            state = replace(state, started_ms=started_ms, lease_ends_ms=row.until_ms + machine.ahead_ms)
+            if row.received is not None:
+                is_of_latest = machine.cluster.version >= STARTS_VERSION and not topic.is_queue(consumer.name)
+                is_stored = is_of_latest or row.acquired_count == 1
+                started_ms = row.received[0] if is_stored else row.received[1] + machine.ahead_ms
+                state = replace(state, started_ms=started_ms, running_ms=max(self.elapsed_ms - row.received[1], 0))
+            state = replace(state, lease_ends_ms=row.until_ms + machine.ahead_ms)
             return replace(state, status="running", nonce=row.nonce, is_cancelling=row.is_cancelled)
         if not row.nonce and 0 < row.expires_ms <= self.passed_ms:
             return replace(state, status="expired", ended_ms=row.expires_ms)
@@ -295,9 +330,10 @@ class _Message:
         if self._run is None or (value := self._machine.reader.get(key)) is None:
             return JobFacts()
         row, member = decode_row(value, FactsRow), self._number % PAGE_SIZE
-        source = next(((topic, job) for members, topic, job in row.sources if members >> member & 1), None)
+        flow = row.flow_of(member)
         key_text = next((key.decode(errors="replace") for at, key in row.keys if at == member), None)
-        return JobFacts(row.published_ms, key_text, dict(row.job_ids).get(member, ""), source)
+        job_id, first = dict(row.job_ids).get(member, ""), None if flow is None else flow.first
+        return JobFacts(row.published_ms, key_text, job_id, row.source_of(member), first, row.awaited_by(member))
 
     def state_without_consumers(self, *, is_skipped: bool) -> JobState:
         """Returns the state if the topic has no consumers, or if all of them have skipped the message."""
@@ -346,7 +382,7 @@ class _Message:
         if not state.is_held:  # Otherwise the notes are of a run before a seek.
             state = replace(state, progress=state.progress or notes.progress)
         if state.status == "acked":
-            return replace(state, earlier_error=notes.error, steps=notes.steps)
+            return replace(state, earlier_error=notes.error, forwarded=Forwarded.of(notes))
         return state if state.error or state.reason else replace(state, error=notes.error, traceback=notes.traceback)
 
     def _was_owed(self, name: str) -> bool:
@@ -473,7 +509,7 @@ class _Message:
     def _of_end(self, name: str, end: End) -> JobState:
         if end.ending is Ending.REDRIVEN:
             return JobState(consumer=name, status="unknown", id=self.id)
-        status = _ENDINGS.get(end.ending, "acked")
+        status = STATUS_OF_ENDING.get(end.ending, "acked")
         state = JobState(consumer=name, status=status, id=self.id, tries=end.tries, ended_ms=end.at_ms)
         if end.ending is Ending.OVER_QUOTA:
             return replace(state, result_error=_OVER_QUOTA)
@@ -506,7 +542,7 @@ class _Message:
             return "unknown", 0
         if run.removal in (Removal.NONE, Removal.PURGED):
             return "purged", self._topic.purged_ms and (run.removed_ms or self._topic.purged_ms)
-        return _REMOVED[run.removal], run.removed_ms
+        return STATUS_OF_REMOVAL[run.removal], run.removed_ms
 
     def _skipped(self, name: str, consumer: ConsumerState | None) -> Status | None:
         """Returns a status if the message is for another consumer, is before this one's start, or had expired then."""

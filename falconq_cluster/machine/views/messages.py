@@ -119,6 +119,9 @@ class MessageViews:
         batch = level.batch_holding(self._reader, position.offset)
         return None if batch is None else (batch, self._get(keys.batch_key(level.prefix, batch)))
 
+    def is_delayed(self, topic: TopicState, log_index: int, number: int) -> bool:
+        return find_waiting(self._last_key, topic, log_index, number) is not None
+
     def delayed(self, topic: TopicState, log_index: int, number: int) -> MessageView | None:
         """Returns the message with this id, if it is delayed."""
         waiting = find_waiting(self._last_key, topic, log_index, number)

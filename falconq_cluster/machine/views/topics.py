@@ -17,9 +17,11 @@ from falconq_cluster.machine.delivery.key_index import current_index
 from falconq_cluster.machine.delivery.rates import next_allowed_ms, total_allowed, waits_for_rate
 from falconq_cluster.machine.delivery.retries import due_retry_count, next_return_ms
 from falconq_cluster.machine.delivery.retry_index import has_unsorted
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import FlowTaskRow
 from falconq_cluster.machine.format.keys import SCHEDULE_MESSAGE, schedule_key
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.format.rows import TokenRow
+from falconq_cluster.machine.format.rows import TokenRow, decode_row
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.homes import is_foreign
@@ -200,6 +202,13 @@ class Views(StoredMessages):
     def messages(self) -> MessageViews:
         """Views of single messages, for the current applied index."""
         return MessageViews(self._machine.state, self._reader)
+
+    def flow_tasks(self, start: bytes) -> Iterator[bytes]:
+        """Yields the keys of the tasks of flows, from this one on."""
+        return self._reader.scan_keys(start, keys.prefix_end(keys.FLOW_TASK))
+
+    def flow_task(self, key: bytes) -> FlowTaskRow | None:
+        return None if (value := self._reader.get(key)) is None else decode_row(value, FlowTaskRow)
 
     def holdings(self, elapsed_ms: int) -> QuotaUsage:
         """Views of keys and messages in flight at this elapsed time, for the current applied index."""

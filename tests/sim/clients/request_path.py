@@ -174,7 +174,7 @@ def _pull_request(operation: Pull | LeasePull, deadline_ms: int) -> PullRequest:
     )
 
 
-def _forwarding(operation: AckAndAppend, planned: AppendMany) -> AckAndAppend:
+def _forwarding(operation: AckAndAppend, planned: AppendMany, _indexes: object) -> AckAndAppend:
     """Steps that only inherit the time of their outcomes are planned as a plain append."""
     if isinstance(operation, ForwardJobs) and not isinstance(planned, AppendManyKept):
         planned = AppendManyKept(**asdict(planned), keeps_ms=[0] * len(planned.parts))

@@ -18,10 +18,11 @@ from falconq_cluster.broker.api.consumers import ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLettersRequest, RedriveRequest
 from falconq_cluster.broker.api.deliveries import Deliveries
 from falconq_cluster.broker.api.job_lists import Selection
-from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, JobSteps, LookupRequest, MessageId
+from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
 from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
+from falconq_cluster.broker.api.steps import JobSteps, StepsRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits
 from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.broker.proposals.waiters import accepted
@@ -272,7 +273,9 @@ class SharedTopics(BrokerClients):
 
         async def request(node: BrokerNode, deadline_ms: int) -> object:
             if has_steps:
-                return await node.broker.look_up_steps(asked(deadline_ms=deadline_ms), ignore)
+                return await node.broker.steps.look_up(
+                    StepsRequest(job=asked(deadline_ms=deadline_ms), check_topic=ignore)
+                )
             return await node.broker.look_up_job(asked(deadline_ms=deadline_ms))
 
         self._request(host, request, then, uses=["outcomes"])

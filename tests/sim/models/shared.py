@@ -19,12 +19,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.message import JobLookup, JobSteps
+from falconq_cluster.broker.api.message import JobLookup
 from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.api.settlements import Settled
+from falconq_cluster.broker.api.steps import JobSteps
 from falconq_cluster.broker.delivery.lease_ids import lease_id
 from falconq_cluster.broker.delivery.polls import ranges_of
-from falconq_cluster.broker.jobs.steps import STEP_JOBS
 from falconq_cluster.machine.commands.append import Duplicate
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
@@ -56,6 +56,8 @@ VISITOR = "visitor"
 """A consumer that is moved, paused and deleted, and to which the model therefore promises no particular messages."""
 
 Position = tuple[int, int]
+STEPS_AT_ONCE = 10
+"""A walk reads at least this many steps in one loop iteration."""
 _Job = tuple[str, str]
 """A topic and an id."""
 
@@ -282,7 +284,7 @@ class SharedModel:
             shown = {(each.topic, each.id) for each in found.steps if each.parent == number}
             forwards = [each for each in self._forwards[step.topic, step.id] if each[0] <= found.index]
             # A longer walk sees several states.
-            is_whole = len(found.steps) < STEP_JOBS and step.published_ms is not None
+            is_whole = len(found.steps) < STEPS_AT_ONCE and step.published_ms is not None
             missing = {later for _, later, is_first in forwards if is_first and is_whole}
             missing -= {(each.topic, each.id) for each in found.steps}
             if missing or not shown <= {later for _, later, _ in forwards}:

@@ -99,6 +99,7 @@ _OWN_WAYS = (
     Sample("a wait for a job", "GET", f"{ORDERS}/messages/<delayed>?consumer=billing&waitMs=50"),
     Sample("a wait for a unique job", "GET", f"{ORDERS}/unique?key=doc-7&consumer=billing&waitMs=50"),
     Sample("a wait for steps", "GET", f"{ORDERS}/messages/<delayed>/steps?consumer=billing&waitMs=50"),
+    Sample("a wait for a flow", "GET", f"{ORDERS}/messages/<delayed>/steps/progress?waitMs=50"),
     Sample("a wait at one shard", "POST", "/v1/pull", {"topics": ["orders_idle"], "consumer": "c", "waitMs": 50}),
     Sample(
         "a wait at two shards", "POST", "/v1/pull", {"topics": ["urgent", "orders_i*"], "consumer": "c", "waitMs": 50}

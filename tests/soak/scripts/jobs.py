@@ -60,14 +60,16 @@ async def replacing(client: Client) -> None:
 
 
 async def stepping(client: Client) -> None:
-    """One job is cancelled, and another forwards a step, whose result is then deleted."""
+    """Two jobs are cancelled, and another forwards a step, whose result is then deleted."""
     await client.make(leaseMs=2000, maxDeliveries=0, retry={"minMs": 0, "maxMs": 0})
     await client.request("PUT", CONSUMER, json={})
-    placed = await client.publish([{"message": number, "keepOutcomeMs": HOUR_MS} for number in range(2)])
+    placed = await client.publish([{"message": number, "keepOutcomeMs": HOUR_MS} for number in (0, 1, 3)])
     if not placed:
         return
-    first, cancelled = (place["id"] for place in placed)
+    first, cancelled, flow = (place["id"] for place in placed)
     await client.request("POST", f"{CONSUMER}/jobs/cancel", json={"ids": [cancelled]})
+    while (await client.request("POST", f"/messages/{flow}/steps/cancel")).body["cancellation"] == "pending":
+        pass  # Each request waits for a few seconds.
     end = time.monotonic() + WORK_SECONDS
     while not (found := (await client.request("GET", f"/messages/{first}/steps")).body)["ended"]:
         if time.monotonic() > end:
@@ -80,6 +82,8 @@ async def stepping(client: Client) -> None:
             await client.request("POST", f"{CONSUMER}/{route}", json=body, allowed={LEASE_LOST})
     steps = [(step["status"], step.get("result")) for step in found["steps"]]
     client.equal("a job is followed through its steps", steps, [("acked", None), ("acked", 2)])
+    counts = [(await client.request("GET", f"/messages/{each}/steps/progress")).body for each in (first, flow)]
+    client.equal("steps are counted", [(each["succeeded"], each["failed"]) for each in counts], [(2, 0), (0, 1)])
     client.equal("a cancelled job never runs", (await _look_up(client, [cancelled]))[0]["status"], "cancelled")
     await client.request("DELETE", "/outcomes")
     end = time.monotonic() + WORK_SECONDS

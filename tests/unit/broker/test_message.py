@@ -279,7 +279,7 @@ async def test_a_message_in_its_level_is_changed_and_cancelled_until_somebody_wa
     )
     assert (await rig.explain(first)).delivery.wait.ahead == 1
     later = await rig.until_done(rig.changing(second, "n1", delay_ms=500))
-    assert (later.state, later.offset, later.timestamp_ms) == ("delayed", None, None)
+    assert (later.delivery.state, later.offset, later.timestamp_ms) == ("delayed", None, None)
     assert await rig.consume(1) == ["2"]
     assert await rig.code_of(rig.cancelling(third, "n2")) == "already_delivered"
     assert await rig.code_of(rig.changing(third, "n1", priority="low")) == "already_delivered"

@@ -51,7 +51,7 @@ def pulls_answered(script, *answers, on_no_room=None):
         return script.play(call, answers)
 
     options = {"is_spread": False, "lease_ms": 4_000, "timeout_s": 30, "parallel_count": 1}
-    return Pulls(ask, [Source("t", "c")], on_no_room=on_no_room, on_progress=print, **options)
+    return Pulls(ask, [Source("t", "c")], on_no_room=on_no_room, worker=None, **options)
 
 
 async def test_a_refusal_for_lack_of_room_is_reported_and_retried():

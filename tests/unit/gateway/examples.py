@@ -65,8 +65,11 @@ async def _prepare(rig: Rig, target: str, headers: dict[str, str]) -> None:
     broker.selections.delete = lambda selection: delete(replace(selection, ids=[dead]))
     if target.endswith("/unique"):
         await send("POST", f"{ORDERS}/messages", {"message": 1, "uniqueKey": "doc-7"})
-    if target.endswith("/steps"):
+    if "/steps" in target:
         kept = await send("POST", f"{ORDERS}/messages", {"message": 1, "keepOutcomeMs": 60_000})
-        job, look_up = MessageId.of(kept["id"]), broker._steps.look_up
-        broker._steps.look_up = lambda request, check: look_up(replace(request, id=job), check)
+        job, steps = MessageId.of(kept["id"]), broker.steps
+        steps.look_up, steps.progress, steps.cancel = (
+            lambda request, ask=ask: ask(replace(request, job=replace(request.job, id=job)))
+            for ask in (steps.look_up, steps.progress, steps.cancel)
+        )
     broker.end_waits()  # An event stream then ends after its first messages.

@@ -29,9 +29,18 @@ async def test_without_a_valid_token_nothing_but_probes_and_the_contract_is_answ
     assert await status(guarded, ("POST", PUBLISH, MESSAGE), {"authorization": f"bearer  {SECRET} "}) == 201
 
 
+LET_IN = {"cancelFlow": ("manage",)} | dict.fromkeys(
+    ("getMessage", "getUniqueJob", "getJobSteps", "getFlowProgress"), ("track",)
+)
+"""These roles are enough too, for some jobs."""
+
+
 async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) -> None:
     """Each operation is asked with a token of every role but the needed one."""
-    headers = {role: guarded.tokens.give(f"{role}-token", role) for role in ("publish", "consume", "manage", "metrics")}
+    headers = {
+        role: guarded.tokens.give(f"{role}-token", role)
+        for role in ("publish", "consume", "track", "manage", "metrics")
+    }
     for route, method, operation in each_operation(guarded.gateway.router.routes):
         if method == "HEAD":
             continue  # As GET.
@@ -44,6 +53,7 @@ async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) 
             case role:
                 needs_two = operation.id in ("putSchedule", "resumeSchedule", "runSchedule")  # Also `publish`.
                 wanted = set(headers) if needs_two else headers.keys() - {str(role)}
+                wanted -= set(LET_IN.get(operation.id, ()))
         assert refused == wanted, f"{method} {route.pattern}"
 
 
@@ -151,7 +161,7 @@ async def test_tokens_are_created_listed_and_revoked(guarded: Rig) -> None:
     ("roles", "said"),
     [
         ([], "has 0 entries"),
-        (["write"], "'write' is no role; there are publish, consume, manage, metrics, admin"),
+        (["write"], "'write' is no role; there are publish, consume, track, manage, metrics, admin"),
         (["any"], "'any' is no role"),
         (["everybody"], "'everybody' is no role"),
         (["admin:orders"], "is not limited to topics"),

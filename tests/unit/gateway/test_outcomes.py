@@ -380,16 +380,20 @@ async def test_redriven_messages_keep_their_own_mark(rig: Rig) -> None:
     ]
 
 
-async def test_a_truncated_lookup_of_steps_names_only_the_forwarded_jobs_that_it_shows(rig):
+async def test_a_truncated_lookup_of_steps_leads_to_pages_that_have_each_shared_step_once(rig):
     first = await publish(rig)
     for count in (3, 50):
         leases = [each["lease"]["id"] for each in await pull(rig)]
         body = {"ack": leases, "topic": "orders", "messages": [{"message": 1}] * count}
         assert (await ask(rig, "POST", f"{TOPIC}/consumers/c/forward", body, **ADMIN))[0] < 300
     found = await job(rig, f"{first}/steps")
-    ids = [each["id"] for each in found["steps"]]
-    assert (found["truncated"], len(ids)) == (True, 6)
-    assert [each["forwarded"]["ids"] for each in found["steps"][:4]] == [ids[1:4], *[ids[4:]] * 3]
+    assert (found["truncated"], found["ended"], len(found["steps"])) == (True, False, 6)
+    steps = []
+    while found["next"] is not None:
+        found = await job(rig, f"{first}/steps", f"?after={found['next']}")
+        steps += found["steps"]
+    assert len({each["id"] for each in steps}) == len(steps) == 54
+    assert [each["id"] for each in steps if each["shared"]] == steps[1]["forwarded"]["ids"]
 
 
 async def forward(rig: Rig, to: str) -> str:

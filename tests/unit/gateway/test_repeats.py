@@ -71,6 +71,8 @@ KEYED = {
 """What test_retries.py, test_forward.py and tests/cluster/guides/recipes.py repeat, and by what."""
 OF_SHARDS = ("/v1/shards", "/v1/families")
 """These routes need several shards; tests/cluster/shards/test_splitting.py repeats them."""
+WITH_TIMERS = {("POST", "/v1/topics/{topic}/messages/{id}/steps/cancel")}
+"""This waits for the leader's upkeep, so tests/cluster/jobs/test_flows.py repeats it."""
 OTHER_EACH_TIME = {("POST", "/v1/pull")}
 """What is leased is delivered again when its lease ends, not to a repeat."""
 
@@ -148,6 +150,6 @@ async def test_every_route_that_writes_is_repeated_by_a_test() -> None:
     http = Http()
     repeated = {(sent.method, http.pattern(sent)) for sent, _ in REPEATS} | {("POST", path) for path in KEYED}
     writing = {(method, route.pattern) for route in http.routes() for method in route.methods if method not in READING}
-    assert {each for each in writing if not each[1].startswith(OF_SHARDS)} == repeated | OTHER_EACH_TIME
+    assert {each for each in writing if not each[1].startswith(OF_SHARDS)} == repeated | WITH_TIMERS | OTHER_EACH_TIME
     posts = {route.pattern: route.operation("POST") for route in http.routes() if route.pattern in KEYED}
     assert not [path for path, key in KEYED.items() if f"`{key}`" not in posts[path].on_retry]

@@ -7,6 +7,7 @@ from falconq_cluster.machine.commands.append import Append, AppendDeduped, Dedup
 from falconq_cluster.machine.commands.cluster import Form, OpenOrigin, SetDisk, Tick
 from falconq_cluster.machine.commands.codec import Command
 from falconq_cluster.machine.commands.deliver import Pull, Range, WorkerName
+from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.format import job_rows, rows
@@ -28,6 +29,8 @@ EVERYTHING = Command(
 )
 _RUN = job_rows.JobRun(7, 2, 3, 1000, 1, 0, 9, 5, job_rows.Removal.EXPIRED, 8)
 _STORED = job_rows.Stored(7, 2, 1, 0, 9)
+_JOB = JobRef("t", 9, 7, 2)
+
 ROWS = [
     (rows.ClockRow(1, 2, ((3, 4),), rows.DueShift(5, 6, b"k")), "0194010291920304930506c4016b"),
     (rows.KeyRow([rows.KeyQueue(1, 2, b"h", b"t", 3, 4, b"n")]), "019191970102c40168c401740304c4016e"),
@@ -160,6 +163,20 @@ ROWS = [
         job_rows.TriesRow([job_rows.Try(3, 1, 7, b"w")], [(b"w", WorkerName("i", "h", 5, None))], 2),
         "01939194030107c401779192c4017794a169a16805c002",
     ),
+    (
+        job_rows.FactsRow(
+            7,
+            flows=((3, job_rows.Flow(_JOB, 6)),),
+            flow_states=((1, job_rows.FlowState(6, 2, 1, True)),),
+            awaited=((0, job_rows.Awaited(None, (1, 0))),),
+        ),
+        "0197079090909192039294a1740907020691920194060201c391920092c0920100",
+    ),
+    (
+        job_rows.NotesRow(steps=job_rows.Steps.of(_JOB), links=job_rows.Links((1, 0), _JOB, True)),
+        "0196a0a0c40095a17409070201c39392010094a174090702c3",
+    ),
+    (job_rows.FlowTaskRow(_JOB, _JOB, job_rows.Steps.of(_JOB)), "019394a17409070294a17409070295a17409070201"),
     (job_rows.UniqueRow(1, 2, 3, -1, 5, 6, 7, 8, (9, 1, 2, 3, 4)), "0199010203ff05060708950901020304"),
     (job_rows.NotesRow("e", "t", b"5", job_rows.Steps("t", 1, 2, 3, 4)), "0194a165a174c4013595a17401020304"),
     (

@@ -5,21 +5,23 @@ The leases are the idempotency key of the request, so a retry publishes nothing 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import chain
 from typing import Annotated
 
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch
+from falconq_cluster.broker.api.publish import NO_OPTIONS, ForwardRequest, PublishBatch
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.errors import FalconQError, detached
+from falconq_cluster.errors import FalconQError, bad_field, detached
 from falconq_cluster.gateway.declarations import MIN_INDEX, Body, HttpOperation, HttpReply, describe, reference
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.publish import PublishBody, read_message
 from falconq_cluster.gateway.rendering import answers
+from falconq_cluster.gateway.rendering.jobs import JobAddressAnswer
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.gateway.routes.base import Routes
 from falconq_cluster.gateway.routes.consuming.ack import LEASES_MAX, LeaseId
@@ -29,6 +31,16 @@ MESSAGES_MAX = 400
 """This equals the limit on leases. A log entry of this size is applied in 5 ms."""
 
 
+Message = Annotated[msgspec.Raw, describe("", **reference(PublishBody))]
+
+
+class FinalJobBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A job that is due once all steps of the forward have ended, and at the latest at the flow's deadline."""
+
+    topic: Annotated[str, describe("Topic to publish it to.")]
+    job: Annotated[msgspec.Raw, describe("Its message, without a delay or `expiresAt`.", **reference(PublishBody))]
+
+
 class ForwardBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The leases of processed messages, and the messages that result from them."""
 
@@ -36,14 +48,19 @@ class ForwardBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         Annotated[list[LeaseId], msgspec.Meta(min_length=1, max_length=LEASES_MAX)],
         describe("Leases of the processed messages."),
     ]
-    topic: Annotated[str, describe("Topic to publish to.")]
+    topic: Annotated[str | None, describe("Topic to publish `messages` to.")] = None
     messages: Annotated[
-        Annotated[
-            list[Annotated[msgspec.Raw, describe("", **reference(PublishBody))]],
-            msgspec.Meta(min_length=1, max_length=MESSAGES_MAX),
-        ],
-        describe("Messages to publish."),
-    ]
+        Annotated[list[Message], msgspec.Meta(max_length=MESSAGES_MAX)],
+        describe("Messages to publish. There is at least one, unless the request has `then`."),
+    ] = []
+    sources: Annotated[
+        Annotated[list[Annotated[int, msgspec.Meta(ge=0, le=LEASES_MAX)]], msgspec.Meta(max_length=MESSAGES_MAX)]
+        | None,
+        describe("For each message, the position in `ack` of the job whose step it is; default: all jobs share it."),
+    ] = None
+    then: Annotated[
+        FinalJobBody | None, describe("The final job. `ack` must be one lease, of a job with `keepOutcomeMs`.")
+    ] = None
 
 
 EXAMPLE = {
@@ -61,13 +78,14 @@ FORWARD = HttpOperation(
     role=Role.CONSUME,
     text="One log entry settles all leases and appends all messages, or changes nothing. So each message has its "
     "results exactly once, whatever fails. A retry gets the first response for the target topic's `dedupeWindowMs`. "
-    "A token needs the role `publish` for the target topic too.",
+    "A token needs the role `publish` for the target topic too. A job whose flow was cancelled ends as `cancelled`, "
+    "and the response is then `lease_lost`.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: ForwardBody}, examples={JSON: EXAMPLE}, hint=_HINT),
     replies=(
         HttpReply(text="The result of each message.", body=BatchResultsAnswer, headers=("Idempotency-Replayed",)),
     ),
-    problems=("lease_lost", "other_shard", "forbidden", *PROBLEMS_OF_PUBLISHES),
+    problems=("lease_lost", "other_shard", "forbidden", "precondition_failed", *PROBLEMS_OF_PUBLISHES),
 )
 
 
@@ -81,18 +99,56 @@ class ForwardRoutes(Routes):
         """Responds with one result per message. An error means that nothing was acknowledged or published."""
         topic, consumer = request.topic, request.variable("consumer")
         body = await self._read_body(request, ForwardBody)
-        target = read_name(body.topic, "topic")
-        if not request.caller.may(Role.PUBLISH, target):
-            raise forbidden(request.caller, Role.PUBLISH, target)
-        batch = PublishBatch(target, is_atomic=True)
-        for message in body.messages:
+        _check_shape(body)
+        batch = self._batch(request, topic if body.topic is None else body.topic, "topic", body.messages)
+        final = None if body.then is None else self._final(request, body.then)
+        await self._wait_min_index(request)
+        forward = ForwardRequest(
+            topic=topic, consumer=consumer, lease_ids=body.ack, results=batch, sources=body.sources or (), final=final
+        )
+        result = await self._service.forward(forward, account=request.caller, deadline_ms=request.deadline_ms)
+        first = result.ranges[0].first
+        shown = answers.join_results(dict(chain.from_iterable(answers.result_texts(result))) if body.messages else {})
+        if final is not None:
+            log_index, _, number = (first.id or "").partition(".")  # The final job has the id after those of the steps.
+            address = JobAddressAnswer(final.topic, f"{log_index}.{int(number) + len(body.messages)}")
+            shown = b'%b,"then":%b}\n' % (shown.rstrip()[:-1], msgspec.json.encode(address))
+        return Response(shown, index=first.index, headers=answers.REPLAYED if first.duplicate else {}, about=forward)
+
+    def _batch(self, request: Request, topic: str, field: str, messages: Sequence[msgspec.Raw]) -> PublishBatch:
+        batch = PublishBatch(read_name(topic, field), is_atomic=True)
+        if messages and not request.caller.may(Role.PUBLISH, topic):
+            raise forbidden(request.caller, Role.PUBLISH, topic)
+        for message in messages:
             try:
                 read_message(batch, bytes(message), self._limits.json_depth_max)
             except FalconQError as error:
                 batch.add_error(detached(error))
-        await self._wait_min_index(request)
-        forward = ForwardRequest(topic=topic, consumer=consumer, lease_ids=body.ack, results=batch)
-        result = await self._service.forward(forward, account=request.caller, deadline_ms=request.deadline_ms)
-        first = result.ranges[0].first
-        shown = answers.join_results(dict(chain.from_iterable(answers.result_texts(result))))
-        return Response(shown, index=first.index, headers=answers.REPLAYED if first.duplicate else {}, about=forward)
+        return batch
+
+    def _final(self, request: Request, body: FinalJobBody) -> PublishBatch:
+        try:
+            batch = self._batch(request, body.topic, "then.topic", [body.job])
+        except FalconQError as error:
+            if error.code.code == "forbidden":
+                raise
+            raise bad_field("then", f"the final job is invalid: {error.message}", code=error.code.code) from error
+        options = batch.options.get(0, NO_OPTIONS)
+        times = options.delay_ms, options.due_ms, options.ttl_ms, options.expires_ms
+        if any(times) or options.expected_last_offset is not None:
+            text = "a final job is due when its steps have ended, so it has no delay, expiry or expected offset"
+            raise bad_field("then", text)
+        return batch
+
+
+def _check_shape(body: ForwardBody) -> None:
+    """Raises: bad_request."""
+    if body.topic is None and (body.messages or body.then is None):
+        raise bad_field("topic", f"field 'topic' is missing; send {_HINT}")
+    if not body.messages and body.then is None:
+        raise bad_field("messages", "field 'messages' needs at least one message; to publish none, use …/ack")
+    if body.sources is not None and (
+        len(body.sources) != len(body.messages) or max(body.sources, default=0) >= len(body.ack)
+    ):
+        text = f"field 'sources' needs a position in 'ack', from 0 to {len(body.ack) - 1}, for each message"
+        raise bad_field("sources", text)

@@ -8,7 +8,6 @@ from typing import Annotated, get_args
 
 import msgspec
 
-from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.message import (
     CONSUMERS_SHOWN,
@@ -41,7 +40,7 @@ from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.query import Query, read_time_ms
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.jobs import JobFields, for_publisher, job_fields, shown_time
+from falconq_cluster.gateway.rendering.jobs import JobAddressAnswer, JobFields, for_publisher, job_fields, shown_time
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.routes.base import Backend, Routes, check_token, next_page, refuse_body
 from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
@@ -100,13 +99,6 @@ class ConsumerStateAnswer(JobFields, frozen=True, rename="camel"):
         str | None, describe("When the lease expires; null unless it or its redrive is `leased`.", format="date-time")
     ]
     waits_for: WaitsFor
-
-
-class JobAddressAnswer(msgspec.Struct, frozen=True):
-    """Names a job."""
-
-    topic: Annotated[str, describe("Topic name.")]
-    id: Annotated[str, describe("The job's id.")]
 
 
 class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
@@ -240,6 +232,10 @@ COUNT_MAX = 1000
 CONSUMER = Name(name="consumer", text="Consumer whose delivery state is shown; default: all consumers, page by page.")
 MAX = page_size("consumers", most=COUNT_MAX, default=CONSUMERS_SHOWN)
 AFTER = Name(name="after", text="Last consumer on the previous page; not allowed with `consumer`.")
+PARTITION_KEY = Text(
+    name="partitionKey",
+    text="The key that the job must have, such as the signed-in customer. Any other job counts as missing.",
+)
 _HINT = '{"priority": "high"}'
 _PROBLEMS = ("topic_not_found", "message_not_found")
 _PROBLEMS_OF_CHANGES = (*_PROBLEMS, "already_delivered", "precondition_failed", *PROBLEMS_OF_WRITES)
@@ -250,14 +246,14 @@ MESSAGE: dict[str, HttpOperation] = {
         summary="Get a message and what has become of its job",
         tag="Messages",
         role=Role.CONSUME,
-        limited_role=Role.PUBLISH,
+        limited_roles=(Role.PUBLISH, Role.TRACK),
         may_wait=True,
         has_large_responses=True,
         text="States: `delayed` waits for its due time; `ready` waits for delivery; `leased` is in flight; `acked` is "
         "settled, or was delivered without a lease; `dead` was dead-lettered. `status` follows the job further, "
-        "through retries and redrives, and with `keepOutcomeMs` beyond the message's removal. The role `publish` is "
-        "enough for the status and result of a job with `keepOutcomeMs`.",
-        parameters=(CONSUMER, MAX, AFTER, CONSISTENCY),
+        "through retries and redrives, and with `keepOutcomeMs` beyond the message's removal. The role `track` or "
+        "`publish` is enough for the status and result of a job with `keepOutcomeMs`.",
+        parameters=(CONSUMER, PARTITION_KEY, MAX, AFTER, CONSISTENCY),
         headers=(MIN_INDEX,),
         replies=(HttpReply(text="The message.", body=ExplainedMessageAnswer, headers=("Link",)),),
         problems=(*_PROBLEMS, "consumer_not_found", *PROBLEMS_OF_READS),
@@ -313,13 +309,22 @@ def wait_parameter(most: int) -> Number:
     return Number(name="waitMs", text=text, most=most, default=0)
 
 
-def check_may_learn(caller: Caller, topic: str, error: FalconQError) -> None:
-    """Raises: forbidden in place of a lookup's error, if that would tell the role `publish` which ids exist."""
-    if caller.may(Role.CONSUME, topic) or error.code.code not in _PROBLEMS:
+def check_may_learn(request: Request, error: FalconQError) -> None:
+    """Raises: forbidden in place of a lookup's error, to tell the role `publish` that it sees only kept jobs."""
+    caller, topic = request.caller, request.topic
+    if any(caller.may(role, topic) for role in (Role.CONSUME, Role.TRACK, Role.MANAGE) if _admits(request, role)):
+        return
+    if error.code.code not in _PROBLEMS or (
+        request.parameters.has(PARTITION_KEY) and error.code.code != "topic_not_found"
+    ):
         return
     refusal = forbidden(caller, Role.CONSUME, topic)
     text = f"{refusal.message}; the role 'publish' can look up a job only while 'keepOutcomeMs' keeps its outcome"
     raise FalconQError("forbidden", text, details=refusal.details) from error
+
+
+def _admits(request: Request, role: Role) -> bool:
+    return role == request.role or role in request.operation.limited_roles
 
 
 class SingleMessageRoutes(Routes):
@@ -348,7 +353,7 @@ class SingleMessageRoutes(Routes):
             message, *earlier = await self._service.unique_jobs(topic, key, request.deadline_ms)
         except FalconQError as error:
             if request.method != "DELETE":
-                check_may_learn(request.caller, topic, error)
+                check_may_learn(request, error)
             raise
         if request.method == "DELETE":
             return await self._cancel_waiting(request, topic, key, [*earlier, message])
@@ -400,16 +405,17 @@ class SingleMessageRoutes(Routes):
             wait=request.wait,
             token_quota=request.caller.token_quota,
             is_only_kept=is_publisher,
+            partition_key=query.text(PARTITION_KEY),
         )
         try:
             found = await self._service.look_up_job(asked)
         except FalconQError as error:
-            check_may_learn(request.caller, topic, error)
+            check_may_learn(request, error)
             raise
         check_token(request)
         if is_publisher:
             found = _for_publisher(found)
-        return _response(found, next_page(request, limit, _following(found), *filters))
+        return _response(found, next_page(request, limit, _following(found), PARTITION_KEY, *filters))
 
     async def _change(self, request: Request, topic: str, message: MessageId) -> Response:
         body = await self._read_body(request, MessageChangeBody)

@@ -281,7 +281,7 @@ class JobRoutes(Routes):
             reason=None,
             next_try_at=shown_time(state.due_ms),
             started_at=shown_time(state.started_ms),
-            running_ms=max(page.log_time_ms - state.started_ms, 0) if state.started_ms and not state.ended_ms else None,
+            running_ms=state.running_ms,
             worker=shown_worker(worker),
             died_at=None,
             dead_letter=None,

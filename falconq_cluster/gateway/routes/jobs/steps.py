@@ -1,28 +1,63 @@
-"""The route that looks up a job with all its later steps: /v1/topics/{topic}/messages/{id}/steps."""
+"""The routes that list, count and cancel a job with all its steps: /v1/topics/{topic}/messages/{id}/steps."""
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
-from collections.abc import Callable
-from functools import cache
-from typing import Annotated
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from functools import cache, partial
+from typing import Annotated, TypeVar
 
 import msgspec
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.message import JobStep, LookupRequest
+from falconq_cluster.broker.api.message import LookupRequest
 from falconq_cluster.broker.api.response import Response
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, HttpOperation, HttpReply, Name, describe
+from falconq_cluster.broker.api.steps import FIRST_PAGE, Cancellation, FlowProgress, JobStep, StepsRequest
+from falconq_cluster.errors import FalconQError, bad_field, quoted
+from falconq_cluster.gateway.declarations import (
+    MIN_INDEX,
+    PROBLEMS_OF_READS,
+    PROBLEMS_OF_WRITES,
+    Choice,
+    HttpOperation,
+    HttpReply,
+    Name,
+    Number,
+    Text,
+    describe,
+)
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.jobs import ForwardedAnswer, JobFields, for_publisher, job_fields, shown_forward
-from falconq_cluster.gateway.routes.base import READ, Backend, Routes, check_token
-from falconq_cluster.gateway.routes.jobs.by_id import check_may_learn, read_message_id, wait_parameter
-from falconq_cluster.machine.format.job_rows import Steps
-from falconq_cluster.machine.views.jobs import ENDED, ORDER
-from falconq_cluster.times import rfc3339
+from falconq_cluster.gateway.rendering.jobs import (
+    ForwardedAnswer,
+    JobFields,
+    for_publisher,
+    job_fields,
+    shown_forward,
+    shown_time,
+)
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes, check_token, next_page, refuse_body
+from falconq_cluster.gateway.routes.jobs.by_id import PARTITION_KEY, check_may_learn, read_message_id, wait_parameter
+from falconq_cluster.machine.views.jobs import ORDER, Forwarded
+from falconq_cluster.machine.views.steps import Path
+
+T = TypeVar("T")
+RENDERED_AT_ONCE = 200
+_PATH = re.compile(r"[0-9]{1,9}(x[1-9][0-9]{0,8})?(-[0-9]{1,9}(x[1-9][0-9]{0,8})?)*", re.ASCII)
+_READERS = Role.CONSUME, Role.PUBLISH, Role.TRACK
+
+WholeStatus = Annotated[
+    str,
+    describe(
+        "The first of this list that any step has, apart from failed ones whose final job has succeeded.",
+        enum=list(ORDER),
+    ),
+]
+Ended = Annotated[bool, describe("Whether all steps have ended.")]
 
 
 class StepAnswer(JobFields, frozen=True, rename="camel"):
@@ -30,40 +65,121 @@ class StepAnswer(JobFields, frozen=True, rename="camel"):
 
     topic: Annotated[str, describe("Topic name.")]
     id: Annotated[str, describe("The step's id in that topic.")]
-    parent: Annotated[int | None, describe("Position in `steps` of the step that forwarded it; null for the first.")]
-    last: Annotated[bool, describe("Whether it has forwarded nothing. The results of these steps are the job's.")]
+    parent: Annotated[int | None, describe("Position in `steps` of the step that forwarded it, if it is among them.")]
+    depth: Annotated[int, describe("Number of forwards between the first step and this one.")]
+    position: Annotated[int, describe("Its position among all that its parent has forwarded.")]
+    last: Annotated[
+        bool,
+        describe(
+            "Whether it has forwarded nothing, and no final job waits for it. These steps have the job's results."
+        ),
+    ]
+    final: Annotated[bool, describe("Whether it is a final job, which waits for the other steps of its parent.")]
+    shared: Annotated[
+        bool, describe("Whether it comes from a forward of several jobs without `sources`, and may be another job's.")
+    ]
     consumer: Annotated[str | None, describe("The consumer whose status is shown, if the topic has one.")]
     partition_key: Annotated[str | None, describe("Key of its message.")]
     published_at: Annotated[str | None, describe("When it was published or forwarded.", format="date-time")]
 
 
 class StepsAnswer(msgspec.Struct, frozen=True):
-    """A job with all its later steps."""
+    """A job with its later steps. The status is that of all steps, also of those on other pages."""
 
-    status: Annotated[
-        str, describe("The first of this list that any step has. It is `acked` only if all are.", enum=list(ORDER))
+    status: WholeStatus
+    ended: Ended
+    cause: Annotated[StepAnswer | None, describe("A step with that status; null if that is `acked`.")]
+    truncated: Annotated[bool, describe("Whether there are further steps.")]
+    steps: Annotated[
+        list[StepAnswer],
+        describe(
+            "The job itself, then the steps that it forwarded, and so on. With `max` or `after`, each step is "
+            "directly followed by its own steps instead. Those of one forward always have its order."
+        ),
     ]
-    ended: Annotated[bool, describe("Whether all steps have ended.")]
-    truncated: Annotated[bool, describe("Whether it has more than `job_steps_max` steps. The others are `unknown`.")]
-    steps: Annotated[list[StepAnswer], describe("The job itself, then the steps that it forwarded, and so on.")]
+    following: Annotated[
+        str | None,
+        describe(
+            "Value of `after` for the next page; null if no step and no result is left out. Without `max` and "
+            "`after`, it leads to the first page."
+        ),
+    ] = msgspec.field(name="next")
+
+
+class StageAnswer(msgspec.Struct, frozen=True):
+    """The steps in one topic."""
+
+    topic: Annotated[str | None, describe("Topic name; null if the token has no role for it.")]
+    total: Annotated[int, describe("Number of steps that exist so far.")]
+    succeeded: Annotated[int, describe("Number of those that are `acked`.")]
+    failed: Annotated[int, describe("Number of those that have ended in any other way.")]
+
+
+class FlowProgressAnswer(msgspec.Struct, frozen=True):
+    """How far a job and its steps are. The job itself counts as a step."""
+
+    status: WholeStatus
+    ended: Ended
+    total: Annotated[int, describe("Number of steps that exist so far.")]
+    succeeded: Annotated[int, describe("Number of those that are `acked`.")]
+    failed: Annotated[int, describe("Number of those that have ended in any other way.")]
+    stages: Annotated[list[StageAnswer], describe("The same for each topic, beginning with that of the job.")]
+    cancellation: Annotated[
+        Cancellation | None,
+        describe("Null unless the flow was cancelled. Once that is `effective`, no step starts any more."),
+    ]
 
 
 CONSUMER = Name(name="consumer", text="In each topic that has a consumer of this name, only that one counts.")
-STEPS = HttpOperation(
-    id="getJobSteps",
-    summary="Get a job with all the steps that it has forwarded",
+AFTER = Text(name="after", text="`next` of the previous page.")
+MAX = Number(name="max", text="Maximum number of steps on a page; at most `job_steps_max` apply.", least=1, most=10_000)
+OF = Choice(
+    name="of",
+    text="With `awaited`, the steps are those that this final job has waited for.",
+    choices=("job", "awaited"),
+)
+_NOT_FOUND = "topic_not_found", "message_not_found", "precondition_failed"
+_read = partial(
+    HttpOperation,
     tag="Messages",
     role=Role.CONSUME,
-    limited_role=Role.PUBLISH,
+    limited_roles=(Role.PUBLISH, Role.TRACK),
     may_wait=True,
+    headers=(MIN_INDEX,),
+    problems=(*_NOT_FOUND, "consumer_not_found", *PROBLEMS_OF_READS),
+)
+STEPS = _read(
+    id="getJobSteps",
+    summary="Get a job with all the steps that it has forwarded",
     has_large_responses=True,
     text="The job needs `keepOutcomeMs`, which its steps inherit. The read is linearizable. A token needs the role "
-    "`consume` or `publish` for the topic of every step, and sees what it would see in that step's own lookup. "
-    "If the response is `truncated`, `forwarded` names only the steps that it has.",
-    parameters=(CONSUMER,),
+    "`consume`, `publish` or `track` for the topic of every step, and sees what that step's own lookup shows it.",
+    parameters=(CONSUMER, PARTITION_KEY, OF, MAX, AFTER),
+    replies=(HttpReply(text="The steps.", body=StepsAnswer, headers=("Link",)),),
+)
+PROGRESS = _read(
+    id="getFlowProgress",
+    summary="Count the steps of a job",
+    text="The job needs `keepOutcomeMs`. Without a wait, the counts of a large flow may lag by a second. A token needs "
+    "the role `track` for the job's topic, or else `consume` or `publish` for the topic of every step.",
+    parameters=(CONSUMER, PARTITION_KEY),
+    replies=(HttpReply(text="The counts.", body=FlowProgressAnswer),),
+)
+CANCEL = HttpOperation(
+    id="cancelFlow",
+    summary="Cancel a job with all its steps",
+    tag="Messages",
+    role=Role.TRACK,
+    limited_roles=(Role.MANAGE,),
+    text="The job needs `keepOutcomeMs`, and must not be a step itself. From now on none of its steps forwards "
+    "or becomes a dead letter. The response waits a few seconds until all steps are cancelled, for all consumers; "
+    "repeat the request while `cancellation` is `pending`. A running step is told to stop, and can still succeed. "
+    "A flow that has succeeded stays as it is. "
+    "The role `manage` for the topic of every step is enough too.",
+    parameters=(PARTITION_KEY,),
     headers=(MIN_INDEX,),
-    replies=(HttpReply(text="The steps.", body=StepsAnswer),),
-    problems=("topic_not_found", "message_not_found", "consumer_not_found", "precondition_failed", *PROBLEMS_OF_READS),
+    replies=(HttpReply(text="The counts after the cancellation.", body=FlowProgressAnswer),),
+    problems=(*_NOT_FOUND, "request_timeout", "body_too_large", "index_not_reached", *PROBLEMS_OF_WRITES),
 )
 
 
@@ -73,49 +189,125 @@ class StepRoutes(Routes):
         self._wait = wait_parameter(self._limits.long_poll_ms_max)
 
     def routes(self) -> list[Route]:
-        operation = dataclasses.replace(STEPS, parameters=(*STEPS.parameters, self._wait))
-        return [Route(READ, "/v1/topics/{topic}/messages/{id}/steps", self.steps, operation)]
+        steps, progress = (dataclasses.replace(e, parameters=(*e.parameters, self._wait)) for e in (STEPS, PROGRESS))
+        path = "/v1/topics/{topic}/messages/{id}/steps"
+        return [
+            Route(READ, path, self.steps, steps),
+            Route(READ, f"{path}/progress", self.progress, progress),
+            Route(("POST",), f"{path}/cancel", self.cancel, CANCEL),
+        ]
 
     async def steps(self, request: Request) -> Response:
-        caller, query = request.caller, request.parameters
+        query, limit = request.parameters, request.parameters.number(MAX)
+        asked = StepsRequest(
+            job=self._lookup(request, query.name(CONSUMER), query.number_or_default(self._wait)),
+            check_topic=partial(_check_topic, request.caller, _READERS),
+            is_awaited=query.choice(OF) == "awaited",
+            start=_read_path(query.text(AFTER)) or (None if limit is None else FIRST_PAGE),
+            limit=limit,
+        )
+        found = await self._asked(request, self._service.steps.look_up, asked)
+        # Hundreds of steps may have forwarded the same hundreds of ids.
+        show = partial(_shown, request.caller, cache(shown_forward))
+        steps: list[StepAnswer] = []
+        for start in range(0, len(found.steps), RENDERED_AT_ONCE):
+            steps += map(show, found.steps[start : start + RENDERED_AT_ONCE])
+            await asyncio.sleep(0)
+        following = None if found.following is None else _path_text(found.following)
+        cause = None if found.cause is None else show(found.cause)
+        shown = StepsAnswer(found.status, found.has_ended, cause, found.is_truncated, steps, following)
+        link = next_page(request, limit or MAX.most, following, CONSUMER, PARTITION_KEY, OF)
+        return Response(encode(shown), index=found.index, headers=link)
 
-        def check_topic(topic: str) -> None:
-            if not caller.may(Role.CONSUME, topic) and not caller.may(Role.PUBLISH, topic):
-                refusal = forbidden(caller, Role.CONSUME, topic)
-                text = f"{refusal.message}, in which the job has a step; the role 'publish' for it would do too"
-                raise FalconQError("forbidden", text, details=refusal.details)
+    async def progress(self, request: Request) -> Response:
+        query = request.parameters
+        job = self._lookup(request, query.name(CONSUMER), query.number_or_default(self._wait))
+        asked = StepsRequest(job=job, check_topic=_unless_tracking(request, _READERS))
+        return _progress_response(request, await self._asked(request, self._service.steps.progress, asked))
 
-        asked = LookupRequest(
+    async def cancel(self, request: Request) -> Response:
+        await refuse_body(request)
+        asked = StepsRequest(job=self._lookup(request), check_topic=_unless_tracking(request, (Role.MANAGE,)))
+        await self._confirm_token(request)
+        return _progress_response(request, await self._asked(request, self._service.steps.cancel, asked))
+
+    @staticmethod
+    def _lookup(request: Request, consumer: str | None = None, wait_ms: int = 0) -> LookupRequest:
+        return LookupRequest(
             topic=request.topic,
             id=read_message_id(request.variable("id")),
-            consumer=query.name(CONSUMER),
+            consumer=consumer,
+            partition_key=request.parameters.text(PARTITION_KEY),
             deadline_ms=request.deadline_ms,
-            wait_ms=query.number_or_default(self._wait),
+            wait_ms=wait_ms,
             wait=request.wait,
-            token_quota=caller.token_quota,
+            token_quota=request.caller.token_quota,
         )
+
+    async def _asked(self, request: Request, ask: Callable[[StepsRequest], Awaitable[T]], asked: StepsRequest) -> T:
         await self._wait_min_index(request)
         try:
-            found = await self._service.look_up_steps(asked, check_topic)
+            found = await ask(asked)
         except FalconQError as error:
-            check_may_learn(caller, request.topic, error)
+            check_may_learn(request, error)
             raise
         check_token(request)
-        show_forward = cache(shown_forward)  # Hundreds of steps may have forwarded the same hundreds of ids.
-        steps = [_shown(each, show_forward, may_consume=caller.may(Role.CONSUME, each.topic)) for each in found.steps]
-        shown = StepsAnswer(found.status, found.status in ENDED, found.is_truncated, steps)
-        return Response(encode(shown), index=found.index)
+        return found
 
 
-def _shown(step: JobStep, show_forward: Callable[[Steps], ForwardedAnswer], *, may_consume: bool) -> StepAnswer:
+def _check_topic(caller: Caller, roles: Sequence[Role], topic: str) -> None:
+    if not any(caller.may(role, topic) for role in roles):
+        refusal = forbidden(caller, roles[0], topic)
+        others = "".join(f"; the role '{role}' for it would do too" for role in roles[1:][-1:])
+        raise FalconQError(
+            "forbidden", f"{refusal.message}, in which the job has a step{others}", details=refusal.details
+        )
+
+
+def _unless_tracking(request: Request, roles: Sequence[Role]) -> Callable[[str], None]:
+    """Whoever may track a job may count and cancel its steps, in whichever topics they are."""
+    if request.caller.may(Role.TRACK, request.topic):
+        return lambda _: None
+    return partial(_check_topic, request.caller, roles)
+
+
+def _read_path(text: str | None) -> Path | None:
+    if text is None:
+        return None
+    if not _PATH.fullmatch(text):
+        raise bad_field("after", f"parameter 'after' is {quoted(text)}; copy it from 'next' of the previous page")
+    parts = (each.partition("x") for each in text.split("-"))
+    return tuple((int(position), int(count or 1)) for position, _, count in parts)
+
+
+def _path_text(path: Path) -> str:
+    return "-".join(f"{position}x{count}" if count > 1 else str(position) for position, count in path)
+
+
+def _shown(caller: Caller, show_forward: Callable[[Forwarded], ForwardedAnswer | None], step: JobStep) -> StepAnswer:
+    may_consume = caller.may(Role.CONSUME, step.topic)
     job = step.job if may_consume else for_publisher(step.job)
     return StepAnswer(
         topic=step.topic,
         id=step.id,
         parent=step.parent,
+        depth=step.depth,
+        position=step.position,
         last=step.is_last,
+        final=step.is_final,
+        shared=step.is_shared,
         consumer=job.state.consumer or None,
         partition_key=step.partition_key if may_consume else None,
-        published_at=rfc3339(step.published_ms) if step.published_ms else None,
+        published_at=shown_time(step.published_ms),
         **job_fields(job, show_forward),
     )
+
+
+def _progress_response(request: Request, found: FlowProgress) -> Response:
+    stages = [
+        StageAnswer(topic if request.caller.sees(topic) else None, each.total, each.succeeded, each.failed)
+        for topic, each in found.stages.items()
+    ]
+    total, succeeded, failed = (sum(getattr(e, name) for e in stages) for name in ("total", "succeeded", "failed"))
+    shown = FlowProgressAnswer(found.status, found.has_ended, total, succeeded, failed, stages, found.cancellation)
+    return Response(encode(shown), index=found.index)

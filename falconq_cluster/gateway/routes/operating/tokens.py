@@ -54,7 +54,7 @@ ROLES_MAX = 100
 TTL_MS_MAX = 316_224_000_000
 ROLE_SCHEMA = {
     "type": "string",
-    "pattern": rf"^(publish|consume|manage)(:({NAME_PATTERN.pattern})?\*?)?$|^(metrics|admin)$",
+    "pattern": rf"^(publish|consume|track|manage)(:({NAME_PATTERN.pattern})?\*?)?$|^(metrics|admin)$",
 }
 REVOKED = "token revoked"
 _EXAMPLE = {"name": "billing", "roles": ["consume:orders.*", "publish:invoices"]}
@@ -63,7 +63,7 @@ _EXAMPLE_TEXT = msgspec.json.encode(_EXAMPLE).decode()
 Roles = Annotated[
     list[str],
     describe(
-        "`publish`, `consume` and `manage`, for all topics, one (`publish:orders`) or all with a prefix "
+        "`publish`, `consume`, `track` and `manage`, for all topics, one (`publish:orders`) or all with a prefix "
         "(`publish:orders.*`); `metrics`; `admin`, which allows everything.",
         items=ROLE_SCHEMA,
     ),

@@ -23,6 +23,7 @@ from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_if_trimmed, drop_in_flight
 from falconq_cluster.machine.delivery.crashes import reason_of_crash
 from falconq_cluster.machine.delivery.failures import count_failures
+from falconq_cluster.machine.delivery.flows import is_in_cancelled_flow
 from falconq_cluster.machine.delivery.progress import progress_of
 from falconq_cluster.machine.events import DeadLettered, TopicChanged
 from falconq_cluster.machine.format import keys
@@ -92,7 +93,7 @@ class DeadLettering:
         progress = progress_of(
             self._tx.key_store.rows, self._topic, self._consumer, (held.partition, held.offset), held.row
         )
-        if held.row.is_cancelled:
+        if held.row.is_cancelled or is_in_cancelled_flow(self._tx, self._topic, message):
             self._tx.move_count_left -= 1
             last = replace(held.row, reason="")
             note_death(self._tx, self._topic, self._consumer, message, last, progress, None, message)

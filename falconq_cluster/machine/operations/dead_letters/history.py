@@ -16,6 +16,7 @@ import re
 from msgspec.structs import replace
 
 from falconq_cluster.machine.delivery.facts import drop_notes, note_published
+from falconq_cluster.machine.delivery.flows import is_in_cancelled_flow, note_step_redriven
 from falconq_cluster.machine.delivery.outcomes import (
     announce,
     count_dead,
@@ -99,6 +100,14 @@ def note_redriven(
         keep_outcomes(tx, topic, run := JobRun(copy.log_index, copy.number, 1, dead.keep_ms, *position, only_for))
         headers = read_headers(next(iter_records(record)).headers)
         note_published(tx, topic, run, record_keys(record, 0), headers.get(JOB_ID, job[0]))
+        if tx.has_flows:
+            note_step_redriven(tx, topic, dead.message, copy)
+
+
+def is_flow_cancelled(tx: Transaction, topic: TopicState, job: tuple[str, str], letter_id: str) -> bool:
+    """Whether the job of this dead letter belongs to a flow that was cancelled since."""
+    dead = _of_letter(tx, topic, job, letter_id) if tx.has_flows and topic.outcomes.message_count else None
+    return dead is not None and is_in_cancelled_flow(tx, topic, dead.message)
 
 
 def with_job_id(

@@ -37,7 +37,12 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     job_of,
     without_marks,
 )
-from falconq_cluster.machine.operations.dead_letters.history import note_letter_moved, note_redriven, with_job_id
+from falconq_cluster.machine.operations.dead_letters.history import (
+    is_flow_cancelled,
+    note_letter_moved,
+    note_redriven,
+    with_job_id,
+)
 from falconq_cluster.machine.operations.edit import find_stored, not_found, note_taken_out, refusal_of_edit, take_stored
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_redriven
 from falconq_cluster.machine.operations.retention import Trimming
@@ -107,6 +112,9 @@ def redrive_message(tx: Transaction, operation: RedriveMessage) -> Redriven | Re
         return Refused("overloaded", "many dead letters are being moved at this moment; retry a little later")
     letter = mover.read(level, found.batch.base, found.offset)
     back = _Return(tx, dead_topic, letter, topic.name, is_to_failed=isinstance(operation, RedriveMessageToFailed))
+    if back.is_cancelled:
+        text = f"the job of dead letter {letter.id} belongs to a cancelled flow, so it can't run again"
+        return Refused("precondition_failed", f"{text}; delete the dead letter, and publish the work anew")
     if back.must_stay:
         text = f"dead letter {letter.id} failed in consumer {back.job[1][:200]!r}, which no longer exists"
         advice = "create it with the start 'latest', so that it repeats no finished job, and redrive again"
@@ -250,7 +258,8 @@ class _Return:
         self.record = pack_record(letter.record.message, letter.record.key, write_headers(kept))
         # A message that was published into the dead-letter topic names no consumer, and none has received it yet.
         consumer = self.job[1] if is_to_failed else ""
-        self.must_stay = bool(consumer) and consumer not in origin.consumers
+        self.is_cancelled = is_flow_cancelled(tx, origin, self.job, letter.id)
+        self.must_stay = self.is_cancelled or (bool(consumer) and consumer not in origin.consumers)
         self._partition = _known_partition(origin, headers.get(PARTITION, ""))
         self._only_for = keys.consumer_hash(consumer) if consumer else 0
         self._then = partial(note_redriven, tx, origin, self.job, letter.id, self.record, only_for=self._only_for)

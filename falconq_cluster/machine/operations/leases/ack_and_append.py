@@ -3,30 +3,38 @@
 Rules:
 - All of it happens, or nothing.
 - A repeat returns the first result, though its leases are over.
-- The new messages are the *steps* of the acknowledged jobs, whose kept outcomes name them.
+- The new messages are the *steps* of the acknowledged jobs, whose kept outcomes name them. A *final job* is
+  one more step, which waits for the others (machine/delivery/flows.py).
+- The one exception to the first rule: a job of a cancelled flow ends as cancelled, and so its lease is lost.
 - It is accepted work, and is credited with the messages that it settles (machine/room.py).
 """
 
 from __future__ import annotations
 
-from msgspec.structs import asdict
+from collections.abc import Mapping, Sequence
 
-from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendMany, AppendManyKept, Duplicate
-from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendMany, Duplicate
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.deliver import (
+    JOBS_MAX,
     AckAndAppend,
+    CancelJobs,
     ForwardJobs,
     Settle,
     SettleItem,
     SettleJobs,
     SettleKind,
+    WorkerName,
 )
-from falconq_cluster.machine.delivery.facts import kept_at, note_steps
-from falconq_cluster.machine.format.job_rows import JobRun, Steps
+from falconq_cluster.machine.commands.flows import ForwardSteps
+from falconq_cluster.machine.delivery.facts import kept_at
+from falconq_cluster.machine.format.job_rows import JobRun
 from falconq_cluster.machine.operations.admission import TOPIC_FULL
 from falconq_cluster.machine.operations.append import append_many
 from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.dedupe import first_result
+from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
+from falconq_cluster.machine.operations.leases.kept_forward import KeptForward, kept_like
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
@@ -50,19 +58,51 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
     # The deliveries of one event stream share a nonce: after a consumer was moved back, leases that were acknowledged
     # are held again, and what comes of their messages now is no repeat.
     topic = tx.state.topics[operation.topic]
-    jobs = [job for partition, offset, _ in operation.leases for job in kept_at(tx, topic, (partition, offset, 1))]
-    result = _append_steps(tx, topic, operation, _kept_like(tx, operation.append, jobs))
-    if isinstance(result, Refused):
-        return result
+    jobs = {
+        place: job
+        for place, (partition, offset, _) in enumerate(operation.leases)
+        for job in kept_at(tx, topic, (partition, offset, 1))
+    }
+    if jobs or (isinstance(operation, ForwardSteps) and (operation.final or operation.is_only_final)):
+        return _forward_kept(tx, topic, operation, jobs)
+    result = _append_steps(tx, topic, operation, kept_like(tx, operation.append, ()))
+    if not isinstance(result, Refused):
+        _acknowledge(tx, operation, {})
+    return result
+
+
+def _forward_kept(
+    tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]
+) -> Appended | AppendedMany | Duplicate | Refused:
+    """`jobs` are the kept ones, by the places of their leases."""
+    forward = KeptForward(tx, topic, operation, jobs)
+    if forward.cancelled:
+        return _end_cancelled(tx, topic, operation, forward.cancelled)
+    if (refusal := forward.refusal()) is not None:
+        return refusal
+    result = _append_steps(tx, topic, operation, forward.append)
+    if isinstance(result, Appended | AppendedMany):
+        final = forward.add_final(result)
+        _acknowledge(tx, operation, operation.workers if isinstance(operation, ForwardJobs) else {})
+        forward.link(result, final)
+    return result
+
+
+def _acknowledge(tx: Transaction, operation: AckAndAppend, workers: dict[bytes, WorkerName]) -> None:
     items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
     fields = operation.not_after_ms, operation.topic, operation.consumer, items
-    workers = operation.workers if isinstance(operation, ForwardJobs) and jobs else None
     settle(tx, SettleJobs(*fields, [b""] * len(items), workers) if workers else Settle(*fields))
-    if jobs and not isinstance(result, Duplicate):
-        target = tx.state.topics[result.topic]
-        steps = Steps(target.name, target.receipt_number, tx.id_index, result.first_id, result.count)
-        note_steps(tx, topic, operation.consumer, jobs, steps)
-    return result
+
+
+def _end_cancelled(tx: Transaction, topic: TopicState, operation: AckAndAppend, places: Sequence[int]) -> Refused:
+    leases = [operation.leases[place] for place in places]
+    for start in range(0, len(leases), JOBS_MAX):
+        positions = [lease[:2] for lease in leases[start : start + JOBS_MAX]]
+        act_on_jobs(tx, CancelJobs(NO_DEADLINE, topic.name, topic.receipt_number, operation.consumer, positions))
+    items = [SettleItem(SettleKind.RELEASE, *lease) for lease in leases]
+    settle(tx, Settle(NO_DEADLINE, topic.name, operation.consumer, items))
+    text = f"lease {places[0] + 1} of {len(operation.leases)} has ended, because its job was cancelled with its flow"
+    return Refused("lease_lost", f"{text}; nothing was acknowledged or published", {"cancelled": len(places)})
 
 
 def _append_steps(
@@ -81,16 +121,6 @@ def _append_steps(
     tx.claim = claim_of_forward(tx.state, tx.reader, tx.stored, settles, claim)
     result, tx.claim = append_many(tx, steps, is_new=True), claim
     return result
-
-
-def _kept_like(tx: Transaction, append: AppendMany, jobs: list[JobRun]) -> AppendMany:
-    """Keeps the outcomes of steps as long as that of their job, or as their topic does, unless they have a time."""
-    target = tx.state.topics.get(append.topic)
-    keep_ms = max([(target and target.later.keep_outcome_ms) or 0, *(job.keep_ms for job in jobs)])
-    if not keep_ms:
-        return append
-    given = append.keeps_ms if isinstance(append, AppendManyKept) else [0] * len(append.parts)
-    return AppendManyKept(**asdict(append) | {"keeps_ms": [each or keep_ms for each in given]})
 
 
 def _lost(tx: Transaction, operation: AckAndAppend) -> Refused | None:

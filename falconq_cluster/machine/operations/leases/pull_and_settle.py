@@ -95,6 +95,7 @@ from falconq_cluster.machine.versions import (
     KEY_QUEUES_VERSION,
     LEASE_RUNS_VERSION,
     LONG_TURNS_VERSION,
+    STARTS_VERSION,
 )
 
 NONCE_BYTES = 16
@@ -477,8 +478,12 @@ class _Leasing:
             number=0,
             is_blocked=False,
             is_released=False,
-            received=self._received(before.first_ms),
+            received=self._received(before.first_ms if self._keeps_first_time else 0),
         )
+
+    @property
+    def _keeps_first_time(self) -> bool:
+        return self._is_queue or self._tx.state.cluster.version < STARTS_VERSION
 
     def _received(self, first_ms: int) -> tuple[int, int] | None:
         return (first_ms or self._tx.log_time_ms, self._tx.elapsed_ms) if self._is_timed else None

@@ -18,10 +18,10 @@ import typer
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun
 from tests.unit.machine.mixed.moved import MovedRun
-from tests.unit.machine.mixed.run import OPERATIONS, ExpiringRun, OutcomeRun, Run, ScheduleRun, StragglerRun
+from tests.unit.machine.mixed.run import OPERATIONS, ExpiringRun, FlowRun, OutcomeRun, Run, ScheduleRun, StragglerRun
 
 SHOWN_FAILURES = 3
-RUNS = {0: MovedRun, 1: ExpiringRun, 3: LargeRun, 5: StragglerRun, 7: ScheduleRun, 9: OutcomeRun}
+RUNS = {0: MovedRun, 1: ExpiringRun, 3: LargeRun, 4: FlowRun, 5: StragglerRun, 7: ScheduleRun, 9: OutcomeRun}
 """The special runs, by the last digit of the seed."""
 
 
@@ -58,6 +58,7 @@ def main(
                 break
     names = sorted(kind.__name__ for kind in OPERATIONS)
     print("Operations that took effect:", ", ".join(f"{name} {effects[name]}" for name in names))
+    print("Final jobs that the leader has released:", effects["released final jobs"])
     print(f"{len(failed)} of {count} seeds failed.", *failed)
     missing = [name for name in names if complete and not effects[name]]
     if missing:

@@ -75,6 +75,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessage,
     RedriveMessageToFailed,
 )
+from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow
 from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, RunOutcome, RunSchedule
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import (
@@ -118,6 +119,7 @@ from falconq_cluster.machine.versions import (
     SCHEDULE_HISTORY_VERSION,
     UNGROUPED_ORDER_VERSION,
 )
+from tests.unit.machine.mixed.flows import Flows, first_of
 from tests.unit.machine.mixed.outcomes import Job, Outcomes
 from tests.unit.machine.mixed.rates import RateCheck
 from tests.unit.machine.mixed.turns import Turns
@@ -277,6 +279,7 @@ class Model:
     def __init__(self):
         self.topics = {}
         self.outcomes = Outcomes(self.topics)
+        self.flows = Flows(self.topics)
         self.deliveries = []
         """(topic, ranges) of every pull since the caller last cleared the list."""
         self.delivery_count = 0
@@ -444,19 +447,13 @@ class Model:
             case Append() | AppendMany():
                 self._accept(operation, result)
             case AckAndAppend() if isinstance(result, Appended | AppendedMany):
-                topic, places = self.topics[operation.topic], {lease[:2] for lease in operation.leases}
-                held = [each for each in map(topic.messages.get, places) if not each.is_gone]
-                kept = [topic.jobs[each.id] for each in held if topic.jobs[each.id].keep_ms and self._tx.keeps_facts]
-                self._accept(operation.append, result, self._inherited_ms(kept, operation.append, result))
-                # A forward succeeds with a message that retention has removed, which counts as lost all the same.
-                removed = [each for each in map(topic.messages.get, places) if self._is_removed(topic, each)]
-                topic.consumers[operation.consumer].lost_count += sum(not each.has_ttl for each in removed)
-                items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
-                self._settle(
-                    Settle(0, operation.topic, operation.consumer, items), {}, getattr(operation, "workers", {})
-                )
-                for job in kept:
-                    job.ends[operation.consumer].steps = result.topic, self._tx.id_index, result.first_id, result.count
+                self._forward(operation, result)
+            case CancelFlow():
+                job = self.topics[operation.topic].jobs[operation.log_index, operation.number]
+                assert first_of(job) in (job, job.first), f"{job.message} is a step, and was cancelled as a flow"
+                first_of(job).is_flow_cancelled = True
+            case AdvanceFlows():
+                self.flows.finished(self._tx, operation)
             case RunSchedule():
                 state = self.topics[operation.topic].state
                 keep_ms = state.schedules[operation.name].keep_ms or state.later.keep_outcome_ms or 0
@@ -500,6 +497,29 @@ class Model:
                 self._change(self.topics[operation.topic], operation, result)
             case PurgeWithDelayed() | PurgeQueue():
                 self._purge_delayed(self.topics[operation.topic])
+
+    def _forward(self, operation, result):
+        topic, tx = self.topics[operation.topic], self._tx
+        held = {place: topic.messages[lease[:2]] for place, lease in enumerate(operation.leases)}
+        jobs = {place: topic.jobs[each.id] for place, each in held.items() if not each.is_gone}
+        kept = {place: job for place, job in jobs.items() if job.keep_ms and tx.keeps_facts}
+        self._accept(operation.append, result, self._inherited_ms(kept.values(), operation.append, result))
+        for final in self.flows.finals:
+            self._accept(*final)
+        new = [
+            self.topics[each.topic].jobs[tx.id_index, each.first_id + n]
+            for each in (result, *(appended for _, appended in self.flows.finals))
+            for n in range(each.count)
+        ]
+        self.flows.finals.clear()
+        # A forward succeeds with a message that retention has removed, which counts as lost all the same.
+        removed = [each for each in set(held.values()) if self._is_removed(topic, each)]
+        topic.consumers[operation.consumer].lost_count += sum(not each.has_ttl for each in removed)
+        items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
+        self._settle(Settle(0, operation.topic, operation.consumer, items), {}, getattr(operation, "workers", {}))
+        for job in kept.values():
+            job.ends[operation.consumer].steps = result.topic, tx.id_index, result.first_id, result.count
+        self.flows.forwarded(tx, operation, kept, new)
 
     def _purge_delayed(self, topic):
         for message in topic.delayed.values():
@@ -846,7 +866,8 @@ class Model:
                 (consumer,) = (each for each in topic.consumers.values() if each.state.number == number)
                 message = topic.messages[partition, keys.read_dead_lettered_offset(key)]
                 held = consumer.in_flight.pop(message)
-                assert not held.is_cancelled, f"{message} was cancelled, and has become a dead letter"
+                is_cancelled = held.is_cancelled or self.flows.is_cancelled(self._tx, topic.jobs[message.id])
+                assert not is_cancelled, f"{message} was cancelled, and has become a dead letter"
                 assert not held.nonce or held.until_ms <= self._tx.elapsed_ms, f"{message} died while it was leased"
                 self._moving[message.body] += 1
             elif (partition, (batch := keys.read_batch_key(key)).base) not in topic.messages:
@@ -999,7 +1020,8 @@ class Model:
                 held.is_cancelled = held.is_cancelled and (found.row.is_cancelled or not topic.state.is_dead_letters)
                 continue
             is_seen = isinstance(operation, OpenStream) and 0 < held.event_number <= operation.acked_number
-            if held.is_cancelled and not message.is_trimmed and not is_seen:
+            is_of_flow = self.flows.has_ended_as_cancelled(self._tx, topic.jobs[message.id], consumer.state)
+            if (held.is_cancelled or is_of_flow) and not message.is_trimmed and not is_seen:
                 assert not held.nonce or held.until_ms <= self._tx.elapsed_ms, f"{message} has lost its lease"
                 self.outcomes.cancelled(self._tx, topic, consumer.state.name, message)
             elif message.is_cancelled:

@@ -15,6 +15,7 @@ from falconq_cluster.machine.commands.append import ReleaseDelayed
 from falconq_cluster.machine.commands.base import Refused, TopicRequest
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
+from falconq_cluster.machine.commands.flows import AdvanceFlows
 from falconq_cluster.machine.commands.imports import FinishImport, ImportOperation
 from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules
 from falconq_cluster.machine.commands.topics import (
@@ -50,6 +51,7 @@ _UPKEEP = (
     EraseDeleted,
     RunDueSchedules,
     RewindSchedules,
+    AdvanceFlows,
 )
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
 _OF_SHARDS = {

@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands import (
     deliver,
     directory,
     edit,
+    flows,
     schedules,
     sqs,
     topics,
@@ -30,6 +31,7 @@ from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, With
 from falconq_cluster.machine.commands.consumers import Ordering, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
+from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import OutcomeTotals, encode_row
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.dedupe import digest_of
@@ -54,6 +56,7 @@ from falconq_cluster.machine.stored_settings import (
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
+from tests.unit.machine.mixed.flows import Leader
 from tests.unit.machine.mixed.workload import TOPICS
 from tests.unit.machine.scans import trim_now
 
@@ -346,6 +349,47 @@ def acknowledge_and_publish_with_outcomes(w, kind):
         return None
     named = {"workers": _workers(lease[2] for lease in plain.leases)} if kind is deliver.ForwardJobs else {}
     return kind(**asdict(plain) | {"append": _with_outcomes(w, plain.append)}, **named)
+
+
+@generates(flows.ForwardSteps, weight=3)
+def forward_steps(w, kind):
+    consumer = w.consumer()
+    leases = list(dict.fromkeys(w.take_leases(consumer)))[: w.pick(1, 1, 1, 3)]
+    return forward_of(w, consumer, leases, kind) if leases and not w.is_backlog_long else None
+
+
+def forward_of(w, consumer, leases, kind=flows.ForwardSteps):
+    """Most of those with one lease have a final job, so that flows grow deep."""
+    head = w.head()
+    w.change_topic()
+    steps, final = _with_outcomes(w, _atomic_batch(w, has_key=True)), None
+    fields = *head, consumer, leases
+    if len(leases) == 1 and w.pick(True, True, False):
+        w.change_topic()
+        part = append.Part(0, w.level(), 1, pack_record(b"%d" % w.serial(), None, None))
+        final = append.AppendManyKept(*w.head(), [part], w.often("implicit topics"), keeps_ms=[0])
+        if w.seldom("flows without steps"):
+            return kind(*fields, replace(final, dedupe_id=steps.dedupe_id), {}, is_only_final=True)
+    count = sum(part.count for part in steps.parts)
+    sources = tuple(w.random.randrange(len(leases)) for _ in range(count * w.pick(0, 1)))
+    order = tuple(w.some(range(count), count)) * w.pick(0, 1)
+    return kind(*fields, steps, {}, order, sources, final, steps_max=w.pick(20, 1000, 1000))
+
+
+@generates(flows.CancelFlow, weight=0.3)
+def cancel_flow(w, kind):
+    known = w.replicas.model.topics.get(w.topic)
+    if known is None or not known.jobs:
+        return None
+    firsts = [job for job in w.replicas.model.flows.firsts if job.topic is known]
+    job = w.pick(*(firsts if firsts and w.pick(True, True, False) else known.jobs.values()))
+    return kind(*w.head(), known.state.receipt_number, *job.message.id)
+
+
+@generates(flows.AdvanceFlows, weight=2, is_alone=True)
+def advance_flows(w, _kind):
+    w.leader = w.leader or Leader(w.node)
+    return w.leader.propose(is_new=w.seldom("changes of leader"))
 
 
 # Topics and consumers.

@@ -44,6 +44,10 @@ class End:
     """What a run after a seek has reported, if that was abandoned. A job shows its last progress."""
     steps: tuple[str, int, int, int] | None = None
     """The topic, the first id and the number of the messages that it has forwarded."""
+    later: list[Job] = field(default_factory=list, repr=False)
+    """Its own steps in the order of the forward, and then its final job."""
+    keep_ms: int = 0
+    """For how long its result is kept. A final job of another consumer prolongs only the outcome."""
     is_replayed: bool = False
     """Whether the consumer has received the message again since, or is owed an edit of it."""
 
@@ -88,6 +92,11 @@ class Job:
     """For a dead letter, the job that died and its consumer."""
     has_moved_on: bool = False
     """Whether a redrive or a move task has taken it to another topic."""
+    flow: Job | None = field(default=None, repr=False)
+    """The first job of the flow of which it is a step."""
+    flow_keep_ms: int = 0
+    """For a first job, its `keep_ms` at the first final job of its flow."""
+    is_flow_cancelled: bool = False
 
 
 @dataclass
@@ -157,6 +166,7 @@ class Outcomes:
             job = topic.jobs[message.id]
             is_limited = topic.state.quotas.stored_bytes > 0 or topic.state.config.retention.bytes > 0
             job.ends[name] = End("acked", topic.consumers[name], tx.elapsed_ms, result, is_limited, progress=progress)
+            job.ends[name].keep_ms = job.keep_ms
             job.acked_by.add(name)
             job.first_ended_ms = min(job.first_ended_ms, tx.log_time_ms)
             self._ended(job, is_announced=job.keep_ms > 0)
@@ -238,7 +248,7 @@ class Outcomes:
                 assert status in allowed or is_left_out, f"{what}, and not {sorted(allowed)}: {last.message}, {end}"
                 if status == "acked" and last.keep_ms and not last.has_moved_on:
                     result, why = views.result(states[name])
-                    is_kept = elapsed_ms < end.at_ms + last.keep_ms
+                    is_kept = elapsed_ms < end.at_ms + end.keep_ms
                     is_refused = result is None and end.may_lack_room and "storedBytes" in why
                     is_refused = is_refused or (result is None and end.at_ms <= job.topic.deleted_ms)
                     expected = end.result if end.result and is_kept else None
@@ -274,7 +284,8 @@ class Outcomes:
         if not job.keep_ms or state.status not in ENDED or state.is_held or state.position is not None:
             return
         if state.status == "acked":
-            steps = state.steps and (state.steps.topic, state.steps.log_index, state.steps.number, state.steps.count)
+            stored = state.forwarded and state.forwarded.steps
+            steps = stored and (stored.topic, stored.log_index, stored.number, stored.count)
             assert steps == end.steps, f"{what} with {steps}"
             # Texts go when their time is over, and progress is left out while outcomes fill their topic.
             is_over = end.at_ms + job.keep_ms <= elapsed_ms or end.at_ms <= job.topic.deleted_ms
@@ -287,7 +298,14 @@ class Outcomes:
             errors = {tries.error, *[""] * (is_over or was_over)}
             assert state.earlier_error in errors or state.redrive_count, f"{what} after {state.earlier_error!r}"
         elif end is None:
-            assert state.error == tries.error or state.redrive_count, f"{what} with the error {state.error!r}"
+            is_over = (
+                job.removal
+                and job.removed_ms + job.keep_ms <= elapsed_ms
+                and machine.cluster.version >= OWN_TIMES_VERSION
+            )
+            assert state.error in {tries.error, *[""] * bool(is_over)} or state.redrive_count, (
+                f"{what} with the error {state.error!r}"
+            )
         if state.status == "dead" and state.redrive_count and end is None:
             return  # The consumer has abandoned the redriven message, so the facts are those of the death.
         if end is None or (state.status == "acked" and state.ended_ms >= tries.started_ms):

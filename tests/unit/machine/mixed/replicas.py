@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -13,10 +14,14 @@ from falconq_cluster.machine.commands.base import Refused, Unsupported
 from falconq_cluster.machine.commands.capacity import UseReserve, WithinCapacity
 from falconq_cluster.machine.commands.cluster import Tick
 from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled
+from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled, Settle, SettleKind
+from falconq_cluster.machine.commands.edit import ChangeMessage
+from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow
 from falconq_cluster.machine.events import DelayedAdded, InFlightChanged, JobsChanged
 from falconq_cluster.machine.format.pairs import name_of
+from falconq_cluster.machine.operations import flows
 from falconq_cluster.machine.operations.dead_letters.dead_letters import Mover
+from falconq_cluster.machine.operations.leases import ack_and_append, kept_forward
 from falconq_cluster.machine.operations.sqs import moves
 from tests.costs import bounded, entry_cost_max
 from tests.unit.machine.helpers import Node
@@ -45,6 +50,9 @@ class Replicas:
         with (
             patch.object(machine, "_apply_operation", self._followed(machine._apply_operation)),
             patch.object(moves, "lease_pull", self._followed_move(moves.lease_pull)),
+            patch.multiple(flows, **self._followed_parts(flows, "act_on_jobs", "cancel_message", "change_message")),
+            patch.multiple(ack_and_append, **self._followed_parts(ack_and_append, "act_on_jobs", "settle")),
+            patch.object(kept_forward, "store_many", self._followed_final(kept_forward.store_many)),
             patch.multiple(Mover, **self._followed_mover(Mover.read, Mover.add)),
         ):
             applied = self.node.command(*operations, **header)
@@ -70,6 +78,28 @@ class Replicas:
             if _took_effect(operation, result, len(tx.changes) > row_count, len(tx.events) > event_count):
                 self.effects[type(operation).__name__] += 1
             self.model.follow(tx, operation, result)
+            return result
+
+        return followed
+
+    def _followed_parts(self, module, *names):
+        """The model follows the operations that flows apply within their own, except a forward's acknowledgement."""
+
+        def followed(apply, tx, operation):
+            if isinstance(operation, ChangeMessage):
+                final = self.model.topics[operation.topic].jobs[operation.log_index, operation.number]
+                self.model.flows.released(tx, final)
+                self.effects["released final jobs"] += 1
+            result = apply(tx, operation)
+            if not isinstance(operation, Settle) or operation.items[0].kind is not SettleKind.ACK:
+                self.model.follow(tx, operation, result)
+            return result
+
+        return {name: partial(followed, getattr(module, name)) for name in names}
+
+    def _followed_final(self, store_many):
+        def followed(tx, final):
+            self.model.flows.finals.append((final, result := store_many(tx, final)))
             return result
 
         return followed
@@ -112,6 +142,8 @@ class Replicas:
 def _took_effect(operation, result, has_rows, has_events):
     if isinstance(operation, Tick | WithinCapacity | UseReserve | Unsupported):
         return True  # These never write anything.
+    if isinstance(operation, AdvanceFlows | CancelFlow) and not isinstance(result, Refused):
+        return not isinstance(operation, AdvanceFlows) or bool(operation.finished)
     if isinstance(result, LeasedEach):
         result = result.results[0]
     if isinstance(result, Pulled | Leased):

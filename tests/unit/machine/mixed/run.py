@@ -57,6 +57,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessage,
     RedriveMessageToFailed,
 )
+from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps
 from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, SetOwnedSchedule, SetSchedule
 from falconq_cluster.machine.commands.sqs import SetQueue
 from falconq_cluster.machine.commands.topics import (
@@ -88,7 +89,7 @@ from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import problems_of, stray_gaps
-from tests.unit.machine.mixed.operations import GENERATORS, NODES, settle_item, write_directory
+from tests.unit.machine.mixed.operations import GENERATORS, NODES, forward_of, settle_item, write_directory
 from tests.unit.machine.mixed.pipeline import RESERVE_PERCENT, Pipeline
 from tests.unit.machine.mixed.replicas import Replicas
 from tests.unit.machine.mixed.workload import Workload
@@ -251,6 +252,8 @@ class Run:
         jobs = [job for group, most in groups for job in self._lookups.sample(list(group), min(most, len(group)))]
         for node in self._looked_up_nodes():
             outcomes.check(node, jobs, machine.log_time_ms, machine.elapsed_ms)
+            for first in list(self.model.flows.firsts)[-count // 2 :]:
+                self.model.flows.check(node, first)
         outcomes.changed.clear()
 
     def _looked_up_nodes(self):
@@ -550,6 +553,32 @@ class OutcomeRun(Run):
         assert left == [], f"these outcomes are never forgotten: {left}"
         assert (problems := problems_of(self.node)) == [], problems
         super()._delete_everything()
+
+
+class FlowRun(OutcomeRun):
+    """A run whose jobs forward steps with final jobs, and whose flows are cancelled."""
+
+    def _set_up(self):
+        super()._set_up()
+        self.workload.set_rate("dead letters", 0.9)
+        self.weights |= {AppendManyKept: 1, AppendMany: 0, ForwardSteps: 8, AdvanceFlows: 6, ReleaseDelayed: 2}
+        self.weights |= {CancelFlow: self.workload.pick(0, 0.3, 1), CancelJobs: 0.3}
+
+    def _step(self):
+        """Workers keep up beside the random operations, because a flow ends only when each of its steps has."""
+        super()._step()
+        w = self.workload
+        if w.random.random() < 0.4:
+            results = self._apply(*(LeasePull(0, *owed, 50, 1 << 20, 1000, 0, w.nonce(), 0) for owed in self._owed()))
+            for leased in (each for each in results if isinstance(each, Leased) and each.ranges):
+                w.topic, acks = leased.topic, _acknowledgement(leased)
+                if w.pick(True, False, False):
+                    item = acks.items.pop()
+                    forward = forward_of(w, leased.consumer, [(item.partition, item.offset, item.nonce)])
+                    self._apply(UseReserve(RESERVE_PERCENT), forward)
+                self._apply(acks)
+        if advance := self._generate(AdvanceFlows):
+            self._apply(advance)
 
 
 def _acknowledgement(leased):

@@ -32,7 +32,7 @@ class Workload:
         self.backlog_max = self.pick(10, 40, 80)
         self.topic = self.topic_names[0]
         """The topic on which the next operation works."""
-        self.replicas = None
+        self.replicas = self.leader = None
         self.leases = []
         """(topic, consumer, partition, offset, nonce) of the latest deliveries, which may be over by now."""
         self._turns = itertools.cycle(self.consumer_names)

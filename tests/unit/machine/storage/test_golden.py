@@ -58,6 +58,7 @@ from falconq_cluster.machine.commands.deliver import (
     WorkerPull,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveInOrder, RedriveMessageToFailed
+from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps, JobRef
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     MISSING_VERSION,
@@ -304,6 +305,18 @@ JOB_OPERATIONS = [
         "98ccbecd03e8a174a16395c0c0c0c0c090c281b06d657373616765735f7065725f6b657902",
     ),
     (UseReserve(50, "t", is_circular=True), "94ccbf32a174c3"),
+    (
+        ForwardSteps(1000, "t", "c", [(1, 2, b"n")], KEPT, {}, (1, 0), (0, 0), KEPT, steps_max=9),
+        (
+            "9cccc3cd03e8a174a16391930102c4016e99cc98cd03e8a1749198010201c4010100000000c390c00091078092"
+            "010092000099cc98cd03e8a1749198010201c4010100000000c390c0009107c209"
+        ),
+    ),
+    (CancelFlow(1000, "t", 9, 7, 2), "96ccc4cd03e8a174090702"),
+    (
+        AdvanceFlows([CancelMessage(1000, "t", 7, 2, 1, 9)], [(JobRef("t", 9, 7, 2), 3)]),
+        "93ccc591972bcd03e8a17407020109919294a17409070203",
+    ),
 ]
 
 

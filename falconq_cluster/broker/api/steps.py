@@ -1,0 +1,74 @@
+"""Requests and results about a job together with its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal
+
+import msgspec
+
+from falconq_cluster.broker.api.message import JobReport, LookupRequest
+from falconq_cluster.machine.views.jobs import Status
+from falconq_cluster.machine.views.steps import Path
+
+FIRST_PAGE: Path = ((0, 1),)
+Cancellation = Literal["pending", "effective"]
+
+
+class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
+    job: LookupRequest
+    check_topic: Callable[[str], None]
+    """It raises if the caller may not learn about the steps in this topic."""
+    is_awaited: bool = False
+    """Whether it means the steps that this final job has waited for, instead of the job and its own steps."""
+    start: Path | None = None
+    """The first step of a page. None asks for all steps, as far as one response holds them."""
+    limit: int | None = None
+
+
+class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A job, or one that descends from it by forwards."""
+
+    topic: str
+    id: str
+    parent: int | None = None
+    """The position in the same list of the step that has forwarded it."""
+    depth: int
+    position: int
+    is_last: bool
+    """Whether it has forwarded nothing, and no final job takes its place."""
+    is_final: bool
+    is_shared: bool
+    partition_key: str | None = None
+    published_ms: int | None = None
+    job: JobReport
+
+
+class StepCounts(msgspec.Struct, frozen=True, gc=False):
+    total: int = 0
+    succeeded: int = 0
+    failed: int = 0
+
+
+class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a job and all its steps are."""
+
+    status: Status
+    has_ended: bool
+    stages: Mapping[str, StepCounts]
+    """These are by topic, in the order in which the walk has met them."""
+    cancellation: Cancellation | None
+    index: int
+
+
+class JobSteps(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Some steps, each after its parent, and the status of all."""
+
+    status: Status
+    has_ended: bool
+    cause: JobStep | None
+    """A step with that status, unless all have succeeded."""
+    steps: Sequence[JobStep]
+    is_truncated: bool
+    following: Path | None
+    index: int

@@ -1,0 +1,240 @@
+"""The leader releases each final job once its steps have ended, and cancels the steps of cancelled flows.
+
+It walks through the steps of each task in the store, and stops at the first one that has not ended. An event of that
+step's page lets it go on. Beside that it goes round all tasks slowly, which finds the ends that no event announces.
+
+Nothing that is kept here decides anything: a new leader walks from the start, and the machine refuses a verdict that a
+redrive has made obsolete (P33).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.codec import Command, encode_command
+from falconq_cluster.machine.commands.deliver import CancelJobs
+from falconq_cluster.machine.commands.edit import CancelMessage
+from falconq_cluster.machine.commands.flows import ADVANCES_MAX, AdvanceFlows, JobRef
+from falconq_cluster.machine.delivery.flows import task_key, topic_of
+from falconq_cluster.machine.events import JobsChanged
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, FlowTaskRow, Steps
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.views.jobs import ENDED, JobView
+from falconq_cluster.machine.views.steps import WORK_MAX, StepViews, Walk
+from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.raft.ports import RaftView
+
+TASKS_MAX = 20_000
+"""The leader keeps the walks of this many tasks. Only the round looks at further ones."""
+GATHER_MS = 10
+"""A walk goes on this long after an event, so that it passes many steps at once."""
+ROUND_COUNT, ROUND_EVERY_MS, ROUND_REST_MS = 5, 100, 1_000
+"""The round takes this many tasks at this interval, and rests at its end."""
+CATCH_UP_COUNT = 50
+"""The first round after an election or a move takes this many at a time, and waits only for `GATHER_MS`."""
+TRIES_MAX = 3
+"""If so many entries have not got a task any further, it waits for the round."""
+_TASK_WORK = 10
+
+Page = tuple[int, int]
+
+
+@dataclass(slots=True)
+class _Task:
+    revision: int
+    walk: Walk
+    watched: tuple[str, Page] | None = None
+    """The topic and the page of the step that it waits for."""
+    tried: tuple[JobRef | None, int] = (None, 0)
+    """The job for which it has asked for the last entry, and how many entries in a row that has taken."""
+
+
+class FlowRunner:
+    """Proposes `AdvanceFlows` on the leader, and is idle elsewhere."""
+
+    def __init__(self, *, raft: RaftView, views: Callable[[], Views], clock: Clock) -> None:
+        self._raft, self._views, self._clock = raft, views, clock
+        self._term = 0
+        self._tasks: dict[bytes, _Task] = {}
+        self._due: dict[bytes, None] = {}
+        self.watched: dict[str, dict[Page, dict[bytes, None]]] = {}
+        """The keys of the tasks that wait, by topic and page."""
+        self._must_check = self._is_proposed = self._is_catching_up = False
+        self._needs_time = False
+        """Whether a step has expired since the last entry. Only another entry proves that nobody got it before."""
+        self._round_key, self._round_ms = keys.FLOW_TASK, 0
+        """Where the round goes on, and when by the monotonic clock."""
+        self._timer: Timer | None = None
+        self._timer_ms = 0
+
+    def take(self) -> list[bytes]:
+        """Returns the command that the leader should append now, if there is one."""
+        if not self._must_check or self._is_proposed:
+            return []
+        self._must_check, raft, views = False, self._raft, self._views()
+        if views.version < AdvanceFlows.since or not (self._go_round(views) or self._due):
+            return []
+        steps = StepViews(views.jobs(raft.elapsed_ms()))
+        advance, self._needs_time = AdvanceFlows([], []), False
+        for key in list(islice(self._due, ADVANCES_MAX)):
+            if steps.work >= WORK_MAX or len(advance.cancellations) >= ADVANCES_MAX:
+                break
+            del self._due[key]
+            self._check(views, steps, key, advance)
+        if advance.cancellations or advance.finished or self._needs_time:
+            self._is_proposed = True
+            return [encode_command(Command("", 0, 0, [advance]))]
+        self._check_in(1 if self._due else self._round_ms - self._clock.monotonic_ms())
+        return []
+
+    def applied(self) -> None:
+        """Allows the next entry."""
+        self._is_proposed = False
+        self._check_in(0)
+
+    def added(self, key: bytes) -> None:
+        if self._raft.is_leader:
+            self._wake((key,))
+
+    def changed(self, event: JobsChanged) -> None:
+        self._wake(self.watched.get(event.topic, {}).get((event.log_index, event.page), ()))
+
+    def topic_changed(self, topic: str) -> None:
+        """A purge, or the loss of the topic or of a consumer, may have ended any of its steps."""
+        for waiting in self.watched.get(topic, {}).values():
+            self._wake(waiting)
+
+    def resume(self) -> None:
+        """Begins a fast round, because this node may have become the leader, or a family may have arrived."""
+        if self._term != self._raft.term or not self._raft.is_leader:
+            self.stop()
+            self._term, self._is_proposed = self._raft.term, False
+            self._tasks, self._due, self.watched = {}, {}, {}
+        self._round_key, self._round_ms, self._is_catching_up = keys.FLOW_TASK, 0, True
+        self._check_in(0)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _wake(self, tasks: Iterable[bytes]) -> None:
+        if woken := dict.fromkeys(tasks):
+            self._due |= woken
+            self._check_in(GATHER_MS)
+
+    def _check_in(self, wait_ms: int) -> None:
+        at_ms = self._clock.monotonic_ms() + wait_ms
+        if self._raft.is_leader and wait_ms <= 0:
+            self._must_check = True
+            self._raft.request_step()
+        elif self._raft.is_leader and (self._timer is None or at_ms < self._timer_ms):
+            self.stop()
+            self._timer, self._timer_ms = self._clock.call_later(wait_ms, self._timer_fired), at_ms
+
+    def _timer_fired(self) -> None:
+        self._timer = None
+        self._check_in(0)
+
+    def _go_round(self, views: Views) -> bool:
+        """Makes the round's next tasks due, if it is time. Returns False if there are no tasks at all."""
+        now_ms, start = self._clock.monotonic_ms(), self._round_key
+        if now_ms < self._round_ms:
+            return True
+        count, wait_ms = (CATCH_UP_COUNT, GATHER_MS) if self._is_catching_up else (ROUND_COUNT, ROUND_EVERY_MS)
+        if len(self._due) < count or not self._is_catching_up:
+            found = list(islice(views.flow_tasks(start), count))
+            self._due |= dict.fromkeys(found)
+            if len(found) < count:
+                self._round_key, self._is_catching_up, wait_ms = keys.FLOW_TASK, False, ROUND_REST_MS
+                if not found and start == keys.FLOW_TASK:
+                    self._tasks, self.watched = {}, {}  # Those of deleted topics are gone without an entry of ours.
+                    return False
+            else:
+                self._round_key = found[-1] + b"\0"
+        self._round_ms = now_ms + wait_ms
+        return True
+
+    def _check(self, views: Views, steps: StepViews, key: bytes, advance: AdvanceFlows) -> None:
+        """Lets the task's walk go on, and adds to the entry what that finds."""
+        steps.work += _TASK_WORK
+        task, row = self._take_task(key), views.flow_task(key)
+        topic = None if row is None else topic_of(views.state, row.job)
+        if row is None or topic is None or task_key(topic, row.job) != key or misplaced(views.state, topic.name):
+            return
+        revision = steps.flow_state(row.first).revision
+        if task is None or task.revision != revision:
+            task = _Task(revision, Walk(row.awaited or Steps.of(row.job)))
+        if row.awaited is not None and not views.messages.is_delayed(topic, row.job.log_index, row.job.number):
+            task.walk = Walk(None)  # Its deadline has come, or it was cancelled or purged.
+        tried = self._cancel(steps, task, row, advance) if row.awaited is None else self._await(steps, task)
+        if task.walk.branch is None:
+            advance.finished.append((row.job, revision))
+            tried = row.job
+        task.tried = tried, task.tried[1] + 1 if tried is not None and tried == task.tried[0] else 1
+        is_busy = task.watched is None and task.tried[1] <= TRIES_MAX
+        if is_busy:
+            self._due[key] = None
+        if is_busy or len(self._tasks) < TASKS_MAX:
+            self._keep_task(key, task)
+
+    def _await(self, steps: StepViews, task: _Task) -> JobRef | None:
+        """Watches the first step that has not ended. Returns it instead if the next entry will make it expire."""
+        if (seen := next((each for each in steps.read(task.walk) if not each.has_ended), None)) is None:
+            return None
+        if seen.job is not None and steps.log_time_ms < seen.job.expires_ms <= self._raft.log_time_ms():
+            self._needs_time = True
+            return seen.branch.job
+        log_index, number = map(int, seen.state.id.split("."))
+        task.watched = seen.branch.steps.topic, (log_index, number >> PAGE_BITS)
+        return None
+
+    def _cancel(self, steps: StepViews, task: _Task, row: FlowTaskRow, advance: AdvanceFlows) -> JobRef | None:
+        """Adds cancellations. The task's walk stays at the first of their steps, which it returns, to see them work."""
+        walk, first = task.walk, None
+        for seen in steps.read(walk):
+            is_own = seen.job is not None and (not seen.branch.is_shared or seen.job.facts.first == row.first)
+            if seen.job is None or not is_own or not (found := list(_cancellations(seen.branch.job, seen.job))):
+                continue
+            if first is None:
+                task.walk, first = walk.copy(), seen.branch.job
+            advance.cancellations.extend(found[: ADVANCES_MAX - len(advance.cancellations)])
+            if len(advance.cancellations) == ADVANCES_MAX:
+                break
+        return first
+
+    def _take_task(self, key: bytes) -> _Task | None:
+        task = self._tasks.pop(key, None)
+        if task is not None and task.watched is not None:
+            (topic, page), task.watched = task.watched, None
+            pages = self.watched[topic]
+            del pages[page][key]
+            if not pages[page]:
+                del pages[page]
+            if not pages:
+                del self.watched[topic]
+        return task
+
+    def _keep_task(self, key: bytes, task: _Task) -> None:
+        self._tasks[key] = task
+        if task.watched is not None:
+            self.watched.setdefault(task.watched[0], {}).setdefault(task.watched[1], {})[key] = None
+
+
+def _cancellations(step: JobRef, job: JobView) -> Iterator[CancelJobs | CancelMessage]:
+    """A message that no consumer has received leaves its topic. Any other one is cancelled for each consumer."""
+    states = job.consumers or [job.together]
+    is_untouched = all(each.status in ("waiting", "delayed") and not each.is_held for each in states)
+    for state in states[:1] if is_untouched and len({each.id for each in states}) == 1 else states:
+        if state.status in ENDED or state.is_cancelling or (at := state.position) is None:
+            continue
+        if is_untouched or at.offset < 0:
+            log_index, number = map(int, state.id.split("."))
+            yield CancelMessage(NO_DEADLINE, step.topic, log_index, number, at.partition, at.offset)
+        else:
+            yield CancelJobs(NO_DEADLINE, step.topic, step.topic_number, state.consumer, [(at.partition, at.offset)])

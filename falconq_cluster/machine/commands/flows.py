@@ -1,0 +1,83 @@
+"""Operations that begin, cancel and advance flows (machine/delivery/flows.py)."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from falconq_cluster.machine.commands.append import AppendManyKept
+from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
+from falconq_cluster.machine.commands.deliver import CancelJobs, ForwardJobs
+from falconq_cluster.machine.commands.edit import CancelMessage
+from falconq_cluster.machine.versions import FLOWS_VERSION
+
+FLOW_STEPS_MAX = 100_000
+"""This is the default of the setting, which applies to the operations that don't carry it."""
+ADVANCES_MAX = 50
+"""One `AdvanceFlows` has at most this many cancellations, and as many finished tasks."""
+_JOIN_KEYS = 8
+"""A final job adds its task and the page of its flow, and the job before it is kept for longer."""
+
+
+class JobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Names a job, in whichever shard its topic is."""
+
+    topic: str
+    topic_number: int
+    """This is the `receipt_number` of that topic."""
+    log_index: int
+    number: int
+
+    @property
+    def id(self) -> str:
+        return f"{self.log_index}.{self.number}"
+
+
+class ForwardSteps(ForwardJobs, frozen=True, tag=195):
+    """A `ForwardJobs` that keeps the order and the sources of its messages, and may name a final job."""
+
+    since: ClassVar[int] = FLOWS_VERSION
+    order: tuple[int, ...] = ()
+    """For each message in the order of the request, its place among the new ids. Empty means that they agree."""
+    sources: tuple[int, ...] = ()
+    """For each message in the order of the request, its place in `leases`. Empty means all leases together."""
+    final: AppendManyKept | None = None
+    """One message, which is due once all steps have ended."""
+    is_only_final: bool = False
+    """Whether there are no steps, so that `append` has the final job."""
+    steps_max: int = FLOW_STEPS_MAX
+
+    def size_bytes(self) -> int:
+        own = 3 * (len(self.order) + len(self.sources)) + (0 if self.final is None else self.final.size_bytes())
+        return ForwardJobs.size_bytes(self) + own
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        final = 0 if self.final is None else self.final.keys_written(partitions).own
+        joins = _JOIN_KEYS if final or self.is_only_final else 0
+        return KeysWritten(ForwardJobs.keys_written(self, partitions).own + final + joins)
+
+
+class CancelFlow(TopicRequest, frozen=True, tag=196):
+    """Mark a kept job as cancelled with all its steps. The leader then cancels those that have not ended."""
+
+    since: ClassVar[int] = FLOWS_VERSION
+    topic_number: int
+    log_index: int
+    number: int
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + 96
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        del partitions
+        return KeysWritten(2)
+
+
+class AdvanceFlows(Operation, frozen=True, tag=197):
+    """Apply what the leader has found by walking through the steps of flows. It is alone in its command."""
+
+    since: ClassVar[int] = FLOWS_VERSION
+    cancellations: list[CancelJobs | CancelMessage]
+    finished: list[tuple[JobRef, int]]
+    """The job of each task whose walk has ended, and the `FlowState.revision` at which that walk began."""

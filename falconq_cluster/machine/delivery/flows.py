@@ -1,0 +1,138 @@
+"""Flows: a kept job together with all that it forwards, directly or through its steps (P33).
+
+A flow is no kind of job of its own. Each step names the first job in its facts, and the little state that a flow may
+have is among that job's facts. So it lasts, moves and is deleted with that job's outcome.
+
+Rules:
+- A final job's deadline is the first job's `keep_ms` after the forward that names it. Its steps end after that forward,
+  and are kept for twice that time, so no outcome has to be prolonged.
+- A final job is a delayed message that is due at its deadline, so it is never stuck. The leader releases it earlier,
+  once it has seen all its steps end (broker/upkeep/flows.py). Nothing here counts ends.
+- A redrive makes a step that had ended run again. It raises the revision, which voids what the leader has seen.
+- A cancellation is one flag. From then on no job of the flow forwards, becomes a dead letter or is redriven, so one
+  walk of the leader reaches all steps.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.flows import JobRef
+from falconq_cluster.machine.events import FlowTaskAdded
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import (
+    PAGE_BITS,
+    PAGE_SIZE,
+    Awaited,
+    FactsRow,
+    Flow,
+    FlowState,
+    FlowTaskRow,
+    JobRun,
+    JobsRow,
+    Steps,
+    Stored,
+)
+from falconq_cluster.machine.format.rows import encode_row
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+NO_STATE = FlowState()
+
+
+def topic_of(state: State, named: JobRef | Steps) -> TopicState | None:
+    """Returns the topic, unless it was deleted or is in another shard."""
+    topic = state.topics.get(named.topic)
+    return topic if topic is not None and topic.receipt_number == named.topic_number else None
+
+
+def facts_key(topic: TopicState, log_index: int, number: int) -> bytes:
+    return keys.job_key(keys.JOB_FACTS, topic.number, log_index, number >> PAGE_BITS)
+
+
+def task_key(topic: TopicState, job: JobRef) -> bytes:
+    return keys.job_key(keys.FLOW_TASK, topic.number, job.log_index, job.number)
+
+
+def published_as(tx: Transaction, topic: TopicState, log_index: int, number: int) -> JobRef:
+    """Returns the id of the job's publish, which is another one than its own after a redrive."""
+    facts = tx.job_pages.read(facts_key(topic, log_index, number), FactsRow)
+    if (job_id := dict(facts.job_ids).get(number % PAGE_SIZE)) is not None:
+        log_index, number = map(int, job_id.split("."))
+    return JobRef(topic.name, topic.receipt_number, log_index, number)
+
+
+def flow_of_step(tx: Transaction, topic: TopicState, log_index: int, number: int) -> Flow | None:
+    """Returns None for a job that is no step of another one."""
+    return tx.job_pages.read(facts_key(topic, log_index, number), FactsRow).flow_of(number)
+
+
+def first_of(tx: Transaction, topic: TopicState, log_index: int, number: int) -> JobRef:
+    flow = flow_of_step(tx, topic, log_index, number)
+    return published_as(tx, topic, log_index, number) if flow is None else flow.first
+
+
+def flow_of(tx: Transaction, topic: TopicState, job: JobRun) -> Flow:
+    """Returns the flow of the steps that this job forwards now."""
+    if (flow := flow_of_step(tx, topic, job.log_index, job.number)) is not None:
+        return flow
+    first = published_as(tx, topic, job.log_index, job.number)
+    keep_ms = state_of(tx, first).keep_ms or job.keep_ms  # Another consumer's final job may have doubled that time.
+    return Flow(first, keep_ms)
+
+
+def state_of(tx: Transaction, first: JobRef) -> FlowState:
+    if (topic := topic_of(tx.state, first)) is None:
+        return NO_STATE
+    facts = tx.job_pages.read(facts_key(topic, first.log_index, first.number), FactsRow)
+    return facts.state_of(first.number) or NO_STATE
+
+
+def put_state(tx: Transaction, first: JobRef, state: FlowState) -> bool:
+    """Returns False, and stores nothing, if the first job's outcome is gone."""
+    if (topic := topic_of(tx.state, first)) is None:
+        return False
+    key, member = facts_key(topic, first.log_index, first.number), first.number % PAGE_SIZE
+    jobs = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, first.log_index, first.number >> PAGE_BITS), JobsRow)
+    if not jobs.members >> member & 1 or not tx.job_pages.read(key, FactsRow).published_ms:
+        return False
+    facts = tx.job_pages.change(key, FactsRow)
+    facts.flow_states = (*(each for each in facts.flow_states if each[0] != member), (member, state))
+    return True
+
+
+def is_in_cancelled_flow(tx: Transaction, topic: TopicState, message: Stored) -> bool:
+    if not topic.outcomes.message_count or not tx.has_flows:
+        return False
+    return state_of(tx, first_of(tx, topic, message.log_index, message.number)).is_cancelled
+
+
+def add_task(tx: Transaction, task: FlowTaskRow) -> None:
+    key = task_key(tx.state.topics[task.job.topic], task.job)
+    tx.key_store.rows.put(key, encode_row(task))
+    tx.events.append(FlowTaskAdded(key))
+
+
+def note_awaited(tx: Transaction, final: JobRef, awaited: Awaited) -> None:
+    facts = tx.job_pages.change(facts_key(tx.state.topics[final.topic], final.log_index, final.number), FactsRow)
+    facts.awaited += ((final.number % PAGE_SIZE, awaited),)
+
+
+def note_step_redriven(tx: Transaction, topic: TopicState, dead: Stored, copy: Stored) -> None:
+    """Gives the new message of a kept job the source, the flow and the awaited steps of the one that died."""
+    before = tx.job_pages.read(facts_key(topic, dead.log_index, dead.number), FactsRow)
+    facts, member = (
+        tx.job_pages.change(facts_key(topic, copy.log_index, copy.number), FactsRow),
+        1 << copy.number % PAGE_SIZE,
+    )
+    if (source := before.source_of(dead.number)) is not None:
+        facts.sources.append((member, *source))
+    if (flow := before.flow_of(dead.number)) is not None:
+        facts.flows += ((member, flow),)
+    if (awaited := before.awaited_by(dead.number)) is not None:
+        facts.awaited += ((copy.number % PAGE_SIZE, awaited),)
+    first = first_of(tx, topic, dead.log_index, dead.number)
+    if (state := state_of(tx, first)) is not NO_STATE:
+        put_state(tx, first, replace(state, revision=state.revision + 1))
+        if state.is_cancelled:  # Only a move task of SQS takes no notice of that.
+            add_task(tx, FlowTaskRow(first, first, None))

@@ -1,0 +1,164 @@
+"""The part of a forward that concerns kept jobs: their flows, their final job, and the links to their steps."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import asdict, replace
+
+from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendMany, AppendManyKept
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.deliver import AckAndAppend
+from falconq_cluster.machine.commands.flows import FLOW_STEPS_MAX, ForwardSteps, JobRef
+from falconq_cluster.machine.delivery.facts import note_origin, note_steps
+from falconq_cluster.machine.delivery.flows import (
+    add_task,
+    flow_of,
+    flow_of_step,
+    note_awaited,
+    published_as,
+    put_state,
+    state_of,
+)
+from falconq_cluster.machine.delivery.outcomes import keep_longer
+from falconq_cluster.machine.format.job_rows import Awaited, Flow, FlowTaskRow, JobRun, Links, Steps
+from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
+from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
+from falconq_cluster.machine.operations.homes import not_beside
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
+from falconq_cluster.machine.transaction import Transaction
+
+_NOT_KEPT = (
+    "a job with 'then' needs a kept outcome, whose time is also the longest wait for its steps; "
+    "publish it with 'keepOutcomeMs', or give its topic that setting"
+)
+
+
+def kept_like(tx: Transaction, append: AppendMany, jobs: Iterable[JobRun], least_ms: int = 0) -> AppendMany:
+    """Keeps the outcomes of steps as long as that of their job, or as their topic does, unless they have a time."""
+    target = tx.state.topics.get(append.topic)
+    keep_ms = max([(target and target.later.keep_outcome_ms) or 0, *(job.keep_ms for job in jobs)])
+    if not keep_ms:
+        return append
+    given = append.keeps_ms if isinstance(append, AppendManyKept) else [0] * len(append.parts)
+    return AppendManyKept(**asdict(append) | {"keeps_ms": [max(each or keep_ms, least_ms) for each in given]})
+
+
+class KeptForward:
+    """One forward whose leases are held. Only `add_final` and `link` change anything."""
+
+    def __init__(self, tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]) -> None:
+        """`jobs` are the kept ones, by the places of their leases."""
+        self._tx, self._topic, self._operation, self._jobs = tx, topic, operation, jobs
+        own = operation if isinstance(operation, ForwardSteps) else None
+        self._order, self._sources = (own.order, own.sources) if own else ((), ())
+        self._steps_max = own.steps_max if own else FLOW_STEPS_MAX
+        self._is_only_final = own is not None and own.is_only_final
+        self._is_shared = len(operation.leases) > 1 and not self._sources
+        self._count = 0 if self._is_only_final else sum(part.count for part in operation.append.parts)
+        self._flows = {place: flow_of(tx, topic, job) for place, job in jobs.items()} if tx.has_flows else {}
+        self._states = {flow.first: state_of(tx, flow.first) for flow in self._flows.values()}
+        self.cancelled = [place for place, flow in self._flows.items() if self._states[flow.first].is_cancelled]
+        final = own.final if own else None
+        self._joins = final is not None or self._is_only_final
+        if self._joins:
+            for flow in self._flows.values():
+                self._states[flow.first] = replace(self._states[flow.first], keep_ms=flow.keep_ms)
+        self._least_ms = min(2 * max((each.keep_ms for each in self._states.values()), default=0), KEEP_MS_MAX)
+        self.append = kept_like(tx, operation.append, jobs.values(), self._least_ms)
+        """What the operation's `append` becomes."""
+        self._final = final and kept_like(tx, replace(final, dedupe_id=None), jobs.values(), self._least_ms)
+
+    def refusal(self) -> Refused | None:
+        """Returns why the forward is refused, apart from what `append` itself may be refused for."""
+        if (mistake := self._mistake()) is not None:
+            return Refused("bad_request", mistake)
+        if self._joins and not self._jobs:
+            return Refused("precondition_failed", _NOT_KEPT)
+        if self._is_shared and self._shared_flow() is None and any(each.keep_ms for each in self._states.values()):
+            return Refused("bad_request", "the jobs belong to several flows; say in 'sources' which job has which step")
+        for first, count in self._step_counts().items():
+            if (total := self._states[first].step_count + count) > self._steps_max:
+                text = f"the flow of job {first.id} in topic {first.topic!r} would have {total} steps"
+                advice = "give each step more work, or publish several jobs"
+                return Refused("precondition_failed", f"{text}, and flow_steps_max is {self._steps_max}; {advice}")
+        return None if self._final is None else self._refusal_of_final(self._final)
+
+    def _mistake(self) -> str | None:
+        lease_count, final = len(self._operation.leases), self.append if self._is_only_final else self._final
+        if self._order and sorted(self._order) != list(range(self._count)):
+            return f"the order does not name each of the {self._count} messages once"
+        if self._sources and (
+            len(self._sources) != self._count or not all(0 <= n < lease_count for n in self._sources)
+        ):
+            return f"each of the {self._count} messages needs a source among the {lease_count} leases"
+        if final is not None and (lease_count > 1 or [part.count for part in final.parts] != [1]):
+            return "a forward with 'then' acknowledges one job, and has one final job"
+        return "a forward has only one final job" if self._is_only_final and self._final else None
+
+    def _refusal_of_final(self, final: AppendMany) -> Refused | None:
+        """Only a first job's final job needs room. Those may fill their limit, and wait for the final jobs of steps."""
+        tx, claim, target = self._tx, self._tx.claim, self._tx.state.topics.get(final.topic)
+        refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
+        assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
+        job = self._jobs[0]
+        if refusal is not None or flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
+            return refusal
+        tx.claim = replace(claim, is_circular=target is self._topic)  # Only such forwards can empty that topic.
+        refusal, tx.claim = refusal_of_more(tx, target, 1) or refusal_of_room(tx, final, target), claim
+        return refusal
+
+    def _shared_flow(self) -> Flow | None:
+        """Steps that several jobs share belong to a flow only if all those jobs do."""
+        is_one = len(self._states) == 1 and len(self._flows) == len(self._operation.leases)
+        return self._flows[0] if is_one else None
+
+    def _step_counts(self) -> Counter[JobRef]:
+        """Returns the number of new steps in each flow that has a final job."""
+        counts = Counter[JobRef]()
+        for place, count in (Counter(self._sources) or {0: self._count}).items():
+            if (flow := self._flows.get(place)) is not None and self._states[flow.first].keep_ms:
+                counts[flow.first] += count
+        return counts
+
+    def add_final(self, appended: Appended | AppendedMany) -> JobRef | None:
+        """Stores the final job, if there is one. The job before it must not be acknowledged yet."""
+        if not self._joins:
+            return None
+        keep_longer(self._tx, self._topic, replace(self._jobs[0], keep_ms=self._least_ms))
+        if self._final is None:
+            return self._steps_of(appended).job(0)
+        parts = [replace(self._final.parts[0], delay_ms=min(self._flows[0].keep_ms, DELAY_MS_MAX))]
+        final = self._steps_of(store_many(self._tx, replace(self._final, parts=parts))).job(0)
+        add_task(self._tx, FlowTaskRow(final, self._flows[0].first, self._steps_of(appended)))
+        return final
+
+    def link(self, appended: Appended | AppendedMany, final: JobRef | None) -> None:
+        """Links the acknowledged jobs and their steps, in both directions."""
+        tx, topic, consumer = self._tx, self._topic, self._operation.consumer
+        steps = None if self._is_only_final else self._steps_of(appended)
+        places: dict[int, list[int]] = {}
+        for lease, place in zip(self._sources, self._order or range(self._count), strict=False):
+            places.setdefault(lease, []).append(place)
+        is_shared = self._is_shared and tx.has_flows
+        for number, (lease, job) in enumerate(self._jobs.items()):
+            order = tuple(places.get(lease, ())) if self._sources else self._order
+            if self._sources and not order:
+                continue
+            note_steps(tx, topic, consumer, job, steps, Links(order, final, is_shared))
+            source = topic.name, published_as(tx, topic, job.log_index, job.number).id
+            if steps is not None and not self._is_shared:
+                note_origin(tx, steps, order, source, self._flows.get(lease))
+            elif steps is not None and not number:  # Before cluster version 12, shared steps name the first job.
+                note_origin(tx, steps, (), None if is_shared else source, self._shared_flow())
+            if final is not None:
+                note_origin(tx, Steps.of(final), (), source, self._flows[lease])
+                note_awaited(tx, final, Awaited(steps, order))
+        for first, count in self._step_counts().items():
+            put_state(tx, first, replace(self._states[first], step_count=self._states[first].step_count + count))
+
+    def _steps_of(self, appended: Appended | AppendedMany) -> Steps:
+        target = self._tx.state.topics[appended.topic]
+        return Steps(target.name, target.receipt_number, self._tx.id_index, appended.first_id, appended.count)

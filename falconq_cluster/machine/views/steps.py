@@ -1,0 +1,347 @@
+"""Walks through the steps of a job, depth first and in the order of each forward.
+
+Lookups, counts, final jobs and cancellations all use this walk. It holds only ids, so it can go on in a later loop
+iteration, and its memory does not grow with the number of steps.
+
+Rules (P25, P33):
+- The acknowledgement that ends a step stores its later steps, so a walk never sees a step end without seeing them.
+- A step whose outcome is gone has ended, and is no success. One whose topic is in another shard has not ended.
+- Most steps are judged by the rows of their page alone, 64 at a time. All others are followed like any job.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from copy import copy
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.flows import JobRef
+from falconq_cluster.machine.delivery.flows import NO_STATE, facts_key, task_key, topic_of
+from falconq_cluster.machine.delivery.outcomes import pages_of
+from falconq_cluster.machine.delivery.starts import starts_of
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import (
+    PAGE_SIZE,
+    Ending,
+    EndsRow,
+    FactsRow,
+    FlowState,
+    JobsRow,
+    NotesRow,
+    Removal,
+    Steps,
+    TriesRow,
+)
+from falconq_cluster.machine.format.rows import Row, decode_row
+from falconq_cluster.machine.operations.homes import WRONG_SHARD, misplaced
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import index_of
+from falconq_cluster.machine.views.jobs import (
+    ENDED,
+    STATUS_OF_ENDING,
+    STATUS_OF_REMOVAL,
+    Forwarded,
+    JobState,
+    JobView,
+    JobViews,
+    Status,
+    rank_of,
+)
+
+WORK_MAX = 1000
+"""One loop iteration does this much work, which takes about 5 ms."""
+_FOLLOW_WORK, _PAGE_WORK, _CONSUMER_WORK, _NOTES_WORK = 20, 10, 10, 4
+_FOLLOWED_MAX = 1000
+"""A walk remembers this many forwards, so that it passes those that several jobs share only once."""
+_MOVED = "its topic has moved to another shard than the first step's, so look this step up by its own topic and id"
+_DELETED = "its topic was deleted"
+_FORGOTTEN = "its keepOutcomeMs is over, which counts from the end of each step, or its outcome was deleted"
+RowT = TypeVar("RowT", bound=Row)
+
+Path = tuple[tuple[int, int], ...]
+"""The position of a step in each forward from the first job on. Each has the number of times that it repeats."""
+
+
+class Joint(NamedTuple):
+    final: JobRef
+    outer: Joint | None
+
+
+@dataclass(slots=True)
+class Branch:
+    """The steps of one forward, or one final job."""
+
+    steps: Steps
+    order: Sequence[int]
+    first: int = 0
+    """The position of its first step among all that their job has forwarded."""
+    above: Path = ()
+    depth: int = 0
+    is_final: bool = False
+    joint: Joint | None = None
+    """The nearest final job that takes the place of these steps, or of one that they descend from."""
+    is_shared: bool = False
+    done_count: int = 0
+
+    @property
+    def job(self) -> JobRef:
+        return self.steps.job(self.order[self.done_count])
+
+    @property
+    def position(self) -> int:
+        return self.first + self.done_count
+
+    @property
+    def path(self) -> Path:
+        if self.above and self.above[-1][0] == self.position:
+            return (*self.above[:-1], (self.position, self.above[-1][1] + 1))
+        return (*self.above, (self.position, 1))
+
+
+class Walk:
+    """A position among some jobs and all that descends from them."""
+
+    def __init__(self, steps: Steps | None, order: Sequence[int] = ()) -> None:
+        self._branches = [] if steps is None else [Branch(steps, order or range(steps.count))]
+        """The last one has the next step."""
+        self._followed: dict[Forwarded, None] = {}
+
+    @property
+    def branch(self) -> Branch | None:
+        """This has the next step. It is None at the end."""
+        return self._branches[-1] if self._branches else None
+
+    def copy(self) -> Walk:
+        other = Walk(None)
+        other._branches, other._followed = list(map(copy, self._branches)), self._followed.copy()
+        return other
+
+    def skip(self, count: int) -> None:
+        """Passes steps of the present branch, without their own steps."""
+        branch = self._branches[-1]
+        branch.done_count += count
+        if branch.done_count >= len(branch.order):
+            self._branches.pop()
+
+    def descend(self, forwards: Sequence[Forwarded]) -> None:
+        """Passes the next step, and goes on with what that has forwarded."""
+        parent, later, first = self._branches[-1], [], 0
+        path, depth = parent.path, parent.depth + 1
+        for each in forwards:
+            final, is_shared = each.links.final, parent.is_shared or each.links.is_shared
+            if each.steps is not None and each not in self._followed:
+                joint = parent.joint if final is None else Joint(final, parent.joint)
+                later.append(Branch(each.steps, each.order, first, path, depth, False, joint, is_shared))
+                self._followed[each] = None
+            first += len(each.order)
+            if final is not None:
+                later.append(Branch(Steps.of(final), (0,), first, path, depth, True, parent.joint, is_shared))
+                first += 1
+        while len(self._followed) > _FOLLOWED_MAX:
+            del self._followed[next(iter(self._followed))]
+        self.skip(1)
+        self._branches += reversed(later)
+
+    def seek(self, depth: int, position: int) -> bool:
+        """Goes to one of the steps that the last `descend` has added. Returns False if there is none."""
+        while (branch := self.branch) is not None and branch.depth == depth and branch.first <= position:
+            if position < branch.first + len(branch.order):
+                branch.done_count = position - branch.first
+                return True
+            self._branches.pop()
+        return False
+
+
+class Seen(NamedTuple):
+    """The next step of a walk, or several with one status that have forwarded nothing."""
+
+    branch: Branch
+    state: JobState
+    """Unless there is a `job`, this has only the status, and why that is unknown."""
+    step_count: int = 1
+    job: JobView | None = None
+    forwards: Sequence[Forwarded] = ()
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state.status in ENDED and not self.is_elsewhere
+
+    @property
+    def is_elsewhere(self) -> bool:
+        return self.state.reason is _MOVED
+
+    @property
+    def rank(self) -> int:
+        """The step with the lowest rank stands for all. One that no consumer was meant to run is no success either."""
+        return rank_of(replace(self.state, is_abandoned=self.state.status == "skipped"))
+
+
+class _Skimmed(NamedTuple):
+    """What the rows of their pages tell of some steps. Each integer has a bit for each step."""
+
+    ended: dict[Status, int]
+    open: int
+    """These have not ended, unless an expiry, a purge or a consumer's start has ended them silently."""
+    noted: int
+    """These may have forwarded."""
+
+
+class StepViews:
+    """Reads steps within one loop iteration. In each topic that has the `consumer`, only that one counts."""
+
+    def __init__(self, jobs: JobViews, consumer: str | None = None) -> None:
+        self._jobs, self._consumer = jobs, consumer
+        self._state, self._reader = jobs.machine.state, jobs.machine.reader
+        self.log_time_ms = jobs.passed_ms
+        self.work = 0
+        self.may_guess = False
+        """Whether a step without a recorded end may pass as waiting. That is safe once any step is known to wait."""
+        self._skimmed: dict[Steps, _Skimmed] = {}
+        self._has_succeeded: dict[JobRef, bool] = {}
+
+    def flow_state(self, first: JobRef) -> FlowState:
+        topic = topic_of(self._state, first)
+        facts = None if topic is None else self._row(facts_key(topic, first.log_index, first.number), FactsRow)
+        return (facts and facts.state_of(first.number)) or NO_STATE
+
+    def has_task(self, job: JobRef) -> bool:
+        topic = topic_of(self._state, job)
+        return topic is not None and self._reader.get(task_key(topic, job)) is not None
+
+    def follow(self, branch: Branch) -> Seen:
+        """Returns all that is known of the branch's next step."""
+        step, job = branch.job, None
+        refused, topic = misplaced(self._state, step.topic), topic_of(self._state, step)
+        reason = _MOVED if refused and refused.code == WRONG_SHARD else _DELETED if topic is None else _FORGOTTEN
+        if topic is not None and reason is _FORGOTTEN:
+            consumer = self._consumer if self._consumer in topic.consumers else None
+            job = self._jobs.follow(step.topic, step.log_index, step.number, None, consumer)
+        self.work += _FOLLOW_WORK + (0 if job is None else _CONSUMER_WORK * len(job.consumers))
+        if job is None or not job.keep_ms:
+            return Seen(branch, JobState(consumer="", status="unknown", id=step.id, reason=reason))
+        forwards = [each.forwarded for each in job.consumers if each.forwarded]
+        if topic is not None and any(each.status != "acked" for each in job.consumers):
+            # A seek may be running it again, and the steps of its earlier run go on meanwhile.
+            forwards += [each for each in self._forwards(topic, step) if each not in forwards]
+        return Seen(branch, job.together, 1, job, forwards)
+
+    def is_handled(self, seen: Seen) -> bool:
+        """Whether these steps have failed, and a final job that takes their place has succeeded all the same."""
+        joint = seen.branch.joint if seen.has_ended and seen.state.status != "acked" else None
+        while joint is not None:
+            if joint.final not in self._has_succeeded:
+                status = self.follow(Branch(Steps.of(joint.final), (0,))).state.status
+                self._has_succeeded[joint.final] = status == "acked"
+            if self._has_succeeded[joint.final]:
+                return True
+            joint, self.work = joint.outer, self.work + 1
+        return False
+
+    def read(self, walk: Walk) -> Iterator[Seen]:
+        """Yields steps until the walk ends or this iteration's work is done. It passes each when the next is taken."""
+        while (branch := walk.branch) is not None and self.work < WORK_MAX:
+            yield (seen := self._next(branch))
+            if seen.forwards:
+                walk.descend(seen.forwards)
+            else:
+                walk.skip(seen.step_count)
+
+    def _next(self, branch: Branch) -> Seen:
+        topic = topic_of(self._state, branch.steps)
+        if topic is None or misplaced(self._state, topic.name) is not None:
+            return self.follow(branch)
+        if (skimmed := self._skimmed.get(branch.steps)) is None:
+            skimmed = self._skimmed[branch.steps] = self._skim(topic, branch.steps)
+        order, start = branch.order, branch.done_count
+        known: dict[Status, int] = skimmed.ended | {"waiting": skimmed.open} if self.may_guess else skimmed.ended
+        status = next((status for status, members in known.items() if members >> order[start] & 1), None)
+        if status is None:
+            return self.follow(branch)
+        self.work += 2
+        state = JobState(consumer="", status=status, id=branch.job.id)
+        plain = known[status] & ~skimmed.noted if status == "acked" else known[status]
+        if not plain >> order[start] & 1:
+            return Seen(branch, state, forwards=self._forwards(topic, branch.job))
+        end = next((at for at in range(start, len(order)) if not plain >> order[at] & 1), len(order))
+        return Seen(branch, state, end - start)
+
+    def _skim(self, topic: TopicState, steps: Steps) -> _Skimmed:
+        ended: dict[Status, int] = defaultdict(int)
+        still_open = noted = 0
+        for page, first, _ in pages_of(steps.number, steps.count):
+            found, skipped, shift = (
+                self._skim_page(topic, steps.log_index, page),
+                first % PAGE_SIZE,
+                first - steps.number,
+            )
+            for status, members in found.ended.items():
+                ended[status] |= members >> skipped << shift
+            still_open |= found.open >> skipped << shift
+            noted |= found.noted >> skipped << shift
+        return _Skimmed(ended, still_open, noted)
+
+    def _skim_page(self, topic: TopicState, log_index: int, page: int) -> _Skimmed:
+        jobs = self._row(keys.job_key(keys.JOBS, topic.number, log_index, page), JobsRow) or JobsRow()
+        ends, tries = (
+            self._rows(topic, keys.JOB_ENDS, log_index, page, EndsRow),
+            self._rows(topic, keys.JOB_TRIES, log_index, page, TriesRow),
+        )
+        names = {self._consumer or ""} if self._consumer in topic.consumers else {*topic.consumers, *ends, *tries}
+        self.work += _PAGE_WORK + len(jobs.runs) // 4 + _CONSUMER_WORK * len(names)
+        if any(self._may_be_deleted(topic, name, log_index, ends.get(name)) for name in names):
+            return _Skimmed({}, 0, 0)  # What a deleted consumer has done counts only in some cases.
+        sure = jobs.members & ~self._replayed(topic, jobs)
+        ended: dict[Status, int] = dict.fromkeys(("acked", "dead", "cancelled"), sure if names else 0)
+        settled = failed = noted = 0
+        for name in names:
+            own: dict[Status | None, int] = defaultdict(int)
+            for end in ends[name].ends if name in ends else ():
+                own[None if end.ending is Ending.REDRIVEN else STATUS_OF_ENDING.get(end.ending, "acked")] |= end.members
+                settled, failed = settled | end.members, failed | end.members * (end.ending >= Ending.DEAD)
+            ended = {status: members & own[status] for status, members in ended.items()}
+            noted |= tries[name].noted if name in tries else 0
+        still_open = sure & ~ended["acked"] & ~failed & ~(settled & noted)
+        for run in (run for run in jobs.runs if run.removal):
+            still_open &= ~run.members
+            if run.removal is not Removal.SETTLED:
+                status = STATUS_OF_REMOVAL[run.removal]
+                ended[status] = ended.get(status, 0) | run.members & ~settled
+        return _Skimmed(ended, still_open, noted)
+
+    def _may_be_deleted(self, topic: TopicState, name: str, log_index: int, row: EndsRow | None) -> bool:
+        """Whether these ends may be those of a deleted consumer, even if a new one has taken its name."""
+        if (consumer := topic.consumers.get(name)) is None:
+            return True
+        if row is None or index_of(consumer.number) < log_index:
+            return False
+        return self._state.clock.set_back_index >= log_index or any(e.at_ms <= consumer.created_ms for e in row.ends)
+
+    def _replayed(self, topic: TopicState, jobs: JobsRow) -> int:
+        """Returns the members whose ends a seek may have made obsolete."""
+        members = 0
+        for consumer in topic.consumers.values():
+            starts = starts_of(self._jobs.store.rows, topic, consumer)
+            for run in jobs.runs if starts else ():
+                if not run.removal and (start := starts.get((run.partition, run.level))):
+                    members |= run.members * (run.offset < start.received_to)
+        return members
+
+    def _forwards(self, topic: TopicState, job: JobRef) -> list[Forwarded]:
+        """Returns what this message has forwarded, without following its redrives."""
+        rows = self._rows(topic, keys.JOB_NOTES, job.log_index, job.number, NotesRow)
+        self.work += _NOTES_WORK * (1 + len(rows))
+        return [forwarded for notes in rows.values() if (forwarded := Forwarded.of(notes))]
+
+    def _row(self, key: bytes, kind: type[RowT]) -> RowT | None:
+        return None if (value := self._reader.get(key)) is None else decode_row(value, kind)
+
+    def _rows(self, topic: TopicState, table: bytes, log_index: int, number: int, kind: type[RowT]) -> dict[str, RowT]:
+        """Returns the rows of the consumers that count, by their names."""
+        pairs = self._reader.scan(*keys.job_range(table, topic.number, log_index, number))
+        rows = {keys.read_job_consumer(key): value for key, value in pairs}
+        only = self._consumer if self._consumer in topic.consumers else None
+        return {name: decode_row(value, kind) for name, value in rows.items() if only in (None, name)}
