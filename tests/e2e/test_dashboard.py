@@ -126,7 +126,7 @@ async def work_queues(shop: Shop) -> AsyncIterator[list[str]]:
         await shop.call("PUT", f"topics/{topic}", {"retention": {"acked": True}})
         await shop.call("PUT", f"topics/{topic}/consumers/worker")
     yield topics
-    for topic in (*topics, "emails.dead"):
+    for topic in (*topics, "emails.dead", "thumbnails.dead"):
         async with shop.session.delete(f"{shop.url}/v1/topics/{topic}"):
             pass
 
@@ -550,6 +550,59 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
     await picture("topic")
     await act(page, "Delete outcomes", confirmation=uploads)
     await expect(page.locator(".title")).not_to_contain_text("outcomes")
+
+
+async def test_a_stranger_watches_a_flow_retries_its_dead_step_and_cancels_another_flow(
+    page: Page, shop: Shop, work_queues: list[str], tmp_path: Path
+) -> None:
+    uploads, thumbnails, emails = work_queues
+
+    async def work(topic: str, verb: str, /, **body: object) -> Any:
+        return await shop.call("POST", f"topics/{topic}/consumers/worker/{verb}", body)
+
+    async def take(topic: str, count: int = 1) -> list[str]:
+        pulled = await work(topic, "pull", max=count, leaseMs=600_000, waitMs=20_000)
+        return [each["lease"]["id"] for each in pulled["deliveries"]]
+
+    async def begin() -> None:
+        body = {"message": {"album": "summer"}, "partitionKey": "acme", "keepOutcomeMs": 600_000}
+        job = (await shop.call("POST", f"topics/{uploads}/messages", body))["id"]
+        photos, final = [{"message": n} for n in range(8)], {"topic": emails, "job": {"message": "done"}}
+        await work(uploads, "forward", ack=await take(uploads), topic=thumbnails, messages=photos, then=final)
+        await opened(page, shop.url, f"#/topics/{uploads}/messages/{job}")
+
+    title, flow = page.locator(".title .badge"), page.get_by_role("region", name="Flow")
+    steps, stages = page.get_by_role("region", name="Steps"), flow.get_by_role("listitem")
+    await begin()
+    running, dead, *others = await take(thumbnails, 8)
+    complete, progress = [{"id": each, "result": "small"} for each in others], [{"id": running, "progress": [3, 12]}]
+    await work(thumbnails, "ack", complete=complete, reject=[{"id": dead, "reason": "blurred"}], progress=progress)
+    await expect(stages).to_contain_text(["1 of 1 succeeded", "6 of 8 succeeded, 1 failed, 1 to go", "0 of 1"])
+    await expect(steps.locator(".meter")).to_have_text("25%")
+    await page.screenshot(path=tmp_path / "flow.png", full_page=True)
+    assert await findings(page) == []
+    wide = page.viewport_size
+    await page.set_viewport_size({"width": 375, "height": 700})
+    await page.screenshot(path=tmp_path / "flow-phone.png", full_page=True)
+    assert await page.evaluate("document.documentElement.scrollWidth") <= 375
+    await page.set_viewport_size(wide)
+
+    await steps.get_by_label("Status").select_option("dead")
+    await expect(names(page)).to_have_count(1)
+    await act(page, f"Retry now: {(await names(page).inner_text()).split()[0]}")
+    await work(thumbnails, "ack", ack=[running, *await take(thumbnails)])
+    await work(emails, "ack", ack=await take(emails))
+    await expect(title).to_have_text("Succeeded")
+    await expect(flow).to_contain_text("10 of 10 steps have succeeded")
+
+    await begin()
+    [running] = await take(thumbnails)
+    await act(page, "Cancel flow")
+    await expect(title).to_have_text("Cancelling")
+    await work(thumbnails, "ack", reject=[{"id": running, "reason": "it was stopped"}])
+    await expect(title).to_have_text("Cancelled")
+    await expect(stages).to_contain_text(["1 of 1 succeeded", "8 cancelled or failed", "1 cancelled or failed"])
+    await page.screenshot(path=tmp_path / "flow-cancelled.png", full_page=True)
 
 
 async def test_a_reader_of_dead_letters_has_links_that_work(page: Page, shop: Shop, scratch: str) -> None:

@@ -218,7 +218,10 @@ function asJson(text) {
 
 const dataAttributes = (values) => Object.fromEntries(Object.entries(values).map(([key, value]) => [`data-${key}`, value]));
 
-export const mayRun = (action, topic) => [ACTIONS[action].role].flat().every((role) => store.may(role, topic));
+export function mayRun(action, topic) {
+  const [{ role, anyRole }, has] = [ACTIONS[action], (each) => store.may(each, topic)];
+  return anyRole ? anyRole.some(has) : [role].flat().every(has);
+}
 
 // Returns the button that opens the action's dialog, or null if the token lacks a role.
 export function actionButton(action, target = {}, moreAttributes = {}) {

@@ -6,8 +6,9 @@ import { make } from "./dom.js";
 import { dateTime, duration, exact } from "./format.js";
 import { actionsFor, explanation, possibleIn, statusBadge } from "./job_status.js";
 import { details } from "./messages.js";
+import { progressBar } from "./progress.js";
 import { consumerHref, href, hrefWith, jobHref } from "./route.js";
-import { jointBadge, readSteps, stepLink, stepsCard } from "./steps.js";
+import { flowCard, jointBadge, readFlow, stepLink, stepsCard } from "./steps.js";
 import { store } from "./store.js";
 import { card, cursorOf, cursorPager, empty, facts, link, muted, pageTitle, time, userText, workerName } from "./widgets.js";
 
@@ -36,6 +37,7 @@ function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
     letter && ["Dead letter", link(href("topics", topic, "dead-letters") + search({ consumer: job.consumer, key: partitionKey }), `${letter.id} in ${letter.topic}`)],
     job.redrives > 0 && ["Redrives", job.redrives],
     job.forwarded && ["Forwarded", forwardedLinks(job.forwarded)],
+    job.finalJob && ["Final job", stepLink(job.finalJob)],
   ];
   const hasSiblings = consumer && partitionKey !== null && ["running", "retrying", "waiting", "dead"].includes(job.status);
   const isErrorEarlier = job.leaseExpired || !["retrying", "dead"].includes(job.status);
@@ -43,6 +45,7 @@ function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
   const story = [
     make("p", {}, explanation(job, consumer)),
     "progress" in job && block(isRunning ? "Progress" : "Last progress", job.progress),
+    "progress" in job && make("p", { class: "own-progress" }, progressBar(job.progress)),
     "result" in job && block("Result", job.result),
     job.resultError && block("Why there is no result", job.resultError),
     error && block(isErrorEarlier ? "Error of an earlier try" : "Last error", error),
@@ -69,8 +72,8 @@ async function readJob(topic, id, query, previous) {
   const lookUp = (each) => get(topicPath(topic, "messages", each), { consumer: query.consumer, after: cursorOf(query) }, RAW);
   let job = await lookUp(id);
   if (query.message && !statesOf(job).some((each) => each.redrives)) job = await lookUp(query.message);
-  const hasSteps = statesOf(job).some((each) => each.forwarded);
-  return { job, steps: hasSteps ? await readSteps(job, query.consumer, previous?.steps) : null };
+  const hasSteps = statesOf(job).some((each) => each.forwarded || each.finalJob);
+  return { job, flow: hasSteps ? await readFlow(job, query, previous?.flow) : null };
 }
 
 export const jobPage = {
@@ -82,7 +85,7 @@ export const jobPage = {
       get("v1/cluster/consumers", { topic, max: 100 }),
     ]),
 
-  view([{ job, steps }, info, settings, activity], { path: [, topic, , id], query }) {
+  view([{ job, flow }, info, settings, activity], { path: [, topic, , id], query }) {
     const trail = [["Topics", href("topics")], [topic, href("topics", topic, "messages")]];
     const others = query.consumer && (settings.consumers?.length > 1 || !job.status) && link(hrefWith({ consumer: "" }), "Show all consumers");
     // A job has an `error` of its own, so only a missing status tells that the request failed.
@@ -97,14 +100,14 @@ export const jobPage = {
     const actions = isShared ? [job.status === "delayed" && "hastenMessages", "cancelMessages"] : [];
     const isRedrive = job.jobId !== id && !info.holdsDeadLetters && !info.sqsQueue?.isDeadLetterQueue;
     const notes = [
-      steps ? [jointBadge(steps), !steps.error && muted("over all its steps")] : statusBadge(job),
+      flow ? [jointBadge(flow), !flow.progress.error && muted("over all its steps")] : statusBadge(job),
       job.forwardedBy && make("p", {}, muted("Forwarded by "), stepLink(job.forwardedBy)),
       isRedrive && make("p", {}, muted("A redrive of job "), link(jobHref({ topic, consumer: query.consumer }, job.jobId), job.jobId)),
       others || null,
     ];
     return [
       pageTitle(`Job ${id}`, { trail, notes, actions: actions.map((action) => action && actionButton(action, { topic, id: job.id })) }),
-      steps && stepsCard(steps, query),
+      flow && [flowCard(flow, job), stepsCard(flow.listed, query)],
       job.consumers.length ? job.consumers.map((each) => stateCard(each, job, consumerOf(each.consumer), isShared ? [] : possibleIn(info, actionsFor(each)))) : stateCard(job, job, null, []),
       !job.consumers.length && settings.consumers?.length === 0 && make("p", { class: "notice" }, "The topic has no consumers yet."),
       cursorPager(job.next),

@@ -110,6 +110,18 @@ export const JOB_ACTIONS = {
     done: ({ status }) => (status === "running" ? "Requested the cancellation of" : "Cancelled"),
     send: (target, ids) => post(jobsPath(target, "cancel"), { ids, status: target.status }),
   }),
+  cancelFlow: {
+    label: "Cancel flow",
+    anyRole: ["track", "manage"],
+    dismissal: "Keep",
+    tone: "danger",
+    title: ({ id }) => `Cancel job ${id} with all its steps?`,
+    text: "No further step starts, the final job does not run, and nothing becomes a dead letter. Running steps are asked to stop. It can't be undone.",
+    async run({ topic, id }) {
+      const { cancellation } = await post(topicPath(topic, "messages", id, "steps", "cancel"));
+      return `${cancellation === "pending" ? "Cancelling" : "Cancelled"} job ${id} with its steps.`;
+    },
+  },
   hastenJobs: onIds({ ...HASTEN, text: "A delay that the publisher has set ends for every consumer of the topic.", send: retry }),
   hastenMessages: onIds({
     ...HASTEN,

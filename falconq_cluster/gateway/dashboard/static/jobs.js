@@ -6,13 +6,15 @@ import { ago, duration, fromNow } from "./format.js";
 import { possibleIn, statusBadge } from "./job_status.js";
 import { Listing } from "./listing.js";
 import { preview } from "./messages.js";
+import { progressBar } from "./progress.js";
 import { href, hrefWith, jobHref } from "./route.js";
 import { listingView } from "./selection.js";
 import { card, cursorOf, dimZero, filters, link, muted, refreshButton, searchBox, table, time, userText, workerName } from "./widgets.js";
 
 const when = (title, field, format) => ({ title, cell: (job) => (job[field] ? time(job[field], format) : muted("–")) });
 export const TRIES = { title: "Tries", class: "n", cell: (job) => (job.tries === null ? muted("–") : dimZero(job.tries)) };
-export const PROGRESS = { title: "Progress", class: "brief", cell: (job) => ("progress" in job ? make("code", { title: job.progress }, job.progress) : muted("–")) };
+export const PROGRESS = { title: "Progress", class: "brief", cell: (job) => ("progress" in job ? progressCell(job.progress) : muted("–")) };
+const progressCell = (json) => make("span", { title: json }, progressBar(json) ?? make("code", {}, json));
 const RUNNING_FOR = { title: "Running for", cell: (job) => [duration(job.runningMs), job.cancelRequested && [" ", statusBadge(job)]] };
 const DURATION = { title: "Duration", class: "n", cell: (job) => duration(job.durationMs) };
 const PRIORITY = { title: "Priority", cell: (job) => make("span", { class: "name" }, job.priority) };

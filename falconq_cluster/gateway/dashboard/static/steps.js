@@ -6,25 +6,33 @@ import { make } from "./dom.js";
 import { duration, exact } from "./format.js";
 import { actionsFor, shownStatus, statusBadge, statusName } from "./job_status.js";
 import { PROGRESS, TRIES, failure } from "./jobs.js";
-import { jobHref } from "./route.js";
+import { stageRow } from "./progress.js";
+import { hrefWith, jobHref } from "./route.js";
 import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table, userText } from "./widgets.js";
 
 const RAW = { raw: { 3: ["result", "progress"] } };
 const RESULT_CHARS = 200;
-// The steps are read again after a pause that grows with their cost, which is 20 s for 2,000 steps or 2 MB of results.
+const STEPS_PER_READ = 500;
+// The steps are read again after a pause that grows with their cost, which is 5 s for 500 steps or 500 KB of results.
 const PAUSE_MS_PER_STEP = 10;
 const RESULT_CHARS_PER_PAUSE_MS = 100;
 
-export async function readSteps({ topic, id }, consumer, previous) {
-  if (previous?.staleAt > Date.now()) return previous;
-  const found = await get(topicPath(topic, "messages", id, "steps"), { consumer }, RAW);
-  const pauseMs = (found.steps ?? []).reduce((sum, { result = "" }) => sum + PAUSE_MS_PER_STEP + result.length / RESULT_CHARS_PER_PAUSE_MS, 0);
-  return { ...found, staleAt: Date.now() + pauseMs };
+// Returns the counts of all steps, and those steps that follow `query.from`.
+export async function readFlow({ topic, id }, { consumer, from }, previous) {
+  const path = topicPath(topic, "messages", id, "steps");
+  const readSteps = async () => {
+    const found = await get(path, { consumer, max: STEPS_PER_READ, after: from }, RAW);
+    const pauseMs = (found.steps ?? []).reduce((sum, { result = "" }) => sum + PAUSE_MS_PER_STEP + result.length / RESULT_CHARS_PER_PAUSE_MS, 0);
+    return { ...found, from, staleAt: Date.now() + pauseMs };
+  };
+  const progress = await get(`${path}/progress`, { consumer });
+  const isCurrent = previous?.listed.staleAt > Date.now() && previous.listed.from === from && previous.listed.status === progress.status;
+  return { progress, listed: isCurrent ? previous.listed : await readSteps() };
 }
 
-export function jointBadge({ status, steps, error }) {
+export function jointBadge({ progress: { status, error, ended, cancellation }, listed }) {
   if (error) return badge("Later steps unknown", "warn");
-  return statusBadge({ status, abandoned: status === "skipped" && steps.some((step) => step.abandoned) });
+  return statusBadge({ status, cancelRequested: cancellation && !ended, abandoned: status === "skipped" && listed.cause?.abandoned });
 }
 
 export const stepLink = ({ topic, id }) => link(jobHref({ topic }, id), `${id} in ${topic}`);
@@ -40,30 +48,49 @@ function buttons(step) {
   return actions.map((action) => [actionButton(action, { topic, consumer, id, status }), " "]);
 }
 
-export function stepsCard({ steps, truncated, error }, query) {
+export function flowCard({ progress, listed }, job) {
+  if (progress.error) return null;
+  const [cause, mayCancel] = [listed.cause, !progress.ended && !progress.cancellation && !job.forwardedBy];
+  const hasFailure = cause?.ended && cause.status !== "cancelled" && listed.next;
+  return card(
+    "Flow",
+    [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
+    make("ol", { class: "stages" }, progress.stages.map((stage) => stageRow(stage, progress.cancellation))),
+    hasFailure && make("p", { class: "bar" }, statusBadge(cause), stepLink(cause), buttons(cause)),
+  );
+}
+
+export function stepsCard({ steps, next, error }, query) {
   if (error) return card("Steps", null, empty(error));
   const counts = new Map(query.status ? [[query.status, 0]] : []);
   for (const status of steps.map(shownStatus)) counts.set(status, (counts.get(status) ?? 0) + 1);
-  const choices = [["", `All ${exact(steps.length)} steps`], ...[...counts].map(([status, total]) => [status, `${statusName(status)}: ${exact(total)}`])];
+  const choices = [["", `${next || query.from ? "These" : "All"} ${exact(steps.length)} steps`], ...[...counts].map(([status, total]) => [status, `${statusName(status)}: ${exact(total)}`])];
   const matching = steps.filter((step) => !query.status || shownStatus(step) === query.status);
   const offset = Number(query.offset ?? 0);
   const shown = matching.slice(offset, offset + PAGE_SIZE);
   const columns = [
-    { title: "Step", class: "text", cell: stepLink },
-    { title: "After", cell: ({ parent }) => (parent === null ? muted("–") : steps[parent].id) },
-    steps.some((step) => step.partitionKey) && { title: "Key", class: "text", cell: ({ partitionKey }) => (partitionKey ? userText(partitionKey) : muted("–")) },
+    { title: "Step", class: "text step", cell: (step) => [stepLink(step), step.final && [" ", badge("Final job")]] },
+    { title: "After", class: "minor", cell: ({ parent }) => (parent === null ? muted("–") : steps[parent].id) },
+    steps.some((step) => step.partitionKey) && { title: "Key", class: "minor", cell: ({ partitionKey }) => (partitionKey ? make("span", { class: "name", title: partitionKey }, userText(partitionKey)) : muted("–")) },
     { title: "Status", cell: statusBadge },
     PROGRESS,
-    TRIES,
-    { title: "Duration", class: "n", cell: (step) => duration(step.runningMs ?? step.durationMs) },
+    { ...TRIES, class: "n minor" },
+    { title: "Duration", class: "n minor", cell: (step) => duration(step.runningMs ?? step.durationMs) },
     { title: "Result or error", class: "text outcome", cell: outcome },
     { title: "Actions", class: "n", cell: buttons },
   ];
   return card(
     "Steps",
     [filters(select({ name: "status", "aria-label": "Status" }, choices)), refreshButton()],
-    truncated && empty("The job has more steps than job_steps_max, so the later ones are not listed."),
-    table(columns, shown, { key: ({ topic, id }) => `${topic}/${id}`, none: "No step has this status." }),
+    make("div", { class: "steps" }, table(columns, shown, { key: ({ topic, id }) => `${topic}/${id}`, none: "No step has this status." })),
     (matching.length > PAGE_SIZE || offset > 0) && offsetPager(shown.length, matching.length),
+    (next || query.from) &&
+      make(
+        "p",
+        { class: "bar links" },
+        muted(`The steps are listed ${STEPS_PER_READ} at a time.`),
+        query.from && link(hrefWith({ from: "", offset: "" }), "First steps"),
+        next && link(hrefWith({ from: next, offset: "" }), "Further steps"),
+      ),
   );
 }

@@ -1,0 +1,33 @@
+// Bars for the progress that a job reports, and for the stages of a flow.
+
+import { track } from "./charts.js";
+import { make } from "./dom.js";
+import { exact } from "./format.js";
+
+const DONE_NAMES = ["done", "current", "completed", "count"];
+
+// Returns the share in 0.4, "3/12", [3, 12], {"done": 3, "total": 12} or {"percent": 40}, and otherwise NaN.
+function shareOf(json) {
+  const value = JSON.parse(json);
+  if (typeof value === "number") return Number.isInteger(value) ? NaN : value; // A count alone has no end.
+  const counted = typeof value === "string" && value.match(/^(\d+) ?(?:\/|of) ?(\d+)$/);
+  const pair = Array.isArray(value) ? value : counted ? counted.slice(1).map(Number) : null;
+  const name = DONE_NAMES.find((each) => value?.[each] !== undefined);
+  const [done, total, ...more] = pair ?? (value?.percent === undefined ? [value?.[name], value?.total] : [value.percent, 100]);
+  return typeof done === "number" && typeof total === "number" && !more.length ? done / total : NaN;
+}
+
+// Returns null unless the progress is a share or a count.
+export function progressBar(json) {
+  const share = shareOf(json);
+  return share >= 0 && share <= 1 ? make("span", { class: "meter" }, track(["published", share]), `${Math.floor(share * 100)}%`) : null;
+}
+
+export function stageRow({ topic, total, succeeded, failed }, isCancelled) {
+  const open = total - succeeded - failed;
+  const counts = [`${exact(succeeded)} of ${exact(total)} succeeded`, failed > 0 && `${exact(failed)} ${isCancelled ? "cancelled or failed" : "failed"}`, open > 0 && `${exact(open)} to go`];
+  // A single failure among thousands must still be visible.
+  const failedFrom = failed > 0 ? Math.min(succeeded / total, 0.99) : 0;
+  const bars = [["acked", succeeded / total], [isCancelled ? "warn" : "bad", failed > 0 ? failedFrom + Math.max(failed / total, 0.01) : 0, failedFrom]];
+  return make("li", {}, make("b", { class: "name", title: topic }, topic ?? "Another topic"), track(...bars), make("span", {}, counts.filter(Boolean).join(", ")));
+}
