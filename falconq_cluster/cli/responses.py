@@ -53,7 +53,8 @@ def steps_fields(found: JobSteps) -> dict[str, Any]:
         "forwardedBy",
     }
     steps = [{name: value for name, value in job_fields(each).items() if name not in absent} for each in found.steps]
-    return {"status": found.status, "ended": found.ended, "truncated": found.truncated, "steps": steps}
+    whole = {"status": found.status, "ended": found.ended, "truncated": found.truncated, "next": found.following}
+    return whole | {"steps": steps}
 
 
 def stored_job(target: str) -> Call[dict[str, Any]]:

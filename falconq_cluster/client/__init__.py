@@ -22,6 +22,7 @@ from falconq_cluster.client.client import Client
 from falconq_cluster.client.errors import ProblemError, ProxyError, UnknownOutcome, Unreachable
 from falconq_cluster.client.job_info import (
     ConnectedWorker,
+    FlowProgress,
     JobError,
     JobFailed,
     JobInfo,
@@ -30,6 +31,7 @@ from falconq_cluster.client.job_info import (
     JobUnknown,
     ListedJob,
     NoResult,
+    Stage,
     WaitTimeout,
 )
 from falconq_cluster.client.leased import AsyncLeasedMessage, LeasedMessage
@@ -58,6 +60,7 @@ __all__ = (
     "Crashes",
     "DeadLetter",
     "Extend",
+    "FlowProgress",
     "HandlersStuck",
     "Job",
     "JobError",
@@ -91,6 +94,7 @@ __all__ = (
     "Settled",
     "Spread",
     "SpreadProducer",
+    "Stage",
     "Topic",
     "UnknownOutcome",
     "Unreachable",

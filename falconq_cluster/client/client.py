@@ -171,6 +171,8 @@ class Client:
     unique_job = _asks(of_jobs.unique_job)
     cancel_unique_job = _asks(of_jobs.cancel_unique_job)
     steps = _asks(of_jobs.steps)
+    flow_progress = _asks(of_jobs.flow_progress)
+    cancel_flow = _asks(of_jobs.cancel_flow)
     retry_jobs = _changes(of_jobs.retry_jobs)
     give_up_jobs = _changes(of_jobs.give_up_jobs)
     cancel_jobs = _changes(of_jobs.cancel_jobs)
@@ -255,17 +257,21 @@ class Client:
         timeout_s: Duration | None = None,
         consumer: str | None = None,
         result_type: type[Result] | UnionType | None = None,
+        partition_key: Key | None = None,
     ) -> JobInfo[Result]:
         """Returns the job once it has succeeded. Its `result` is what the handler returned, as the `result_type`.
 
         Publish the job with `keep_outcome_ms`. The wait goes on through retries of the job and outages of the cluster,
         for `timeout_s`, which is the client's by default and may be `math.inf`. Without a `consumer`, it waits for
-        all of them. It does not wait for the steps that the job forwards, as `wait_for_steps` does.
+        all of them. It does not wait for the steps that the job forwards, as `wait_for_steps` does. A job that
+        lacks the `partition_key` is unknown.
 
         Raises: JobFailed, WaitTimeout, JobUnknown, and ProblemError for a refusal such as a missing role.
         """
         timeout_s = self._timeout_s if timeout_s is None else seconds(timeout_s)
-        waiting = Waiting(topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s)
+        waiting = Waiting(
+            topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s, partition_key=partition_key
+        )
         job: JobInfo[Result] = self._wait(waiting)
         return job
 
@@ -277,6 +283,7 @@ class Client:
         timeout_s: Duration | None = None,
         consumer: str | None = None,
         result_type: type[Result] | UnionType | None = None,
+        partition_key: Key | None = None,
     ) -> JobSteps[Result]:
         """Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps.
 
@@ -284,7 +291,9 @@ class Client:
         failed, and the exception's `job` is that step.
         """
         timeout_s = self._timeout_s if timeout_s is None else seconds(timeout_s)
-        waiting = WaitingForSteps(topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s)
+        waiting = WaitingForSteps(
+            topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s, partition_key=partition_key
+        )
         steps: JobSteps[Result] = self._wait(waiting)
         return steps
 

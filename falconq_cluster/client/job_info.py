@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 else:
     Result = TypeVar("Result")
 
+SHARED = "may be another job's, because its forward acknowledged several jobs and had no sources"
 _ABSENT = msgspec.Raw()
 _read_value = reader(object)
 
@@ -137,7 +138,7 @@ class Forwarded(Answer, frozen=True):
     topic: str
     """The name of their topic."""
     ids: list[str]
-    """Their ids in that topic."""
+    """Their ids in that topic, in the order of the forward."""
 
 
 class _State(Answer, frozen=True, dict=True, kw_only=True):
@@ -203,6 +204,8 @@ class _Outcome(_State, frozen=True, kw_only=True):
     """Whether it is `skipped` because a seek or a deletion took its consumer past it. That is no success."""
     forwarded: Forwarded | None = None
     """The jobs that a kept job has forwarded, or None."""
+    final_job: JobAddress | None = None
+    """The job that it has named with `then`, or None."""
     result_error: str | None = None
     """Why no result is stored, although the handler has returned one."""
     raw_result: msgspec.Raw = msgspec.field(name="result", default=_ABSENT)
@@ -307,32 +310,97 @@ class JobStep(JobInfo[Result], Generic[Result], frozen=True, kw_only=True):
     topic: str
     """The name of its topic."""
     parent: int | None = None
-    """The position in `steps` of the step that has forwarded it, or None for the first."""
+    """The position in `steps` of the step that has forwarded it, or None if that is not among them."""
+    depth: int | None = None
+    """The number of forwards between the first step and this one. Nodes before 0.6.0 don't tell it."""
+    position: int | None = None
+    """Its position among all that its parent has forwarded. Nodes before 0.6.0 don't tell it."""
     last: bool = True
-    """Whether it has forwarded nothing."""
+    """Whether it has forwarded nothing, and no final job waits for it."""
+    final: bool = False
+    """Whether it is a final job, which waits for the other steps of its parent."""
+    shared: bool = False
+    """Whether it comes from a forward of several jobs without `sources`, so that it may be another job's."""
     consumer: str | None = None
     """The consumer whose status is shown, or None."""
+
+    @property
+    def own_result(self) -> Result:
+        """The `result`, which must not be that of a `shared` step. Raises: NoResult."""
+        if self.shared:
+            raise NoResult(f"{job_name(self)} {SHARED}", self)
+        return self.result
 
 
 class JobSteps(Answer, Generic[Result], frozen=True, kw_only=True):
     """A job with all the steps that it has forwarded, directly or through other steps."""
 
     status: str
-    """The status of a step that has not ended, or else of one that has failed. It is `acked` only if all steps are."""
+    """That of a step that has not ended, or else of a failed one whose final job has not succeeded, or `acked`."""
     ended: bool
     """Whether all steps have ended."""
     truncated: bool = False
-    """Whether it has more steps than the nodes' `job_steps_max`, so that the others are unknown."""
+    """Whether there are further steps, which `status` and `ended` include."""
+    following: str | None = msgspec.field(name="next", default=None)
+    """The `after` of the next page, or None if no step and no result is left out."""
+    cause: JobStep[Result] | None = None
+    """A step that has the `status`, or None if that is `acked` or the node is older than 0.6.0."""
     steps: list[JobStep[Result]]
-    """The job itself, then the steps that it has forwarded, and so on."""
+    """The job itself, then the steps that it has forwarded, and so on. On pages, each is followed by its own steps."""
+
+    @property
+    def last_steps(self) -> list[JobStep[Result]]:
+        """The steps whose results are the job's, in the order of the forwards."""
+        later: dict[int | None, list[int]] = {}
+        for at, step in enumerate(self.steps):
+            later.setdefault(step.parent, []).append(at)
+        found, left = [], later.get(None, [])[::-1]
+        while left:
+            found.append(self.steps[at := left.pop()])
+            left += reversed(later.get(at, ()))
+        return [step for step in found if step.last]
 
     @property
     def results(self) -> list[Result]:
-        """The results of the last steps. Raises: NoResult unless all steps have succeeded, and those have one."""
+        """The results of the `last_steps`. Raises: NoResult unless all steps have succeeded, and those have one."""
         if self.status != "acked":
             first = self.steps[0]
             raise NoResult(f"job {first.id} has no results, because the status of its steps is {self.status}", first)
-        return [step.result for step in self.steps if step.last]
+        if self.truncated:
+            raise NoResult("these are not all steps; wait_for_steps reads every page", self.steps[0])
+        return [step.own_result for step in self.last_steps]
+
+
+class Stage(Answer, frozen=True):
+    """The steps of a flow in one topic."""
+
+    topic: str | None
+    """The name of the topic, or None if the token has no role for it."""
+    total: int
+    """The number of steps that exist so far."""
+    succeeded: int
+    """The number of those that are `acked`."""
+    failed: int
+    """The number of those that have ended in any other way."""
+
+
+class FlowProgress(Answer, frozen=True, kw_only=True):
+    """How far a job and all its steps are. The job itself counts as a step, and so does a final job."""
+
+    status: str
+    """That of a step that has not ended, or else of a failed one whose final job has not succeeded, or `acked`."""
+    ended: bool
+    """Whether all steps have ended."""
+    total: int
+    """The number of steps that exist so far."""
+    succeeded: int
+    """The number of those that are `acked`."""
+    failed: int
+    """The number of those that have ended in any other way."""
+    stages: list[Stage]
+    """The same numbers for each topic, beginning with that of the job."""
+    cancellation: str | None = None
+    """None unless the flow was cancelled. It is `pending` at first, and `effective` once no step can start any more."""
 
 
 def _complete_older(job: ListedJob | JobInfo) -> None:
@@ -372,6 +440,8 @@ def why_no_result(job: _Outcome) -> str:
         return f"has no result, because its status is {job.status}"
     if forwarded := next((each.forwarded for each in (job, *getattr(job, "consumers", ())) if each.forwarded), None):
         return f"has no result, because it has forwarded its work to topic {forwarded.topic}; wait for its steps"
+    if final := next((each.final_job for each in (job, *getattr(job, "consumers", ())) if each.final_job), None):
+        return f"has no result, because it has left that to a final job in topic {final.topic}; wait for its steps"
     errors = [each.result_error for each in (job, *getattr(job, "consumers", ())) if each.result_error]
     if errors:
         return f"has succeeded, but has no result: {errors[0]}"

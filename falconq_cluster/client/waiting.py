@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from msgspec.structs import force_setattr, replace
+
 from falconq_cluster.client.calls import jobs
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import (
@@ -25,7 +27,18 @@ from falconq_cluster.client.errors import (
     TopicNotFound,
     UnknownField,
 )
-from falconq_cluster.client.job_info import JobError, JobFailed, JobInfo, JobStep, JobSteps, JobUnknown, WaitTimeout
+from falconq_cluster.client.job_info import (
+    JobError,
+    JobFailed,
+    JobInfo,
+    JobStep,
+    JobSteps,
+    JobUnknown,
+    Result,
+    WaitTimeout,
+    job_name,
+)
+from falconq_cluster.client.values import Key
 
 log = logging.getLogger("falconq.client")
 
@@ -81,10 +94,20 @@ class Waiting:
 
     _look_up: Callable[..., Call[Any]] = staticmethod(jobs.job)
 
-    def __init__(self, topic: str, job_id: str, *, consumer: str | None, result_type: Any, timeout_s: float) -> None:
+    def __init__(
+        self,
+        topic: str,
+        job_id: str,
+        *,
+        consumer: str | None,
+        result_type: Any,
+        timeout_s: float,
+        partition_key: Key | None = None,
+    ) -> None:
         if not timeout_s >= 0:
             raise ValueError(f"timeout_s must be at least 0, or math.inf for no limit, not {timeout_s}")
-        self._topic, self._id, self._consumer, self._result_type = topic, job_id, consumer, result_type
+        self._topic, self._id = topic, job_id
+        self._options = {"consumer": consumer, "result_type": result_type, "partition_key": partition_key}
         self._name = f"job {job_id} of topic {topic}"
         self._timeout_s, self._deadline = timeout_s, time.monotonic() + timeout_s
         self._poll_ms = POLL_MS
@@ -107,9 +130,7 @@ class Waiting:
         self._next_at = min(now + (INTERVAL_S if is_long else CROWDED_INTERVAL_S), self._deadline)
         left_s = max(self._deadline - now, 0.0)
         wait_ms = min(left_s * 1000, self._poll_ms if is_long else 0)
-        call = self._look_up(
-            self._topic, self._id, consumer=self._consumer, result_type=self._result_type, wait_ms=wait_ms
-        )
+        call = self._look_up(self._topic, self._id, **self._options, wait_ms=wait_ms)
         return Poll(call, min(left_s - wait_ms / 1000, request_timeout_s) + GRACE_S)
 
     def take(self, response: Any) -> Any:
@@ -121,10 +142,8 @@ class Waiting:
             return response
         name, job = self._at_fault(response)
         self._last = job
-        if job.status == "unknown":
-            raise JobUnknown(f"it is not known how {name} has ended; {job.reason or _UNKNOWN}", job)
-        if job.ended:
-            raise JobFailed(f"{name} {_fate(job)}", job)
+        if (error := _error_of_end(name, job)) is not None:
+            raise error
         if time.monotonic() >= self._deadline:
             text = f"{name} is still {job.status} after {self._timeout_s:g} s{_last_failure(job)}{_awaited(job)}"
             raise WaitTimeout(text, job)
@@ -156,25 +175,62 @@ class Waiting:
 
 
 class WaitingForSteps(Waiting):
-    """One wait for a job with all its steps."""
+    """One wait for a job with all its steps. Once those have succeeded, it reads them by pages if it must."""
 
     _look_up = staticmethod(jobs.steps)
     _steps: JobSteps | None = None
+    _pages: list[JobStep] | None = None
 
     def take(self, response: Any) -> Any:
+        if isinstance(response, JobSteps):
+            if response.status == "acked" and (response.following is not None or self._pages is not None):
+                return self._take_page(response)
+            self._pages, self._options["after"] = None, None
         try:
             return super().take(response)
         except JobError as error:
             error.steps = self._steps
             raise
 
+    def _take_page(self, page: JobSteps) -> JobSteps | None:
+        if self._pages is None:
+            self._pages = []  # The first response was no page.
+        else:
+            self._pages += page.steps
+        self._options["after"], self._next_at = page.following, 0.0
+        if page.following is not None:
+            return None
+        latest: dict[int, int] = {}
+        for at, step in enumerate(self._pages):
+            latest[step.depth or 0] = at
+            force_setattr(step, "parent", latest.get((step.depth or 0) - 1))
+        return replace(page, steps=self._pages)
+
     def _at_fault(self, response: JobSteps) -> tuple[str, JobInfo]:
         self._steps, first = response, response.steps[0]
-        step = next((each for each in response.steps if each.status == response.status), None)
+        step = next((each for each in response.steps if each.status == response.status), response.cause)
         if step is None:
             text = f"it is not known how {self._name} has ended, because it has more steps than job_steps_max"
             raise JobUnknown(text, first)
         return self._name if step is first else f"step {step.id} in topic {step.topic} of {self._name}", step
+
+
+def results_of_awaited(page: JobSteps[Result]) -> list[Result]:
+    """Returns the results on a page of the steps before a final job. Raises: JobError, unless all have succeeded."""
+    if (step := page.cause) is not None:
+        name = job_name(step)
+        late = f"{name} is still {step.status}, because it was retried or the flow's time is over{_last_failure(step)}"
+        error = _error_of_end(name, step) or WaitTimeout(late, step)
+        error.steps = page
+        raise error
+    return [each.own_result for each in page.steps if each.last]
+
+
+def _error_of_end(name: str, job: JobInfo) -> JobError | None:
+    """The job has not succeeded. Returns None if it has not ended either."""
+    if job.status == "unknown":
+        return JobUnknown(f"it is not known how {name} has ended; {job.reason or _UNKNOWN}", job)
+    return JobFailed(f"{name} {_fate(job)}", job) if job.ended else None
 
 
 def _consumers(names: Sequence[str]) -> str:

@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -47,6 +48,8 @@ class LocalNode:
     shard_port: int | None = None
     sqs_port: int | None = None
     command: list[str] = field(default_factory=list, repr=False)
+    settings: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """The environment variables that it gets, beside those of this process that are no settings."""
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
     log_start: int = 0
     """The size of the log when the process started. Everything before it belongs to earlier runs."""
@@ -78,6 +81,7 @@ class LocalNode:
         """Starts the process; it is not ready yet."""
         self.directory.mkdir(parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
+        environment.update(self.settings)
         with self.log_file.open("ab") as log:
             self.log_start = log.tell()
             # In its own session, Ctrl-C reaches only this process, which then stops the nodes.

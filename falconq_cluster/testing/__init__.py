@@ -7,22 +7,29 @@ package before it names it as a plugin: PYTEST_DONT_REWRITE
 from falconq_cluster.testing.fixtures import (
     falconq_async_client,
     falconq_client,
+    falconq_client_with,
     falconq_node,
+    falconq_secure_node,
     falconq_sqs_url,
     falconq_url,
+    pytest_configure,
     pytest_terminal_summary,
 )
-from falconq_cluster.testing.jobs import as_result, make_job
+from falconq_cluster.testing.jobs import as_result, drain_flow, make_job
 from falconq_cluster.testing.node import NodeAddresses
 
 __all__ = (
     "NodeAddresses",
     "as_result",
+    "drain_flow",
     "falconq_async_client",
     "falconq_client",
+    "falconq_client_with",
     "falconq_node",
+    "falconq_secure_node",
     "falconq_sqs_url",
     "falconq_url",
     "make_job",
+    "pytest_configure",
     "pytest_terminal_summary",
 )

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import msgspec
 from msgspec.structs import force_setattr
 
-from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress
+from falconq_cluster.client import Client, FlowProgress, Job, Lease, Message, NewMessage, Progress, Worker
 from falconq_cluster.client.calls.messages import encode_message
 from falconq_cluster.client.job_info import result_decoder
 from falconq_cluster.client.reading import messages_reader
@@ -19,9 +22,10 @@ from falconq_cluster.client.typed.encoding import BINARY, own_decoder
 from falconq_cluster.client.typed.records import is_record
 from falconq_cluster.client.values import Key, rfc3339
 from falconq_cluster.client.workers.decoding import job_decoder
-from falconq_cluster.client.workers.job import Body, job_of
+from falconq_cluster.client.workers.job import Body, WorkerLink, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
 
+IDLE_S, _PAUSE_MS = 3.0, 20
 _read_message = messages_reader(Message, None)
 
 
@@ -38,12 +42,14 @@ def make_job(
     progress: Any = None,
     is_cancelled: bool = False,
     cancel_requested: bool = False,
+    step_results: Sequence[Any] | Exception = (),
 ) -> Job[Body]:
     """Returns a job as a worker would hand it to a handler, without any node.
 
     The message is encoded as `publish` does it, and decoded as a worker of this `message_type` does it. Without one,
     a model, dataclass or struct is decoded into its own class, and any other value stays as it is. Bytes are in `data`.
     `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
+    `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`.
     Raises: TypeError or ValueError if the message could not be published, and RejectMessage if it does not fit.
     """
     now = datetime.now(UTC)
@@ -59,7 +65,9 @@ def make_job(
         "lease": Lease(secrets.token_hex(8), str(rfc3339(now + timedelta(milliseconds=LEASE_MS)))),
     }
     delivery["progress"] = Progress("", progress).progress
-    job = job_of(_read_message(msgspec.json.encode(delivery)), lambda *_: None)
+    job = job_of(
+        _read_message(msgspec.json.encode(delivery)), WorkerLink(lambda *_: None, partial(_read, step_results))
+    )
     if cancel_requested:
         job.__dict__["cancel_requested"] = True
     if is_cancelled or cancel_requested:
@@ -72,6 +80,30 @@ def make_job(
     elif not isinstance(message, BINARY):
         force_setattr(job, "message", message)
     return job
+
+
+def _read(results: Sequence[Any] | Exception, _job: Job, result_type: Any, _after: object) -> Future[Any]:
+    page: Future[Any] = Future()
+    if isinstance(results, Exception):
+        page.set_exception(results)
+    else:
+        page.set_result(([as_result(each, result_type) for each in results], None))
+    return page
+
+
+def drain_flow(client: Client, topic: str, job_id: str, *workers: Worker[Any]) -> FlowProgress:
+    """Drains the workers in turn until the kept job and all its steps have ended, and returns their counts.
+
+    A final job is due a moment after its last step, so a single `drain` may miss it. This also returns once no worker
+    has had anything to do for three seconds, as when a step waits for its retry.
+    """
+    idle_until = time.monotonic() + IDLE_S
+    while True:
+        if sum(each.drain() for each in workers):
+            idle_until = time.monotonic() + IDLE_S
+        progress = client.flow_progress(topic, job_id, wait_ms=_PAUSE_MS)
+        if progress.ended or time.monotonic() >= idle_until:
+            return progress
 
 
 def as_result(value: Any, result_type: Any = None, *, bytes_max: int = STORED_BYTES_MAX) -> Any:

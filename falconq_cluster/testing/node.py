@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from http import HTTPStatus
 from pathlib import Path
@@ -39,13 +39,13 @@ class NoNode(Exception):
 
 
 @contextmanager
-def running_node() -> Iterator[NodeAddresses]:
-    """Yields the addresses of a node that is ready. Raises: NoNode."""
+def running_node(settings: Mapping[str, str] | None = None) -> Iterator[NodeAddresses]:
+    """Yields the addresses of a node that is ready. `settings` are its environment variables. Raises: NoNode."""
     command = _command()
     with ExitStack() as stack:
         folder = Path(tempfile.mkdtemp(prefix="falconq-test-"))
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        node = LocalNode("n1", 0, 0, folder / "data")
+        node = LocalNode("n1", 0, 0, folder / "data", settings=settings or {})
         node.command = [*command, "serve", "--node-id", node.name]
         node.command += ["--data-dir", str(node.directory), "--http-address", "127.0.0.1:0"]
         node.command += ["--sqs-address", "127.0.0.1:0"]
@@ -63,9 +63,11 @@ def running_node() -> Iterator[NodeAddresses]:
         yield _wait_for_addresses(node)
 
 
-def empty(url: str) -> None:
-    """Deletes every topic, and with it its messages, consumers, SQS queue and idempotency keys."""
-    with Client(url) as client:
+def empty(url: str, admin_token: str | None = None) -> None:
+    """Deletes every token and topic, and with that its messages, consumers, SQS queue and idempotency keys."""
+    with Client(url, token=admin_token) as client:
+        for token in client.tokens() if admin_token else ():
+            client.revoke_token(token.name)
         while topics := client.topics(fresh=True):
             for topic in topics:
                 client.delete_topic(topic.name)

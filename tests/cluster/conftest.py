@@ -12,7 +12,15 @@ from typing import Any
 
 import pytest
 
-from falconq_cluster.testing import falconq_async_client, falconq_client, falconq_node, falconq_sqs_url, falconq_url  # noqa: F401 (fixtures)
+from falconq_cluster.testing import (  # noqa: F401 (fixtures)
+    falconq_async_client,
+    falconq_client,
+    falconq_client_with,
+    falconq_node,
+    falconq_secure_node,
+    falconq_sqs_url,
+    falconq_url,
+)
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.ledger import Ledger

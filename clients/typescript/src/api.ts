@@ -78,6 +78,8 @@ export interface components {
             count?: number;
             /** @description Positions of the messages. */
             ranges?: components["schemas"]["RangeAnswer"][];
+            /** @description The final job of a forward. */
+            then?: components["schemas"]["JobAddressAnswer"];
         };
         /**
          * CompleteBody
@@ -284,6 +286,8 @@ export interface components {
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
+            /** @description The job that its forward has named with `then`. */
+            finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
@@ -532,6 +536,8 @@ export interface components {
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
+            /** @description The job that its forward has named with `then`. */
+            finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
@@ -580,13 +586,36 @@ export interface components {
             detail: string;
         };
         /**
+         * FlowProgressAnswer
+         * @description How far a job and its steps are. The job itself counts as a step.
+         */
+        FlowProgressAnswer: {
+            /**
+             * @description The first of this list that any step has, apart from failed ones whose final job has succeeded.
+             * @enum {string}
+             */
+            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
+            /** @description Whether all steps have ended. */
+            ended: boolean;
+            /** @description Number of steps that exist so far. */
+            total: number;
+            /** @description Number of those that are `acked`. */
+            succeeded: number;
+            /** @description Number of those that have ended in any other way. */
+            failed: number;
+            /** @description The same for each topic, beginning with that of the job. */
+            stages: components["schemas"]["StageAnswer"][];
+            /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
+            cancellation: ("effective" | "pending") | null;
+        };
+        /**
          * ForwardedAnswer
          * @description The next steps of a job.
          */
         ForwardedAnswer: {
             /** @description The topic to which it has forwarded them. */
             topic: string;
-            /** @description Their ids in that topic. */
+            /** @description Their ids in that topic, in the order of the forward. */
             ids: string[];
         };
         /**
@@ -1213,6 +1242,20 @@ export interface components {
             cancelled?: string[];
         };
         /**
+         * StageAnswer
+         * @description The steps in one topic.
+         */
+        StageAnswer: {
+            /** @description Topic name; null if the token has no role for it. */
+            topic: string | null;
+            /** @description Number of steps that exist so far. */
+            total: number;
+            /** @description Number of those that are `acked`. */
+            succeeded: number;
+            /** @description Number of those that have ended in any other way. */
+            failed: number;
+        };
+        /**
          * StepAnswer
          * @description One step, for all its consumers together.
          */
@@ -1221,10 +1264,18 @@ export interface components {
             topic: string;
             /** @description The step's id in that topic. */
             id: string;
-            /** @description Position in `steps` of the step that forwarded it; null for the first. */
+            /** @description Position in `steps` of the step that forwarded it, if it is among them. */
             parent: number | null;
-            /** @description Whether it has forwarded nothing. The results of these steps are the job's. */
+            /** @description Number of forwards between the first step and this one. */
+            depth: number;
+            /** @description Its position among all that its parent has forwarded. */
+            position: number;
+            /** @description Whether it has forwarded nothing, and no final job waits for it. These steps have the job's results. */
             last: boolean;
+            /** @description Whether it is a final job, which waits for the other steps of its parent. */
+            final: boolean;
+            /** @description Whether it comes from a forward of several jobs without `sources`, and may be another job's. */
+            shared: boolean;
             /** @description The consumer whose status is shown, if the topic has one. */
             consumer: string | null;
             /** @description Key of its message. */
@@ -1280,6 +1331,8 @@ export interface components {
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
+            /** @description The job that its forward has named with `then`. */
+            finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
@@ -1295,20 +1348,24 @@ export interface components {
         };
         /**
          * StepsAnswer
-         * @description A job with all its later steps.
+         * @description A job with its later steps. The status is that of all steps, also of those on other pages.
          */
         StepsAnswer: {
             /**
-             * @description The first of this list that any step has. It is `acked` only if all are.
+             * @description The first of this list that any step has, apart from failed ones whose final job has succeeded.
              * @enum {string}
              */
             status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
             /** @description Whether all steps have ended. */
             ended: boolean;
-            /** @description Whether it has more than `job_steps_max` steps. The others are `unknown`. */
+            /** @description A step with that status; null if that is `acked`. */
+            cause: components["schemas"]["StepAnswer"] | null;
+            /** @description Whether there are further steps. */
             truncated: boolean;
-            /** @description The job itself, then the steps that it forwarded, and so on. */
+            /** @description The job itself, then the steps that it forwarded, and so on. With `max` or `after`, each step is directly followed by its own steps instead. Those of one forward always have its order. */
             steps: components["schemas"]["StepAnswer"][];
+            /** @description Value of `after` for the next page; null if no step and no result is left out. Without `max` and `after`, it leads to the first page. */
+            next: string | null;
         };
         /**
          * StoredAnswer

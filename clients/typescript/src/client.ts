@@ -5,7 +5,16 @@ import { performance } from "./clock.js";
 import { inMilliseconds, milliseconds, settingsInMilliseconds, type WithUnits } from "./durations.js";
 import { jobId, messageFields, query, segment } from "./encoding.js";
 import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";
-import { completeOlder, jobName, lookUp, lookUpSteps, type ReadJob, waitFor } from "./jobs.js";
+import {
+  awaitedResults,
+  completeOlder,
+  jobName,
+  lookUp,
+  lookUpSteps,
+  type ReadJob,
+  waitFor,
+  withAllPages,
+} from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
 import { findConsumer } from "./only-consumer.js";
 import { isProblem } from "./responses.js";
@@ -21,6 +30,8 @@ import type {
   DeadLetter,
   DeadLetterFilter,
   Delivery,
+  FlowProgress,
+  ForwardCallOptions,
   GiveUpOptions,
   JobFilter,
   JobInfo,
@@ -38,13 +49,14 @@ import type {
   ScheduleOptions,
   Settled,
   Settlement,
+  StepsOptions,
   Topic,
   TopicSettings,
 } from "./types.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
 import { queueOfHandler } from "./worker/stacks.js";
-import type { Handler, PullExtras, Pulled, Queue, Settings, Source, WorkerOptions } from "./worker/types.js";
+import type { Forwarded, Handler, PullExtras, Pulled, Queue, Settings, Source, WorkerOptions } from "./worker/types.js";
 import { Worker } from "./worker/worker.js";
 
 export type { ClientOptions };
@@ -62,6 +74,10 @@ type Action<Options> = [readonly string[], WithUnits<Options>?];
 
 const IDS_ADVICE = 'ids must be an array, such as ["52.0"]';
 /** The number of ids that one request can name. */
+/** The options that are parameters of a lookup. */
+type Filter<O> = Omit<O, keyof CallOptions>;
+
+const RESULTS_PER_PAGE = 1000;
 const IDS_MAX = 400;
 /** A read with this parameter sees every write that was confirmed before it, whichever node responds. */
 const FRESH = { consistency: "linearizable" };
@@ -179,10 +195,14 @@ export class Client {
     leaseIds: readonly string[],
     to: string,
     messages: readonly NewMessage[],
-    options: WithUnits<CallOptions> = {},
+    { sources, finalJob, ...options }: WithUnits<ForwardCallOptions> = {},
   ): Promise<Published[]> {
     if (!Array.isArray(leaseIds)) throw new TypeError("leaseIds must be an array, such as [delivery.lease.id]");
-    return await this.#forward(consumerPath(topic, consumer), leaseIds, to, messageTexts(messages), options);
+    const places = sources?.map((each) => leaseIds.indexOf(each));
+    if (places?.includes(-1)) throw new TypeError("each of the sources must be among the leaseIds");
+    const final = finalJob && { to: finalJob.topic, text: messageTexts([finalJob.job]).join() };
+    const forwarded = { to, texts: messageTexts(messages), final };
+    return await this.#forward(consumerPath(topic, consumer), leaseIds, forwarded, options, places);
   }
 
   /**
@@ -215,15 +235,15 @@ export class Client {
   async job<R = unknown>(
     topic: string,
     id: string,
-    { consumer, ...call }: WithUnits<JobOptions> = {},
+    { consumer, partitionKey, ...call }: WithUnits<JobOptions> = {},
   ): Promise<JobInfo<R>> {
-    return await lookUp(this.#jobReader(topic, id, consumer), undefined, call);
+    return await lookUp(this.#jobReader(topic, id, { consumer, partitionKey }), undefined, call);
   }
 
   /** Like `job`, for the latest job that was published with this `uniqueKey`. */
   async uniqueJob<R = unknown>(topic: string, key: string, options: WithUnits<JobOptions> = {}): Promise<JobInfo<R>> {
-    const { consumer, ...call } = options;
-    const path = uniquePath(topic, key, consumer);
+    const { consumer, partitionKey, ...call } = options;
+    const path = uniquePath(topic, key, { consumer, partitionKey });
     return await lookUp<R>(() => this.#read(topic, { ...call, path }), undefined, call).catch(
       tooOld("find unique jobs"),
     );
@@ -241,18 +261,51 @@ export class Client {
    * `WaitTimeout` at most a second after `timeoutMs`, which may be `Infinity`.
    */
   async wait<R = unknown>(topic: string, id: string, options: WithUnits<JobOptions> = {}): Promise<JobInfo<R>> {
-    const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = inMilliseconds(options) as JobOptions;
-    const read = this.#jobReader(topic, id, consumer);
+    const {
+      consumer,
+      partitionKey,
+      timeoutMs = this.#transport.timeoutMs,
+      signal,
+    } = inMilliseconds(options) as JobOptions;
+    const read = this.#jobReader(topic, id, { consumer, partitionKey });
     return await waitFor((waitMs, call) => lookUp<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
   }
 
-  /** Returns a kept job with all the steps that it has forwarded. In each topic with the `consumer`, only it counts. */
+  /**
+   * Returns a kept job with the steps that it has forwarded. In each topic with the `consumer`, only it counts.
+   * If steps or results are left out, pass `next` as `after` to read them by pages.
+   */
   async steps<R = unknown>(
     topic: string,
     id: string,
-    { consumer, ...call }: WithUnits<JobOptions> = {},
+    { consumer, partitionKey, after, max, of, ...call }: WithUnits<StepsOptions> = {},
   ): Promise<JobSteps<R>> {
-    return await lookUpSteps(this.#stepsReader(topic, id, consumer), undefined, call);
+    return await lookUpSteps(this.#stepsReader(topic, id, { consumer, partitionKey, after, max, of }), undefined, call);
+  }
+
+  /** Counts the steps of a kept job, for a progress bar. It may lag by a second, and needs only the role `track`. */
+  async flowProgress(
+    topic: string,
+    id: string,
+    { consumer, partitionKey, ...call }: WithUnits<JobOptions> = {},
+  ): Promise<FlowProgress> {
+    const path = `${stepsPath(topic, id)}/progress${query({ consumer, partitionKey })}`;
+    return await this.#read<FlowProgress>(topic, { ...call, path }).catch(tooOld("count steps", "0.6.0"));
+  }
+
+  /**
+   * Cancels a kept job with all its steps and final jobs, for all consumers. None of them becomes a dead letter.
+   * The `cancellation` of a large flow may still be `pending` when this returns, and then goes on by itself.
+   */
+  async cancelFlow(
+    topic: string,
+    id: string,
+    { partitionKey, ...call }: WithUnits<Omit<JobOptions, "consumer">> = {},
+  ): Promise<FlowProgress> {
+    const path = `${stepsPath(topic, id)}/cancel${query({ partitionKey })}`;
+    return await this.#read<FlowProgress>(topic, { ...call, path, method: "POST" }).catch(
+      tooOld("cancel flows", "0.6.0"),
+    );
   }
 
   /** Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps. */
@@ -261,9 +314,17 @@ export class Client {
     id: string,
     options: WithUnits<JobOptions> = {},
   ): Promise<JobSteps<R>> {
-    const { consumer, timeoutMs = this.#transport.timeoutMs, signal } = inMilliseconds(options) as JobOptions;
-    const read = this.#stepsReader(topic, id, consumer);
-    return await waitFor((waitMs, call) => lookUpSteps<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
+    const {
+      consumer,
+      partitionKey,
+      timeoutMs = this.#transport.timeoutMs,
+      signal,
+    } = inMilliseconds(options) as JobOptions;
+    const [name, read] = [jobName(topic, id), this.#stepsReader(topic, id, { consumer, partitionKey })];
+    const found = await waitFor((waitMs, call) => lookUpSteps<R>(read, waitMs, call), name, timeoutMs, signal);
+    return await withAllPages(found, name, (after) =>
+      this.steps<R>(topic, id, { consumer, partitionKey, after, signal }),
+    );
   }
 
   /** Yields the jobs with a status, of the named consumer or else the only one. `timeoutMs` applies to each page. */
@@ -455,7 +516,11 @@ export class Client {
       timeoutMs: transport.timeoutMs,
       pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, headers }),
       settle: (settlement, call) => this.#settle(settlement, { ...call, path: `${path}/ack`, headers }),
-      forward: (id, to, texts, call) => this.#forward(path, [id], to, texts, call),
+      forward: (id, forwarded, call) => this.#forward(path, [id], forwarded, call),
+      stepResults: <R>(id: string, signal: AbortSignal) =>
+        awaitedResults(jobName(topic, id), (after) =>
+          this.steps<R>(topic, id, { after, max: RESULTS_PER_PAGE, of: "awaited", signal }),
+        ),
       settleTargets: () =>
         transport
           .targets()
@@ -490,15 +555,16 @@ export class Client {
     }
   }
 
-  #jobReader(topic: string, id: string, consumer: string | undefined): ReadJob {
+  #jobReader(topic: string, id: string, filter: Filter<JobOptions>): ReadJob {
     const path = `${topicPath(topic)}/messages/${jobId(id)}`;
-    return (waitMs, call) => this.#read(topic, { ...call, waitMs, path: path + query({ consumer, waitMs, ...FRESH }) });
+    return (waitMs, call) =>
+      this.#read(topic, { ...call, waitMs, path: path + query({ ...filter, waitMs, ...FRESH }) });
   }
 
-  #stepsReader(topic: string, id: string, consumer: string | undefined): ReadJob {
-    const path = `${topicPath(topic)}/messages/${jobId(id)}/steps`;
+  #stepsReader(topic: string, id: string, filter: Filter<StepsOptions>): ReadJob {
+    const path = stepsPath(topic, id);
     return (waitMs, call) =>
-      this.#read(topic, { ...call, waitMs, path: path + query({ consumer, waitMs }) }).catch(tooOld("follow steps"));
+      this.#read(topic, { ...call, waitMs, path: path + query({ ...filter, waitMs }) }).catch(tooOld("follow steps"));
   }
 
   /** Yields the items in this field of each page. A page can be empty although more follow. */
@@ -544,11 +610,13 @@ export class Client {
   async #forward(
     path: string,
     ack: readonly string[],
-    to: string,
-    texts: string[],
+    { to, texts, final }: Forwarded,
     options: WithUnits<CallOptions>,
+    sources?: number[],
   ): Promise<Published[]> {
-    const json = `{"ack":${toJson(ack)},"topic":${toJson(to)},"messages":[${texts}]}`;
+    const then = final ? `,"then":{"topic":${toJson(final.to)},"job":${final.text}}` : "";
+    const own = sources ? `,"sources":[${sources}]` : "";
+    const json = `{"ack":${toJson(ack)},"topic":${toJson(to)},"messages":[${texts}]${own}${then}}`;
     const { body } = await this.#transport.ask({ ...options, path: `${path}/forward`, json });
     return (body as { results: Published[] }).results;
   }
@@ -607,10 +675,10 @@ function withConsumer<Rest extends unknown[]>(given: OfConsumer<Rest>): [string 
 }
 
 /** Returns a handler of errors that says what to do if a node lacks a route of release 0.5.0. */
-function tooOld(action: string): (cause: unknown) => never {
+function tooOld(action: string, release = "0.5.0"): (cause: unknown) => never {
   return (cause) => {
     if (!(cause instanceof FalconQError) || cause.code !== "route_not_found") throw cause;
-    const message = `the node is older than release 0.5.0, and can't ${action}; upgrade the cluster`;
+    const message = `the node is older than release ${release}, and can't ${action}; upgrade the cluster`;
     throw new FalconQError(cause.code, message, { status: cause.status, cause });
   };
 }
@@ -619,8 +687,12 @@ function topicPath(topic: string): string {
   return `/v1/topics/${segment(topic)}`;
 }
 
-function uniquePath(topic: string, key: string, consumer?: string): string {
-  return `${topicPath(topic)}/unique${query({ key, consumer })}`;
+function stepsPath(topic: string, id: string): string {
+  return `${topicPath(topic)}/messages/${jobId(id)}/steps`;
+}
+
+function uniquePath(topic: string, key: string, filter: Filter<JobOptions> = {}): string {
+  return `${topicPath(topic)}/unique${query({ key, ...filter })}`;
 }
 
 function schedulePath(topic: string, name: string): string {

@@ -20,6 +20,8 @@ const NAMES_MAX = 5;
 const WHY_UNKNOWN =
   "it was published without keepOutcomeMs, that time is over, the outcome was deleted, or the id is wrong";
 
+const SHARED = "may be another job's, because its forward acknowledged several jobs and had no sources";
+
 type Seen = JobInfo | JobSteps;
 
 /** The base class of the errors that tell of a job. Those of a request are a `FalconQError`. */
@@ -106,10 +108,10 @@ export function completeOlder(job: JobInfo | ListedJob): void {
 /** Returns the job with its steps. */
 export async function lookUpSteps<R>(read: ReadJob, waitMs: number | undefined, options: WithUnits<CallOptions>) {
   const found = (await read(waitMs, options)) as JobSteps<R>;
-  for (const step of found.steps) {
+  for (const step of found.cause ? [...found.steps, found.cause] : found.steps) {
     step.hasResult = "result" in step;
     if (step.hasResult) continue;
-    const usual = step.forwarded ? "it has forwarded its work" : "it was acknowledged without one";
+    const usual = step.forwarded || step.finalJob ? "it has forwarded its work" : "it was acknowledged without one";
     const why = step.resultError ?? (step.status === "acked" ? usual : `its status is ${step.status}`);
     const get = () => {
       throw new NoResult(`${jobName(step.topic, step.id)} has no result: ${why}`, found);
@@ -118,9 +120,55 @@ export async function lookUpSteps<R>(read: ReadJob, waitMs: number | undefined, 
   }
   const get = () => {
     if (found.status !== "acked") throw new NoResult(`there are no results: the status is ${found.status}`, found);
-    return found.steps.filter((step) => step.last).map((step) => step.result);
+    if (found.truncated) throw new NoResult("these are not all steps; waitForSteps reads every page", found);
+    return lastResults(found);
   };
   return Object.defineProperty(found, "results", { get });
+}
+
+/** Returns the results of the last steps among these, in the order of the forwards. */
+function lastResults<R>(found: JobSteps<R>): R[] {
+  const later = new Map<number | null, number[]>();
+  for (const [at, { parent }] of found.steps.entries()) {
+    if (!later.get(parent)?.push(at)) later.set(parent, [at]);
+  }
+  const results: R[] = [];
+  const left = later.get(null)?.reverse() ?? [];
+  for (let at = left.pop(); at !== undefined; at = left.pop()) {
+    const step = found.steps[at] as JobStep<R>;
+    if (step.last && step.shared) throw new NoResult(`${jobName(step.topic, step.id)} ${SHARED}`, found);
+    if (step.last) results.push(step.result);
+    left.push(...(later.get(at)?.reverse() ?? []));
+  }
+  return results;
+}
+
+/** Reads one page of steps. */
+export type ReadPage<R> = (after: string | undefined) => Promise<JobSteps<R>>;
+
+/** Returns all steps of a job that has succeeded, if `found` has left some of them or of their results out. */
+export async function withAllPages<R>(found: JobSteps<R>, name: string, read: ReadPage<R>): Promise<JobSteps<R>> {
+  const steps: JobStep<R>[] = [];
+  const latest: number[] = [];
+  let page = found;
+  while (page.next) {
+    page = succeeded(name, await read(page.next));
+    for (const step of page.steps) {
+      step.parent = latest[step.depth - 1] ?? null;
+      latest[step.depth] = steps.push(step) - 1;
+    }
+  }
+  return page === found ? found : Object.assign(page, { steps });
+}
+
+/** Yields the results of the steps before a final job. It throws at once unless all of them have succeeded. */
+export async function* awaitedResults<R>(name: string, read: ReadPage<R>): AsyncGenerator<R> {
+  let after: string | undefined;
+  do {
+    const page = await read(after);
+    yield* lastResults(succeeded(`the steps before ${name}`, page));
+    after = page.next ?? undefined;
+  } while (after !== undefined);
 }
 
 /** Returns what `look` finds once that is acknowledged. It outlasts every failure of the cluster until its timeout. */
@@ -161,7 +209,7 @@ export async function waitFor<S extends Seen>(
         if (!isEarly && !isTransient(error)) throw explained(error, name, job);
         trouble = error;
       }
-      if (job?.ended) return succeeded(name, job);
+      if (job?.ended || job?.status === "unknown") return succeeded(name, job);
       await sleep(Math.min(sentAt + PAUSE_MS, deadline) - performance.now(), ended.signal);
     } while (performance.now() < deadline);
   } finally {
@@ -178,7 +226,9 @@ export async function waitFor<S extends Seen>(
 
 /** Returns the job or the step whose status is that of the whole. */
 function atFault(seen: Seen | null): JobInfo | JobStep | null {
-  return seen && "steps" in seen ? (seen.steps.find((step) => step.status === seen.status) ?? null) : seen;
+  return seen && "steps" in seen
+    ? (seen.steps.find((step) => step.status === seen.status) ?? seen.cause ?? null)
+    : seen;
 }
 
 function inStep(seen: Seen | null): string {
@@ -222,6 +272,10 @@ function lastFailure(job: JobInfo | JobStep | null): string {
 
 function succeeded<S extends Seen>(name: string, job: S): S {
   if (job.status === "acked") return job;
+  if (!job.ended && job.status !== "unknown") {
+    const why = "it was retried, or the flow's time is over";
+    throw new WaitTimeout(`${name} did not end; the status is ${job.status}${inStep(job)}, because ${why}`, job);
+  }
   if (job.status !== "unknown") throw new JobFailed(name, job.status, job);
   const step = atFault(job);
   const why = step ? (step.reason ?? WHY_UNKNOWN) : "it has more steps than job_steps_max";
@@ -249,7 +303,8 @@ function guardResult(state: JobInfo | JobInfo["consumers"][number], job: JobInfo
     const why = job.keepOutcomeMs ? `its status is ${state.status}` : "it was published without keepOutcomeMs";
     const usual = job.keepOutcomeMs && state.status === "acked" ? "it was acknowledged without one" : why;
     const later = state.forwarded && `it has forwarded its work to topic ${state.forwarded.topic}; call waitForSteps`;
-    throw new NoResult(`${name} has no result: ${state.resultError ?? later ?? usual}`, job);
+    const final = state.finalJob && "it has left that to a final job; call waitForSteps";
+    throw new NoResult(`${name} has no result: ${state.resultError ?? later ?? final ?? usual}`, job);
   };
   Object.defineProperty(state, "result", { get });
 }

@@ -54,7 +54,28 @@ export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "
 export interface JobOptions extends CallOptions {
   /** The consumer whose state and result are meant. The default is all of them together. */
   consumer?: string;
+  /** The key that the job must have, such as the signed-in customer. Any other job counts as missing. */
+  partitionKey?: string;
 }
+
+export interface StepsOptions extends JobOptions {
+  /** The `next` of the previous response. The steps are then read by pages. */
+  after?: string;
+  /** The most steps on one page. */
+  max?: number;
+  /** With `awaited`, the steps are those that this final job has waited for. */
+  of?: "job" | "awaited";
+}
+
+export interface ForwardCallOptions extends CallOptions {
+  /** For each message, the lease that it comes from. Without them, several kept jobs share all their steps. */
+  sources?: readonly string[];
+  /** A job that is due once all steps have ended, as with `job.andThen`. */
+  finalJob?: { topic: string; job: NewMessage };
+}
+
+/** How far a job and all its steps are. The job itself counts as a step, and so does a final job. */
+export type FlowProgress = Schemas["FlowProgressAnswer"];
 
 export type JobStatus = Schemas["ExplainedMessageAnswer"]["status"];
 
@@ -75,9 +96,14 @@ export interface JobInfo<R = unknown>
 export interface JobStep<R = unknown> extends Omit<Schemas["StepAnswer"], "result">, WithResult<R> {}
 
 /** A job with all the steps that it has forwarded, directly or through other steps. */
-export interface JobSteps<R = unknown> extends Omit<Schemas["StepsAnswer"], "steps"> {
+export interface JobSteps<R = unknown> extends Omit<Schemas["StepsAnswer"], "steps" | "cause"> {
   steps: JobStep<R>[];
-  /** The results of the last steps. Reading it throws `NoResult` unless all steps have succeeded, and those have one. */
+  /** A step that has the `status`, or null if all have succeeded. */
+  cause: JobStep<R> | null;
+  /**
+   * The results of the last steps, in the order of the forwards. Reading it throws `NoResult` unless these are all
+   * steps, all have succeeded, and the last ones have a result.
+   */
   readonly results: R[];
 }
 

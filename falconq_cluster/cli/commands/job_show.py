@@ -16,12 +16,12 @@ from falconq_cluster.cli.responses import steps_fields, stored_job
 from falconq_cluster.cli.tables import fields, table
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import JobSteps
+    from falconq_cluster.client import FlowProgress, JobSteps
 
 _TOLD_FOR_EACH_CONSUMER = frozenset(
     {"tries", "nextTryAt", "error", "traceback", "reason", "leaseExpired", "startedAt", "runningMs", "worker"}
     | {"redrives", "currentId", "deadLetter", "result", "resultError", "endedAt"}
-    | {"durationMs", "earlierError", "forwarded", "progress"}
+    | {"durationMs", "earlierError", "forwarded", "finalJob", "progress"}
 )
 
 
@@ -33,6 +33,8 @@ def show_job(
     *,
     unique_key: Annotated[str | None, typer.Option(help="Show the latest job of this key, instead of an id.")] = None,
     steps: Annotated[bool, typer.Option("--steps", help="Show the job with all steps that it has forwarded.")] = False,
+    after: Annotated[str | None, typer.Option(metavar="PAGE", help="With --steps, show this page of them.")] = None,
+    progress: Annotated[bool, typer.Option("--progress", help="Only count the job's steps in each topic.")] = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -41,6 +43,7 @@ def show_job(
     Examples:
         falconq job show orders 36.0
         falconq job show uploads 36.0 --steps
+        falconq job show uploads 36.0 --progress
         falconq job show reindex --unique-key doc-7
     """
     from falconq_cluster.client.calls.building import path
@@ -55,8 +58,11 @@ def show_job(
             raise stop("pass either the ID of a job or --unique-key", EXIT_USAGE)
         if message_id is None:
             message_id = client.unique_job(topic, str(unique_key)).id
-        if steps:
-            _show_steps(client.steps(topic, message_id, consumer=consumer), as_json=as_json)
+        if progress:
+            show_progress(client.flow_progress(topic, message_id, consumer=consumer), as_json=as_json)
+            return
+        if steps or after is not None:
+            _show_steps(client.steps(topic, message_id, consumer=consumer, after=after), as_json=as_json)
             return
         found = client.ask(stored_job(path("v1", "topics", topic, "messages", message_id, consumer=consumer)))
     if as_json:
@@ -117,6 +123,16 @@ def _why_no_message(found: dict[str, Any], *, sees_consumers: bool) -> str | Non
     return causes if "hasMessage" in found else f"{causes}, or it is null"
 
 
+def show_progress(found: FlowProgress, *, as_json: bool) -> None:
+    if as_json:
+        print_json(found)
+        return
+    fields({"status": found.status} | ({"cancellation": found.cancellation} if found.cancellation else {}))
+    echo("")
+    rows = [(each.topic or "(no role for it)", each.total, each.succeeded, each.failed) for each in found.stages]
+    table(("topic", "steps", "succeeded", "failed"), rows, shorten=("topic",))
+
+
 def _show_steps(found: JobSteps, *, as_json: bool) -> None:
     if as_json:
         print_json(steps_fields(found))
@@ -138,7 +154,9 @@ def _show_steps(found: JobSteps, *, as_json: bool) -> None:
     ]
     columns = ("topic", "id", "forwarded by", "status", "tries", "progress", "result", "error")
     table(columns, rows, shorten=("topic", "progress", "result", "error"))
-    if found.truncated:
+    if found.following is not None:
+        warn(f"steps or results are left out; read on with --after {found.following}")
+    elif found.truncated:
         warn(f"the list has only the first {len(found.steps)} steps; the nodes' job_steps_max limits it")
 
 
@@ -148,6 +166,7 @@ def _details(job: dict[str, Any]) -> dict[str, object]:
 
     letter, count = job.get("deadLetter"), job.get("redrives")
     later, earlier = job.get("forwarded"), job.get("earlierError")
+    final = job.get("finalJob")
     details = {
         "worker": worker_text(msgspec.convert(job.get("worker"), WorkerName | None)),
         "running for": age_text(job.get("runningMs")),
@@ -157,6 +176,7 @@ def _details(job: dict[str, Any]) -> dict[str, object]:
         "redriven": f"{counted(count, 'time')}, last as {job.get('currentId')}" if count else None,
         "ended at": job.get("endedAt"),
         "forwarded": later and f"{counted(len(later['ids']), 'job')} to topic {later['topic']}; --steps shows them",
+        "final job": final and f"{final['id']} in topic {final['topic']}",
         "result": job.get("result"),
         "no result": job.get("resultError"),
         "dead letter": letter and f"{letter['id']} in topic {letter['topic']}",

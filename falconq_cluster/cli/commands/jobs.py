@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from falconq_cluster.cli.commands.job_show import show_job
+from falconq_cluster.cli.commands.job_show import show_job, show_progress
 from falconq_cluster.cli.connection import Connection, OptionalConsumer, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text, json_text, stop_if_failed, worker_text
@@ -179,6 +179,9 @@ def cancel(
     unique_key: Annotated[
         str | None, typer.Option(help="Cancel the waiting job of this key for all consumers. Name none of them.")
     ] = None,
+    steps: Annotated[
+        bool, typer.Option("--steps", help="Cancel one kept job with all its steps, for all consumers. Name none.")
+    ] = False,
     status: Selection = None,
     key: KeyFilter = None,
     error: ErrorFilter = None,
@@ -194,8 +197,15 @@ def cancel(
     Examples:
         falconq job cancel exports 36.0
         falconq job cancel exports exporter --status waiting --key acme
+        falconq job cancel uploads 36.0 --steps
         falconq job cancel reindex --unique-key doc-7
     """
+    if steps:
+        if consumer is None or ids or (unique_key, status, error) != (None, None, None):
+            raise stop("--steps cancels one job for all consumers, so pass only the topic and its id", EXIT_USAGE)
+        with connection.client() as client:  # The id stands in the place of a consumer.
+            show_progress(client.cancel_flow(topic, consumer, partition_key=key), as_json=as_json)
+        return
     if unique_key is not None:
         if (consumer, status, key, error) != (None, None, None, None):
             raise stop("--unique-key cancels one job for all consumers, so pass only the topic with it", EXIT_USAGE)

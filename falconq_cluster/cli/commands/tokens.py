@@ -55,7 +55,7 @@ def create(
         typer.Option(
             "--role",
             metavar="ROLE",
-            help="publish, consume, manage, metrics or admin. The first three can be limited to topics, as in "
+            help="publish, consume, track, manage, metrics or admin. The first four can be limited to topics, as in "
             "consume:orders.*. Can be repeated.",
         ),
     ],

@@ -54,7 +54,7 @@ def print_result(
     try:
         if steps:
             found = client.wait_for_steps(topic, job_id, consumer=consumer)
-            whole, last = steps_fields(found), [each for each in found.steps if each.last]
+            whole, last = steps_fields(found), found.last_steps
         else:
             job = client.wait(topic, job_id, consumer=consumer)
             whole, last = job_fields(job), [job]
@@ -74,11 +74,14 @@ def print_result(
 
 def _print_results(jobs: Sequence[JobInfo]) -> None:
     """Prints one line for each result."""
-    from falconq_cluster.client.job_info import job_name, why_no_result
+    from falconq_cluster.client.job_info import SHARED, job_name, why_no_result
 
     is_lost = False
     for job in jobs:
-        if job.has_result:
+        if getattr(job, "shared", False):
+            warn(f"{job_name(job)} {SHARED}")
+            is_lost = True
+        elif job.has_result:
             print_json(on_one_line(job.raw_result))
         else:
             warn(f"{job_name(job)} {why_no_result(job).replace('wait for its steps', '--steps waits for it')}")

@@ -15,6 +15,7 @@ from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.job_info import (
     ConnectedWorker,
+    FlowProgress,
     JobInfo,
     JobSteps,
     ListedJob,
@@ -27,6 +28,7 @@ from falconq_cluster.client.values import Duration, Key, key_text, milliseconds
 IDS_MAX = 400
 """The number of jobs or dead letters that one request can name."""
 PAGE_COUNT = 100
+RESULTS_PER_PAGE = 1000
 
 
 class JobPage(Answer, frozen=True):
@@ -45,6 +47,7 @@ class _Status(Answer, frozen=True):
 
 
 _read_job, _read_status, _read_steps = reads(JobInfo), reads(_Status), reads(JobSteps)
+_read_progress = reads(FlowProgress)
 _read_page, _read_workers, _read_changed = reads(JobPage), reads(_Workers), reads(Changed)
 
 
@@ -56,13 +59,18 @@ def job(
     result_type: type[Result] | UnionType | None = None,
     wait_ms: Duration = 0,
     fresh: bool = True,
+    partition_key: Key | None = None,
 ) -> Call[JobInfo[Result]]:
     """Returns a job's status, tries, last error, worker and result. With `wait_ms`, it first waits for the job's end.
 
     Unlike `wait`, it also returns a job that has failed or has not ended.
-    Raises: MessageNotFound if the message is gone and its outcome is not kept.
+    Raises: MessageNotFound if the message is gone and its outcome is not kept, or if it lacks the `partition_key`.
     """
-    query = {"consumer": consumer, "consistency": "linearizable" if fresh else None}
+    query = {
+        "consumer": consumer,
+        "consistency": "linearizable" if fresh else None,
+        "partitionKey": key_text(partition_key),
+    }
     return _lookup(("v1", "topics", topic, "messages", job_id), query, result_type, wait_ms)
 
 
@@ -73,9 +81,10 @@ def unique_job(
     consumer: str | None = None,
     result_type: type[Result] | UnionType | None = None,
     wait_ms: Duration = 0,
+    partition_key: Key | None = None,
 ) -> Call[JobInfo[Result]]:
     """Like `job`, for the latest job that was published with this `unique_key`. Raises: MessageNotFound."""
-    query = {"key": key_text(key), "consumer": consumer}
+    query = {"key": key_text(key), "consumer": consumer, "partitionKey": key_text(partition_key)}
     call = _lookup(("v1", "topics", topic, "unique"), query, result_type, wait_ms)
     return since_release("0.5.0", "find unique jobs", call)
 
@@ -108,10 +117,16 @@ def steps(
     consumer: str | None = None,
     result_type: type[Result] | UnionType | None = None,
     wait_ms: Duration = 0,
+    partition_key: Key | None = None,
+    count: int | None = None,
+    after: str | None = None,
+    awaited: bool = False,
 ) -> Call[JobSteps[Result]]:
-    """Returns a kept job with all the steps that it has forwarded. With `wait_ms`, it first waits for their end.
+    """Returns a kept job with the steps that it has forwarded. With `wait_ms`, it first waits for their end.
 
-    In each topic that has the `consumer`, only that one counts. Raises: MessageNotFound if the outcome is not kept.
+    In each topic that has the `consumer`, only that one counts. If steps or results are left out, pass `following` as
+    `after` to read them by pages of up to `count`. With `awaited`, the steps are those that this final job has waited
+    for. Raises: MessageNotFound if the outcome is not kept, or if the job lacks the `partition_key`.
     """
     result_decoder(result_type)
     wait_ms = milliseconds(wait_ms)
@@ -122,8 +137,35 @@ def steps(
             with_result_type(step, result_type if step.last else None)
         return found
 
-    target = path("v1", "topics", topic, "messages", job_id, "steps", consumer=consumer, waitMs=wait_ms or None)
+    paging = {"max": count, "after": after, "of": "awaited" if awaited else None}
+    query = {"consumer": consumer, "partitionKey": key_text(partition_key), "waitMs": wait_ms or None, **paging}
+    target = path("v1", "topics", topic, "messages", job_id, "steps", **query)
     return since_release("0.5.0", "follow steps", Call("GET", target, read, wait_s=wait_ms / 1000))
+
+
+def flow_progress(
+    topic: str, job_id: str, *, partition_key: Key | None = None, consumer: str | None = None, wait_ms: Duration = 0
+) -> Call[FlowProgress]:
+    """Counts the steps of a kept job, without their results. With `wait_ms`, it first waits for their end.
+
+    It suits a progress bar, and may lag by a second. The role `track` for the job's topic is enough.
+    Raises: MessageNotFound if the outcome is not kept, or if the job lacks the `partition_key`.
+    """
+    wait_ms = milliseconds(wait_ms)
+    query = {"consumer": consumer, "partitionKey": key_text(partition_key), "waitMs": wait_ms or None}
+    target = path("v1", "topics", topic, "messages", job_id, "steps", "progress", **query)
+    return since_release("0.6.0", "count steps", Call("GET", target, _read_progress, wait_s=wait_ms / 1000))
+
+
+def cancel_flow(topic: str, job_id: str, *, partition_key: Key | None = None) -> Call[FlowProgress]:
+    """Cancels a kept job with all its steps and final jobs, for all consumers. None of them becomes a dead letter.
+
+    A running step is told to stop, and forwards nothing. The cancellation of a large flow may still be `pending` when
+    this returns, and then goes on by itself. The role `track` for the job's topic is enough.
+    Raises: MessageNotFound as `flow_progress` does, and PreconditionFailed for a job that is a step itself.
+    """
+    target = path("v1", "topics", topic, "messages", job_id, "steps", "cancel", partitionKey=key_text(partition_key))
+    return since_release("0.6.0", "cancel flows", Call("POST", target, _read_progress))
 
 
 def required_status(status: str | None) -> str:

@@ -219,24 +219,47 @@ def publish_bytes(
 
 
 def forward(
-    topic: str, consumer: str, leases: Iterable[str], to: str, messages: Sequence[Any]
+    topic: str,
+    consumer: str,
+    leases: Iterable[str],
+    to: str,
+    messages: Sequence[Any],
+    *,
+    sources: Iterable[str] | None = None,
+    then: tuple[str, Any] | None = None,
 ) -> Call[list[Published | ProblemError]]:
     """Acknowledges messages and publishes their results to the topic `to`, atomically and exactly once.
 
-    `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. Raises: LeaseLost.
+    `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. With several kept jobs, pass
+    the lease that each message comes from in `sources`, so that each job has only its own steps. With one, `then` may
+    name the topic and the message of a final job, as `Job.then` does. Raises: LeaseLost.
     """
-    return forward_encoded(topic, consumer, listed(leases, "leases"), to, _encode_messages(messages))
+    held, places = listed(leases, "leases"), None
+    if sources is not None:
+        if unknown := set(named := listed(sources, "sources")) - set(held):
+            raise ValueError(f"each of the sources must be among the leases, and {min(unknown)!r} is not")
+        places = list(map(held.index, named))
+    final = None if then is None else (then[0], _encode_messages([then[1]])[1:-1])
+    return forward_encoded(topic, consumer, held, to, _encode_messages(messages), sources=places, final=final)
 
 
 def forward_encoded(
-    topic: str, consumer: str, leases: Sequence[str], to: str, messages: bytes
+    topic: str,
+    consumer: str,
+    leases: Sequence[str],
+    to: str,
+    messages: bytes,
+    *,
+    sources: Sequence[int] | None = None,
+    final: tuple[str, bytes] | None = None,
 ) -> Call[list[Published | ProblemError]]:
-    """Like `forward`, for a JSON array of encoded messages."""
+    """Like `forward`, for messages that are encoded. `messages` is a JSON array."""
+    then = None if final is None else {"topic": final[0], "job": msgspec.Raw(final[1])}
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "forward"),
         _results,
-        body(ack=leases, topic=to, messages=msgspec.Raw(messages)),
+        body(ack=leases, topic=to, messages=msgspec.Raw(messages), sources=sources, then=then),
         JSON,
     )
 

@@ -16,7 +16,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Batch, Lease, Message
 from falconq_cluster.client.reading import reader
-from falconq_cluster.client.workers.job import Job, OnProgress
+from falconq_cluster.client.workers.job import Job, WorkerLink
 
 T = TypeVar("T")
 Headers = dict[str, str] | None
@@ -30,21 +30,21 @@ _decode_value = msgspec.json.Decoder().decode
 _decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 
 
-def read_compact(body: bytes, on_progress: OnProgress) -> Batch:
+def read_compact(body: bytes, worker: WorkerLink) -> Batch:
     """Returns the jobs, and a few ids for all their leases. Raises: ValueError if the body is not in this form."""
     jobs: list[Message] = []
     ranges: list[tuple[int, int, int, str]] = []
     position = 0
     try:
         while position < len(body):
-            position = _read_group(body, position, jobs, ranges, on_progress)
+            position = _read_group(body, position, jobs, ranges, worker)
     except (struct.error, IndexError) as error:
         raise ValueError("the response ends within a record") from error
     return Batch(jobs, _lease_ids(ranges))
 
 
 def _read_group(
-    body: bytes, position: int, jobs: list[Message], ranges: list[tuple[int, int, int, str]], on_progress: OnProgress
+    body: bytes, position: int, jobs: list[Message], ranges: list[tuple[int, int, int, str]], worker: WorkerLink
 ) -> int:
     """Adds the group's jobs and its range of leases, and returns the position after it."""
     size, count, partition, first, index, first_id, time_ms, deliveries, expires_ms, secret, name_size = (
@@ -69,7 +69,7 @@ def _read_group(
     group: list[Job] = list(map(Job, ids, values, *place, headers, keys, repeat(deliveries), leases))
     for job, raw in zip(group, raws, strict=True):
         state = job.__dict__
-        state["raw"], state["on_progress"] = raw, on_progress
+        state["raw"], state["worker"] = raw, worker
     jobs += group
     ranges.append((partition, first, first + count - 1, nonce))
     return int(end)

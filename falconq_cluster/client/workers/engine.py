@@ -22,11 +22,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.calls.jobs import RESULTS_PER_PAGE, steps
 from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound, UnknownOutcome
@@ -34,6 +35,7 @@ from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.reserve import headers_for
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
+from falconq_cluster.client.waiting import results_of_awaited
 from falconq_cluster.client.workers.ahead import (
     AHEAD_S,
     BACK_PRESSURE_S,
@@ -47,7 +49,7 @@ from falconq_cluster.client.workers.failures import Sweeper, conclude
 from falconq_cluster.client.workers.forwards import Forwards, is_lack_of_room
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.isolation import PROCESS, run_alone, screen
-from falconq_cluster.client.workers.job import Job, jobs_of
+from falconq_cluster.client.workers.job import Job, WorkerLink, jobs_of
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
@@ -129,7 +131,7 @@ class Engine:
             timeout_s=self.timeout_s,
             parallel_count=self._pull_count,
             on_no_room=partial(self._ahead.pause, REFUSED_S),
-            on_progress=self._report,
+            worker=WorkerLink(self._report, self._read_results),
         )
         self.forwards = Forwards(
             self._ask,
@@ -725,6 +727,18 @@ class Engine:
         self.host.progressed(progress)
         if self._leases_of(job).report(progress):
             self._call(self._has_outcomes.set)
+
+    def _read_results(self, job: Job, result_type: Any, after: str | None) -> Future[tuple[list[Any], str | None]]:
+        """Begins to read one page of the results before a final job, in its handler's thread."""
+        topic = self._source_of(job).topic
+        call = steps(topic, job.id, result_type=result_type, count=RESULTS_PER_PAGE, after=after, awaited=True)
+
+        async def read() -> tuple[list[Any], str | None]:
+            page = await self._ask(call, self.timeout_s)
+            return results_of_awaited(page), page.following
+
+        assert self._loop is not None
+        return asyncio.run_coroutine_threadsafe(read(), self._loop)
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         with suppress(TimeoutError):

@@ -21,9 +21,8 @@ from http import HTTPStatus
 from operator import attrgetter
 from typing import TypeGuard
 
-from falconq_cluster.client.calls.messages import forward_encoded
 from falconq_cluster.client.errors import LeaseLost, ProblemError, UnknownOutcome
-from falconq_cluster.client.workers.job import Job, encoded_forward
+from falconq_cluster.client.workers.job import Job, forward_of, targets_of
 from falconq_cluster.client.workers.leases import Leases, Source, is_transient
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.client.workers.pulls import Ask
@@ -141,10 +140,11 @@ class Forwards:
 
     def begin(self, job: Job, source: Source, leases: Leases) -> None:
         """Sends what the job's handler has forwarded. `leases` goes on extending its lease."""
-        assert job.forwarded is not None
         if job.keeps_outcome and job.result is not None:
             log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
-        self._forwards[job.lease.id] = forward = _Forward(job, source, job.forwarded.topic)
+        # It is set aside if either of its targets is a topic of this worker.
+        target = max(targets_of(job), key=self._own_topics.__contains__)
+        self._forwards[job.lease.id] = forward = _Forward(job, source, target)
         forward.task = asyncio.create_task(self._send(forward, leases))
         forward.task.add_done_callback(partial(self._ended, forward, leases))
 
@@ -165,17 +165,20 @@ class Forwards:
         return _described(len(self), targets[0]) + (" and others" if len(targets) > 1 else "")
 
     async def _send(self, forward: _Forward, leases: Leases) -> bool:
-        """Returns False if the job was cancelled, or its lease lost. Raises: ProblemError for a final refusal."""
+        """Returns whether the cluster has settled the job. Raises: ProblemError for a final refusal."""
         job, lease_id = forward.job, forward.job.lease.id
         if leases.hasten_progress(lease_id):
             await self._send_progress(job)
-        call = forward_encoded(*forward.source, [lease_id], forward.target, encoded_forward(job))
+        call = forward_of(job, *forward.source)
         call, forward.size, may_be_done = replace(call, may_pause=False), len(call.body), False
         while lease_id in leases:
             leases.begin_forward(lease_id)
             try:
                 await self._ask(call, self._timeout_s)
-            except LeaseLost:
+            except LeaseLost as error:
+                if error.details.get("cancelled"):
+                    log.info("Message %s of topic %s was cancelled with its flow.", job.id, forward.source.topic)
+                    return True
                 break  # The release that follows fails too, and logs one line for all such jobs.
             except ProblemError as error:
                 if not is_transient(error):

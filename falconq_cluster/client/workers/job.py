@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextvars import Context
+from types import UnionType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, TypedDict, TypeVar
 
 import msgspec
@@ -11,8 +14,10 @@ from msgspec.structs import astuple, force_setattr, replace
 
 from falconq_cluster.client.answers import Lease, Message
 from falconq_cluster.client.calls.building import listed
-from falconq_cluster.client.calls.messages import NewMessage, encode_message, in_trace, new_message
+from falconq_cluster.client.calls.messages import NewMessage, encode_message, forward_encoded, in_trace, new_message
 from falconq_cluster.client.calls.queues import Completion, Progress
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.job_info import Result
 from falconq_cluster.client.results import PROGRESS_BYTES_MAX, check_storable
 from falconq_cluster.client.tracing import trace_headers
 
@@ -35,16 +40,34 @@ class Forward(NamedTuple):
     messages: list[Any]
 
 
+class FinalJob(NamedTuple):
+    """The message that is due once the steps of a job have ended."""
+
+    topic: str
+    message: Any
+
+
+class WorkerLink(NamedTuple):
+    """What a handler can ask of its worker, in the handler's thread."""
+
+    report: Callable[[Job, Progress], None]
+    read_results: Callable[[Job, Any, str | None], Future[tuple[list[Any], str | None]]]
+    """It takes a final job, a result type and a page, and gives that page's results and the next page."""
+
+
 class JobState(TypedDict, total=False):
     """What a worker and its handler have noted in a job's `__dict__`, which is cheaper to read than properties."""
 
-    on_progress: OnProgress
+    worker: WorkerLink
     """A copy of the job lacks this."""
     raw: bytes
     """This is the cache of `Message.raw`."""
-    forwarded: Forward
+    forwarded: Forward | None
+    """This is None if the handler has named only a final job."""
     encoded: list[bytes]
     """The forwarded messages as JSON."""
+    final_job: FinalJob
+    encoded_final: bytes
     failure: Exception
     result: Any
     completion: Completion
@@ -93,6 +116,27 @@ class Job(Message, Generic[Body], frozen=True):
             raise ValueError(
                 f"a job can forward at most {FORWARDS_MAX} messages; forward jobs that each forward a part"
             )
+        encoded = self._encoded(given, keep_key=keep_key, keep_priority=keep_priority)
+        if given:
+            self.__dict__["forwarded"] = Forward(to, before.messages + given)
+            self.__dict__.setdefault("encoded", []).extend(encoded)
+
+    def then(self, to: str, message: Any, *, keep_key: bool = False, keep_priority: bool = False) -> None:
+        """Names a final job in the topic `to`, which runs once all steps of this job have ended, in whichever way.
+
+        The steps are what this job forwards, and all that those forward. The final job is published together with
+        them, and reads their results with `step_results`. This job needs a kept outcome. The final job runs at the
+        latest when the `keep_outcome_ms` of the flow's first job has passed since this job's end.
+        """
+        _refuse_copy(self, "then")
+        if (before := self.final_job) is not None:
+            raise ValueError(f"job {self.id} already has a final job in {before.topic!r}, and can have only one")
+        [self.__dict__["encoded_final"]] = self._encoded([message], keep_key=keep_key, keep_priority=keep_priority)
+        self.__dict__["final_job"] = FinalJob(to, message)
+        self.__dict__.setdefault("forwarded", None)
+
+    def _encoded(self, messages: Sequence[Any], *, keep_key: bool, keep_priority: bool) -> list[bytes]:
+        """Encoding them now raises in the handler, and keeps later changes of the values out."""
 
         def kept(new: NewMessage) -> NewMessage:
             if new.unique_key is not None:
@@ -101,11 +145,35 @@ class Job(Message, Generic[Body], frozen=True):
                 new = replace(new, partition_key=self.partition_key)
             return replace(new, priority=self.priority) if keep_priority and new.priority is None else new
 
-        # Encoding them now raises in the handler, and keeps later changes of the values out.
-        encoded = [encode_message(in_trace(kept(new_message(each)), trace_headers())) for each in given]
-        if given:
-            self.__dict__["forwarded"] = Forward(to, before.messages + given)
-            self.__dict__.setdefault("encoded", []).extend(encoded)
+        return [encode_message(in_trace(kept(new_message(each)), trace_headers())) for each in messages]
+
+    def step_results(self, result_type: type[Result] | UnionType | None = None) -> Iterator[Result]:
+        """In a final job, yields the results of the steps before it in the order of their forwards, page by page.
+
+        Raises: JobFailed at once if a step has failed, and another JobError if one has not ended or is not known. The
+        job's next try sees the result of a step that was retried meanwhile.
+        """
+        _refuse_copy(self, "step_results")
+        read = self.__dict__["worker"].read_results
+
+        def pages(results: list[Result], after: str | None) -> Iterator[Result]:
+            yield from results
+            while after is not None:
+                results, after = read(self, result_type, after).result()
+                yield from results
+
+        return pages(*read(self, result_type, None).result())
+
+    async def step_results_async(self, result_type: type[Result] | UnionType | None = None) -> AsyncIterator[Result]:
+        """Like `step_results`, for `async for` in an `async` handler."""
+        _refuse_copy(self, "step_results_async")
+        read, after = self.__dict__["worker"].read_results, None
+        while True:
+            results, after = await asyncio.wrap_future(read(self, result_type, after))
+            for each in results:
+                yield each
+            if after is None:
+                return
 
     if TYPE_CHECKING:
 
@@ -143,20 +211,20 @@ class Job(Message, Generic[Body], frozen=True):
         except RecursionError:
             raise ValueError("the progress contains itself, or is nested too deeply") from None
         force_setattr(self, "progress", value)
-        self.__dict__["on_progress"](self, progress)
+        self.__dict__["worker"].report(self, progress)
 
     @property
     def is_cancelled(self) -> bool:
         """Whether the handler should end now, as by raising `Cancelled`. An `async` handler is also cancelled.
 
-        After `cancel_jobs`, a handler that returns still succeeds. After its time limit, a stop's `stop_s` or the loss
+        After a cancellation, a handler that returns still succeeds. After its time limit, a stop's `stop_s` or the loss
         of its lease, what it returns or raises is ignored.
         """
         return self.__dict__.get("is_cancelled", False)
 
     @property
     def cancel_requested(self) -> bool:
-        """Whether `cancel_jobs` is why it `is_cancelled`. Only then does no other try follow, so clean up only then."""
+        """Whether someone has cancelled the job or its flow. Only then does no other try follow, so clean up then."""
         return self.__dict__.get("cancel_requested", False)
 
     @property
@@ -170,13 +238,16 @@ class Job(Message, Generic[Body], frozen=True):
         return self.__dict__.get("failure")
 
     @property
+    def final_job(self) -> FinalJob | None:
+        """What the handler has passed to `then`, as `(topic, message)`, or None."""
+        return self.__dict__.get("final_job")
+
+    @property
     def forwarded(self) -> Forward | None:
         """What the handler has passed to `forward`, as `(topic, messages)`, or None."""
         return self.__dict__.get("forwarded")
 
 
-OnProgress = Callable[[Job, Progress], None]
-"""Takes what a handler reports, in the handler's thread."""
 Work = Any
 """The argument of one call of the handler: a job, or a list of jobs for a batch handler."""
 
@@ -185,10 +256,10 @@ def jobs_of(work: Work) -> Sequence[Job]:
     return work if type(work) is list else (work,)
 
 
-def job_of(message: Message, on_progress: OnProgress) -> Job:
+def job_of(message: Message, worker: WorkerLink) -> Job:
     """Returns a pulled message as a job."""
     job: Job = Job(*astuple(message))
-    vars(job).update(vars(message), on_progress=on_progress)
+    vars(job).update(vars(message), worker=worker)
     return job
 
 
@@ -198,11 +269,19 @@ def needs_only_ack(job: Job) -> bool:
     return not (job.keeps_outcome or "forwarded" in state or "failure" in state)
 
 
-def encoded_forward(job: Job) -> bytes:
-    """Returns the JSON array of the forwarded messages, as they were when the handler passed them."""
-    return b"[%b]" % b",".join(job.__dict__["encoded"])
+def targets_of(job: Job) -> list[str]:
+    """Returns the topics of the job's steps and of its final job, as far as it has those."""
+    return [each.topic for each in (job.forwarded, job.final_job) if each is not None]
+
+
+def forward_of(job: Job, topic: str, consumer: str) -> Call[Any]:
+    """Returns the job's forward, with the messages as they were when the handler passed them."""
+    state, final = job.__dict__, job.final_job
+    messages = b"[%b]" % b",".join(state.get("encoded", ()))
+    encoded = None if final is None else (final.topic, state["encoded_final"])
+    return forward_encoded(topic, consumer, [job.lease.id], targets_of(job)[0], messages, final=encoded)
 
 
 def _refuse_copy(job: Job, method: str) -> None:
-    if "on_progress" not in job.__dict__:
+    if "worker" not in job.__dict__:
         raise TypeError(f"job {job.id} is a copy, which no worker knows; call {method} on the original")

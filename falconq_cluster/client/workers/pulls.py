@@ -20,7 +20,7 @@ from falconq_cluster.client.calls.queues import next_batch, next_of_topics, pull
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import problem_of
 from falconq_cluster.client.workers.compact import read_compact
-from falconq_cluster.client.workers.job import Job, OnProgress, job_of
+from falconq_cluster.client.workers.job import Job, WorkerLink, job_of
 from falconq_cluster.client.workers.leases import EXTENSIONS_PER_LEASE, Source
 
 T = TypeVar("T")
@@ -65,12 +65,12 @@ class Pulls:
         timeout_s: float,
         parallel_count: int,
         on_no_room: Callable[[], None],
-        on_progress: OnProgress,
+        worker: WorkerLink,
     ) -> None:
         """`parallel_count` pulls share the link. `on_no_room` is called for a refusal that is about to be retried."""
         self._ask, self._sources, self._is_spread = ask, sources, is_spread
         self._parallel_count, self._timeout_s, self._on_no_room = parallel_count, timeout_s, on_no_room
-        self._on_progress = on_progress
+        self._worker = worker
         self.lease_for(lease_ms)
         self.heard_at = -math.inf
         """The monotonic time at which a part of a response has last arrived."""
@@ -122,11 +122,11 @@ class Pulls:
                 self._on_no_room()
                 raise problem_of(msgspec.json.decode(reply.body), status=reply.status)
             if reply.headers.get("content-type") == COMPACT["Content-Type"]:
-                batch = read_compact(reply.body, self._on_progress)
+                batch = read_compact(reply.body, self._worker)
                 jobs = cast("list[Job]", batch.deliveries)
             else:
                 batch = call.read(reply)
-                jobs = [job_of(each, self._on_progress) for each in batch.deliveries]
+                jobs = [job_of(each, self._worker) for each in batch.deliveries]
             is_limited = RATE_LIMITED in (reply.headers.get("falconq-reason"), *batch.reasons.values())
             return Pulled(
                 jobs, batch.leases, bool(batch.failed), is_limited, len(reply.body), [job.lease.id for job in jobs]

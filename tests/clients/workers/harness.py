@@ -43,6 +43,8 @@ A message is `{"name": …, "steps": [[step, argument], …]}`, and its handler 
 | `oversize` | reports a progress that is too large, and then one that is no JSON, and has a `refused` event for each. |
 | `forward` | forwards its name to this topic, with the job's key. |
 | `spawn` | takes `[topic, count, size]`, and forwards so many jobs without steps, named `NAME.0` and so on. |
+| `join` | forwards one job for each list of steps to its own topic, with a final job that takes the step `gather`. |
+| `gather` | has a `gathered` event with the `results` of the steps before it, each cut to four characters. |
 | `publish` | publishes its name to this topic with the worker's client. |
 | `cancelled` | raises `Cancelled`. |
 | `tenant` | sets the tenant. |

@@ -78,6 +78,15 @@ const steps = {
     const next = (_, number) => ({ message: { name: `${job.message.name}.${number}`, steps: [], padding: "x".repeat(size) } });
     job.forward(to, Array.from({ length: count }, next));
   },
+  join(lists, _, job) {
+    job.forward(topic, lists.map((steps, number) => ({ message: { name: `step ${number}`, steps } })));
+    job.andThen(topic, { message: { name: "final", steps: [["gather"]] } });
+  },
+  async gather(_, __, job) {
+    const results = [];
+    for await (const each of job.stepResults()) results.push(each?.slice(0, 4) ?? null);
+    report("gathered", { results });
+  },
   publish: (to, _, job) => client.publish(to, job.message.name),
   cancelled() {
     throw new Cancelled();

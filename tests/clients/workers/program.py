@@ -119,6 +119,11 @@ def take(job, step, argument=None):
         to, count, size = argument
         names = [f"{job.message['name']}.{number}" for number in range(count)]
         job.forward(to, [{"name": name, "steps": [], "padding": "x" * size} for name in names])
+    elif step == "join":
+        job.forward(ARGUMENT["topic"], [{"name": f"step {n}", "steps": steps} for n, steps in enumerate(argument)])
+        job.then(ARGUMENT["topic"], {"name": "final", "steps": [["gather"]]})
+    elif step == "gather":
+        report("gathered", results=[each and each[:4] for each in job.step_results()])
     elif step == "publish":
         CLIENTS[0].publish(argument, job.message["name"])
     elif step == "cancelled":
@@ -176,6 +181,8 @@ async def handle_async(job):
             await asyncio.sleep(arguments[0] / 1000)
         elif step == "publish":
             await CLIENTS[0].publish(arguments[0], job.message["name"])
+        elif step == "gather":
+            report("gathered", results=[each and each[:4] async for each in job.step_results_async()])
         elif step == "offload":
             await asyncio.to_thread(freeze)
         elif step == "heed":

@@ -14,6 +14,8 @@ from celery import Celery
 from kombu import pools
 from taskiq.kicker import AsyncKicker
 
+from falconq_cluster.client import Client
+from falconq_cluster.client.errors import Forbidden, TopicNotFound
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.queues import QUEUE_SETTINGS
 from falconq_cluster.tasks.taskiq import TaskiqBroker
@@ -106,3 +108,15 @@ async def test_a_killed_session_leaves_no_process_and_no_file(tmp_path, monkeypa
         session.kill()
         await session.wait()
     await becomes("all is gone", lambda: not processes_that_name(tmp_path) and not list(tmp_path.iterdir()))
+
+
+@pytest.mark.falconq_roles("publish:signups")
+def test_a_marked_test_has_only_its_roles_and_no_topic_appears_by_itself(falconq_client, falconq_client_with):
+    falconq_client.put_topic("signups")
+    with Client.from_env() as marked:
+        marked.publish("signups", 1)
+        with pytest.raises(Forbidden):
+            marked.pull("signups", "c")
+    assert len(falconq_client_with("consume:signups").pull("signups", "c")) == 1
+    with pytest.raises(TopicNotFound):
+        falconq_client.publish("singups", 1)

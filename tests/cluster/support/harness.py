@@ -110,7 +110,7 @@ class Cluster:
         return [node for node in self.nodes.values() if node.is_running and not node.is_paused]
 
     @staticmethod
-    def cli(*arguments: str, typed: str = "") -> subprocess.CompletedProcess[str]:
+    def cli(*arguments: str, typed: str = "", token: str = "") -> subprocess.CompletedProcess[str]:
         """Runs `falconq` with these arguments, and with `typed` as its input."""
         return subprocess.run(
             [sys.executable, "-m", "falconq_cluster", *arguments],
@@ -119,7 +119,7 @@ class Cluster:
             text=True,
             check=False,
             timeout=CLI_SECONDS,
-            env=node_environment({}),
+            env=node_environment({"token": token} if token else {}),
         )
 
     # The members' status.

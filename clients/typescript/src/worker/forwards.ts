@@ -19,7 +19,7 @@ import { FalconQError, isTransient, UnknownOutcome } from "../errors.js";
 import type { Delivery, Logger } from "../types.js";
 import type { Lease } from "./lease.js";
 import type { Leases } from "./leases.js";
-import type { Queue } from "./types.js";
+import type { Forwarded, Queue } from "./types.js";
 
 /** The pause between a line's probes doubles from the first time to the usual one, whatever `Retry-After` says. */
 const PROBE_MS = { first: 50, usual: 500, most: 4000 };
@@ -35,12 +35,9 @@ const JOB_SIZE = 4096;
 const LOG_MS = 60_000;
 const LOGS_MAX = 10;
 
-export interface Forward {
+export interface Forward extends Forwarded {
   lease: Lease;
   delivery: Delivery;
-  to: string;
-  /** The JSON of each message. */
-  texts: string[];
   /** Gives the job's place to another. */
   setAside(): void;
 }
@@ -186,21 +183,21 @@ export class Forwards {
   }
 
   async #sendUntilFinal(forward: Sending): Promise<boolean> {
-    const { lease, to, texts } = forward;
+    const { lease, to } = forward;
     const { signal } = forward.abandoned;
     let mayBeDone = false;
     while (!signal.aborted && this.#leases.beginForward(lease)) {
       let line: Line;
       try {
-        await this.#queue.forward(lease.id, to, texts, { signal, mayPause: false });
+        await this.#queue.forward(lease.id, forward, { signal, mayPause: false });
         return true;
       } catch (error) {
         if (signal.aborted) break;
         // After a request that may have taken effect, the refusal of its retry is only the cause.
         const isWrapped = error instanceof UnknownOutcome && error.cause instanceof FalconQError;
         const refusal = isWrapped ? error.cause : error;
-        // The release that follows a loss fails too, and logs one line for all such jobs.
-        if (refusal instanceof FalconQError && refusal.code === "lease_lost") break;
+        // The cluster has ended a job of a cancelled flow. After any other loss, the release logs one line for all jobs.
+        if (refusal instanceof FalconQError && refusal.code === "lease_lost") return Boolean(refusal.details.cancelled);
         if (!isTransient(refusal)) throw error;
         if (lease.isCancelled) break;
         mayBeDone ||= error instanceof UnknownOutcome;
@@ -215,15 +212,15 @@ export class Forwards {
   }
 
   #join(forward: Sending): Line {
-    const { lease, delivery, to, texts } = forward;
+    const { lease, delivery, to, texts, final } = forward;
     const pauseMsMax = () => Math.min(Math.max(this.#lines.size * BETWEEN_PROBES_MS, PROBE_MS.usual), PROBE_MS.most);
     const line = this.#lines.get(to) ?? new Line(pauseMsMax);
     this.#lines.set(to, line);
     line.members.add(forward);
     forward.line = line;
-    forward.size = texts.reduce((sum, text) => sum + text.length, 0);
+    forward.size = texts.reduce((sum, text) => sum + text.length, final?.text.length ?? 0);
     lease.signal.addEventListener("abort", () => line.wake(forward));
-    if (to === this.#queue.topic) {
+    if ([to, final?.to].includes(this.#queue.topic)) {
       forward.asideSize = JOB_SIZE + delivery.raw.length + forward.size;
       this.#asideSize += forward.asideSize;
       forward.setAside();

@@ -21,7 +21,7 @@ import type { LeaseAhead } from "./pull-size.js";
 import { inCopiesOfContext } from "./runtime.js";
 import { Awaits, namedCaller } from "./stacks.js";
 import type { Suspects } from "./suspects.js";
-import type { Handler, Options } from "./types.js";
+import type { Handler, Options, Queue } from "./types.js";
 
 /** A job that was leased ahead is released after it has waited this long for a free handler. */
 const AHEAD_WAIT_MS = 50;
@@ -56,6 +56,7 @@ export interface Surroundings {
   options: Options;
   leases: Leases;
   forwards: Forwards;
+  stepResults: Queue["stepResults"];
   ahead: LeaseAhead;
   suspects: Suspects;
   /** This is called whenever there is room for more jobs. */
@@ -221,7 +222,7 @@ export class Handlers<T> {
     const { keepsOutcome } = delivery;
     const awaits = Number.isFinite(options.timeLimitMs) ? Awaits.ifAffordable() : undefined;
     const running = { delivery, lease, sequence, awaits, startedAt: performance.now(), warnAtMs: options.warnAfterMs };
-    const call = () => this.#handler(jobOf(delivery, lease, leases));
+    const call = () => this.#handler(jobOf(delivery, lease, leases, this.#around.stepResults));
     this.#running.add(running);
     this.#checkLater(running);
     try {
@@ -261,11 +262,7 @@ export class Handlers<T> {
   }
 
   /** The job keeps its place until the response, so that the next message of its key waits for it. */
-  async #forward(
-    running: Running<T>,
-    { to, texts }: NonNullable<Lease["forwarded"]>,
-    value: unknown,
-  ): Promise<boolean> {
+  async #forward(running: Running<T>, forwarded: NonNullable<Lease["forwarded"]>, value: unknown): Promise<boolean> {
     const { name, leases, forwards, options, onRoom } = this.#around;
     const { lease, delivery } = running;
     clearTimeout(running.timer);
@@ -280,7 +277,7 @@ export class Handlers<T> {
     try {
       if (delivery.ordering) await leases.flush(); // It must not overtake the ack of an earlier job of its key.
       const setAside = () => this.#vacate(running.sequence);
-      if (await forwards.send({ lease, delivery, to, texts, setAside })) return true;
+      if (await forwards.send({ ...forwarded, lease, delivery, setAside })) return true;
       leases.release(lease);
       return false;
     } catch (error) {

@@ -6,9 +6,9 @@ import type { Delivery, NewMessage } from "../types.js";
 import type { Lease } from "./lease.js";
 import type { Leases } from "./leases.js";
 import { progressText } from "./progress.js";
-import type { ForwardOptions, Job } from "./types.js";
+import type { ForwardOptions, Job, Queue } from "./types.js";
 
-export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases): Job<T> {
+export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, results: Queue["stepResults"]): Job<T> {
   const set = (value: AbortSignal) => Object.defineProperty(job, "signal", { value, writable: true });
   const job = Object.defineProperty(delivery, "signal", {
     get: () => lease.signal,
@@ -21,8 +21,12 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases): J
     job.progress = value;
   };
   const forward: Job["forward"] = (to, messages, options) => addForward(delivery, lease, to, messages, options);
+  const andThen: Job["andThen"] = (to, message, options) => addFinal(delivery, lease, to, message, options);
+  const stepResults: Job["stepResults"] = () => results(delivery.id, lease.signal);
   // These are not enumerable, because a job with a function could not be posted to another thread.
   Object.defineProperty(job, "setProgress", { value: setProgress, writable: true });
+  Object.defineProperty(job, "andThen", { value: andThen, writable: true });
+  Object.defineProperty(job, "stepResults", { value: stepResults, writable: true });
   return Object.defineProperty(job, "forward", { value: forward, writable: true });
 }
 
@@ -43,18 +47,38 @@ function addForward(
   lease: Lease,
   to: string,
   messages: readonly NewMessage[],
-  { keepKey, keepPriority }: ForwardOptions = {},
+  options?: ForwardOptions,
 ): void {
-  if (lease.forwarded && lease.forwarded.to !== to) {
-    throw new Error(`job ${delivery.id} is already forwarded to ${lease.forwarded.to}, and can have only one target`);
+  const before = lease.forwarded;
+  if (before && before.texts.length > 0 && before.to !== to) {
+    throw new Error(`job ${delivery.id} is already forwarded to ${before.to}, and can have only one target`);
   }
+  const texts = keptTexts(delivery, messages, options);
+  if (texts.length > 0) lease.forwarded = { ...before, to, texts: [...(before?.texts ?? []), ...texts] };
+}
+
+function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMessage, options?: ForwardOptions): void {
+  const before = lease.forwarded;
+  if (before?.final) {
+    throw new Error(`job ${delivery.id} already has a final job in ${before.final.to}, and can have only one`);
+  }
+  if (typeof message !== "object" || message === null || !("message" in message)) {
+    throw new TypeError("the final job must be an object such as { message: 1 }");
+  }
+  lease.forwarded = { to, texts: [], ...before, final: { to, text: keptTexts(delivery, [message], options).join() } };
+}
+
+/** Encoding the messages now throws in the handler, and keeps later changes of the values out. */
+function keptTexts(
+  delivery: Delivery,
+  messages: readonly NewMessage[],
+  { keepKey, keepPriority }: ForwardOptions = {},
+): string[] {
   const kept = (own: NewMessage) => ({
     ...own,
     partitionKey: own.partitionKey ?? ((keepKey && own.partitionID == null && delivery.partitionKey) || undefined),
     priority: own.priority ?? (keepPriority ? delivery.priority : undefined),
   });
-  // Encoding them now throws in the handler, and keeps later changes of the values out.
   const given = messageTexts(messages);
-  const texts = keepKey || keepPriority ? messageTexts(messages.map(kept)) : given;
-  if (texts.length > 0) lease.forwarded = { to, texts: [...(lease.forwarded?.texts ?? []), ...texts] };
+  return keepKey || keepPriority ? messageTexts(messages.map(kept)) : given;
 }

@@ -2,6 +2,7 @@
 
 import { performance } from "../clock.js";
 import type { Delivery } from "../types.js";
+import type { Forwarded } from "./types.js";
 
 /**
  * `waiting` has a handler or an earlier job of its key, and `ahead` has neither. `succeeded` has an ack that the
@@ -57,7 +58,7 @@ export class Lease {
   /** Whether the job was cancelled. It then ends, unless its handler succeeds. */
   isCancelled = false;
   /** The target and the JSON of the messages that are published with the acknowledgement. */
-  forwarded: { to: string; texts: string[] } | undefined;
+  forwarded: Forwarded | undefined;
   readonly #table: LeaseTable;
   readonly #index: number;
   /** This is made when it is first needed, because a signal costs more than the rest of a quick job. */

@@ -78,6 +78,7 @@ export class Run<T> {
       options,
       leases: this.#leases,
       forwards: this.#forwards,
+      stepResults: queue.stepResults,
       ahead: this.#ahead,
       suspects: this.#suspects,
       onRoom,

@@ -21,6 +21,25 @@ export interface Job<T = unknown> extends Delivery<T> {
    * If the target has no room or the cluster is down, the job waits, and its try does not fail.
    */
   forward(to: string, messages: readonly NewMessage[], options?: ForwardOptions): void;
+  /**
+   * Names a final job, which runs once all steps of this job have ended, in whichever way: `job.andThen("zips",
+   * { message: album })`. The steps are what this job forwards, and all that those forward. This job needs a kept
+   * outcome. The final job runs at the latest when the `keepOutcomeMs` of the flow's first job has passed.
+   */
+  andThen(to: string, message: NewMessage, options?: ForwardOptions): void;
+  /**
+   * In a final job, yields the results of the steps before it in the order of their forwards, page by page.
+   * It throws `JobFailed` at once if a step has failed, and another `JobError` if one has not ended or is not known.
+   */
+  stepResults<R = unknown>(): AsyncIterable<R>;
+}
+
+/** What is published together with an acknowledgement. Each text is the JSON of a message. */
+export interface Forwarded {
+  /** This is the topic of the final job if there are no steps. */
+  to: string;
+  texts: string[];
+  final?: { to: string; text: string } | undefined;
 }
 
 export interface ForwardOptions {
@@ -111,8 +130,8 @@ export interface Queue<T = unknown> {
   timeoutMs: number;
   pull(options: PullOptions & Pick<Settlement, "ack">, extras: PullExtras): Promise<Pulled<T>>;
   settle(settlement: Settlement, options: CallOptions): Promise<Settled>;
-  /** Acknowledges the lease, and publishes the messages that have this JSON. */
-  forward(leaseId: string, to: string, texts: string[], options: Pick<Call, "signal" | "mayPause">): Promise<unknown>;
+  forward(leaseId: string, forwarded: Forwarded, options: Pick<Call, "signal" | "mayPause">): Promise<unknown>;
+  stepResults<R>(id: string, signal: AbortSignal): AsyncIterable<R>;
   /** Returns where another thread can post a settlement. */
   settleTargets(): Target[];
   readTopic(options: CallOptions, isFresh?: boolean): Promise<Settings>;

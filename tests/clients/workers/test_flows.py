@@ -1,0 +1,39 @@
+"""What every worker promises of flows."""
+
+from __future__ import annotations
+
+from falconq_cluster.client import JobFailed
+from tests.clients.workers.harness import CONSUMER
+
+
+def test_a_final_job_reads_the_results_of_its_steps_in_their_order(stage):
+    large = [[["large", 60_000]]] * 150  # These need two pages.
+    [first] = stage.publish(["join", [[["sleep", 300], ["return", "slow"]], [["join", []]], *large]], is_kept=True)
+    worker = stage.start()
+    worker.wait_for("both final jobs have run", lambda: len(worker.events("gathered")) == 2)
+    assert [each["results"] for each in worker.events("gathered")] == [[], ["slow", None, *["xxxx"] * 150]]
+    assert stage.client.flow_progress(stage.topic, first, wait_ms=20_000).succeeded == 155
+    assert worker.logged() == []
+
+
+def test_a_final_job_fails_with_the_reason_of_a_dead_step(stage):
+    [first] = stage.publish(["join", [[["reject"]], [["return", 1]]]], is_kept=True)
+    worker = stage.start()
+    worker.wait_for("the final job has failed", lambda: worker.logged("failed", levels=("error",)))
+    final = stage.client.job(stage.topic, first).final_job
+    worker.wait_for("its error is stored", lambda: stage.client.job(stage.topic, final.id).error)
+    error = stage.client.job(stage.topic, final.id).error
+    assert (JobFailed.__name__ in error, "it is hopeless" in error) == (True, True), error
+    assert worker.events("gathered") == []
+
+
+def test_a_job_of_a_cancelled_flow_forwards_nothing_and_logs_no_lost_lease(stage):
+    [first] = stage.publish(["wait"], ["join", [[], []]], is_kept=True)
+    worker = stage.start()
+    worker.wait_for("it has started", lambda: worker.events("started"))
+    assert stage.client.cancel_flow(stage.topic, first).cancellation == "effective"
+    stage.open_gate()
+    progress = stage.client.flow_progress(stage.topic, first, consumer=CONSUMER, wait_ms=20_000)
+    assert (progress.status, progress.total) == ("cancelled", 1)
+    stage.wait_until_settled(worker)
+    assert worker.logged("lease") == []

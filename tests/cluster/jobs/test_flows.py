@@ -1,0 +1,434 @@
+"""Flows on three real nodes. Each fault that other queues have had is tried with a leader that is killed meanwhile."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from falconq_cluster.client import Client, JobFailed, JobUnknown, NewMessage, NoResult, WaitTimeout
+from falconq_cluster.client.errors import (
+    BadRequest,
+    Forbidden,
+    LeaseLost,
+    MessageNotFound,
+    PreconditionFailed,
+    QuotaExceeded,
+)
+from falconq_cluster.testing import drain_flow
+from tests.cluster.support.clients import Http
+from tests.cluster.support.harness import Cluster
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+
+ADMIN = "the-admin-token-of-these-tests"
+STEPS_PER_RESPONSE, FLOW_STEPS_MAX = 50, 1000
+LEASE_MS = 600_000
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    settings = {"admin_token": ADMIN, "job_steps_max": STEPS_PER_RESPONSE, "flow_steps_max": FLOW_STEPS_MAX}
+    cluster = Cluster(tmp_path_factory.mktemp("flows"), Http(), **settings)
+    cluster.start()
+    yield cluster
+    cluster.close()
+
+
+class Album:
+    """Three work queues: a job of `albums` forwards to `photos`, and names a final job in `zips`."""
+
+    def __init__(self, nodes, name):
+        self.nodes, self.urls = nodes, [node.url for node in nodes.nodes.values()]
+        self.client = Client(self.urls, token=ADMIN, timeout_s=DEADLINE_SECONDS)
+        self.topics = self.albums, self.photos, self.zips = name, f"{name}.photos", f"{name}.zips"
+        for topic in self.topics:
+            self.client.put_topic(topic, {"workQueue": True, "partitions": 4, "retry": {"minMs": 0, "maxMs": 0}})
+            self.client.put_consumer(topic, "c")
+
+    def as_token(self, *roles):
+        return Client(
+            self.urls, token=self.client.create_token(f"{self.albums}-{len(self.client.tokens())}", roles).token
+        )
+
+    def kill_leader(self):
+        self.client.put_consumer(self.zips, "c")
+        node = self.nodes[self.client.cluster().leader]
+        node.kill()
+        self.client.put_consumer(self.zips, "c")  # This waits for the next leader.
+        node.start()
+        wait_for("it is back", lambda: all(each.connected and each.report for each in self.client.cluster().nodes))
+
+    def take(self, topic, count=1):
+        """Returns this many jobs, sorted by their messages."""
+        jobs = []
+        while len(jobs) < count:
+            found = self.client.pull(topic, "c", count=count - len(jobs), lease_ms=LEASE_MS, wait_ms=20_000)
+            assert found, f"{topic} has only {jobs}"
+            jobs += found
+        return sorted(jobs, key=lambda job: repr(job.message))
+
+    def forward(self, topic, job, photos, **more):
+        return self.client.forward(topic, "c", [job.lease.id], self.photos, photos, **more)
+
+    def begin(self, photos, keep="1h", key="acme"):
+        """Publishes an album, forwards its photos with a final job, and returns its id."""
+        published = self.client.publish(self.albums, "album", keep_outcome_ms=keep, partition_key=key)
+        self.forward(self.albums, *self.take(self.albums), photos, then=(self.zips, "zip"))
+        return published.id
+
+    def complete(self, *jobs):
+        for job in jobs:
+            job.ack(result=job.message)
+
+    def final_status(self, album):
+        return self.client.job(self.zips, self.client.job(self.albums, album).final_job.id).status
+
+    def run_final(self):
+        """Lets a worker run the final job once it is due. Returns what that has read, or the error that it got."""
+        seen, worker = [], self.client.worker(self.zips, "c")
+
+        @worker.handler
+        def read(job):
+            try:
+                seen.append(list(job.step_results()))
+            except Exception as error:  # noqa: BLE001 (the test looks at it)
+                seen.append(error)
+
+        wait_for("the final job has run", worker.drain)
+        [outcome] = seen
+        return outcome
+
+    def counts(self, album):
+        return [
+            (each.total, each.succeeded, each.failed) for each in self.client.flow_progress(self.albums, album).stages
+        ]
+
+    def dead_letters(self):
+        return [letter for topic in self.topics for letter in self.client.dead_letters(topic).dead_letters]
+
+
+@pytest.fixture
+def album(nodes, request):
+    made = Album(nodes, "".join(filter(str.isalnum, request.node.name))[-60:])
+    with made.client:
+        yield made
+
+
+@pytest.mark.rule("P33")
+@pytest.mark.parametrize("fate", ["dead", "cancelled", "expired", "purged", "unknown"])
+def test_a_step_that_fails_or_is_removed_does_not_block_the_final_job(album, fate):
+    first = album.begin([1, NewMessage(2, priority="high", delay_ms=1500, ttl_ms=100) if fate == "expired" else 2])
+    jobs = album.take(album.photos, 1 if fate == "expired" else 2)
+    album.complete(jobs[0])
+    album.kill_leader()
+    if fate == "dead":
+        jobs[1].reject("it is blurred")
+    elif fate == "cancelled":
+        album.client.cancel_jobs(album.photos, "c", [jobs[1].id])
+        jobs[1].release()
+    elif fate == "purged":
+        album.client.purge_topic(album.photos)
+    elif fate == "unknown":
+        album.client.delete_topic(album.photos)
+    error = album.run_final()
+    assert (type(error), error.job.status) == (JobUnknown if fate == "unknown" else JobFailed, fate)
+    assert album.client.flow_progress(album.albums, first, wait_ms=5000).ended
+
+
+@pytest.mark.rule("P33")
+def test_a_retry_blocks_nothing_and_counts_once_and_a_repeated_forward_adds_no_second_final_job(album):
+    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    [job] = album.take(album.albums)
+    steps = album.forward(album.albums, job, [0, 1], then=(album.zips, "zip"))
+    album.kill_leader()
+    assert [each.id for each in album.forward(album.albums, job, [0, 1], then=(album.zips, "zip"))] == [
+        each.id for each in steps
+    ]
+    one, two = album.take(album.photos, 2)
+    one.nack(error="once more")
+    album.complete(*album.take(album.photos))
+    assert (album.counts(first), album.final_status(first)) == ([(1, 1, 0), (2, 1, 0), (1, 0, 0)], "delayed")
+    album.complete(two)
+    assert album.run_final() == [0, 1]
+    assert album.counts(first) == [(1, 1, 0), (2, 2, 0), (1, 1, 0)]
+
+
+@pytest.mark.rule("P33")
+def test_the_final_job_waits_for_a_chain_that_fails_early_and_for_its_redrive(album):
+    first = album.begin(["a", "b"])
+    a, b = album.take(album.photos, 2)
+    album.forward(album.photos, a, ["a2"])
+    album.take(album.photos)[0].reject("not yet")
+    album.kill_leader()
+    [dead] = album.client.jobs(album.photos, "c", "dead")
+    album.client.retry_jobs(album.photos, "c", [dead.id])
+    album.complete(b)
+    album.forward(album.photos, *album.take(album.photos), ["a3"])
+    [last] = album.take(album.photos)
+    assert album.final_status(first) == "delayed"
+    album.complete(last)
+    assert album.run_final() == ["a3", "b"]
+
+
+def test_the_next_try_of_a_final_job_sees_the_result_of_a_retried_step(album):
+    album.client.put_topic(album.zips, {"maxDeliveries": 1})
+    first = album.begin([0, 1])
+    one, two = album.take(album.photos, 2)
+    album.complete(one)
+    two.reject("it is blurred")
+    worker = album.client.worker(album.zips, "c")
+    worker.handler(lambda job: list(job.step_results()))
+    assert drain_flow(album.client, album.albums, first, worker).failed == 2
+    album.kill_leader()
+    album.client.retry_jobs(album.photos, "c", [two.id])
+    album.complete(*album.take(album.photos))
+    [final] = album.client.jobs(album.zips, "c", "dead")
+    assert "it is blurred" in final.error
+    album.client.retry_jobs(album.zips, "c", [final.id])
+    worker.drain()
+    assert album.client.wait_for_steps(album.albums, first).results == [[0, 1]]
+
+
+@pytest.mark.rule("P33")
+def test_the_deadline_ends_the_wait_for_a_step_without_a_worker_and_no_result_has_expired(album):
+    first = album.begin([0, 1], keep="15s")
+    album.complete(*album.take(album.photos))
+    album.kill_leader()
+    error = album.run_final()
+    assert (type(error), error.job.status) == (WaitTimeout, "waiting")
+    assert [step.has_result for step in album.client.steps(album.albums, first).steps].count(True) == 2
+
+
+@pytest.mark.rule("P33")
+def test_a_cancellation_stops_a_tree_that_keeps_forwarding_and_makes_no_dead_letter(album):
+    first, started, refusals, is_over = album.begin(range(5)), [], [], threading.Event()
+    [rejected] = album.take(album.photos)
+
+    def multiply():
+        while not is_over.is_set():
+            for job in album.client.pull(album.photos, "c", lease_ms=LEASE_MS, wait_ms=100):
+                started.append(job.id)
+                try:
+                    album.forward(album.photos, job, [1, 2])
+                except (LeaseLost, PreconditionFailed) as error:
+                    refusals.append(error)
+                    album.client.settle(album.photos, "c", release=[job.lease.id])
+
+    (worker := threading.Thread(target=multiply)).start()
+    try:
+        wait_for("the tree has grown", lambda: len(started) > 60)
+        album.client.cancel_flow(album.albums, first)
+        album.kill_leader()
+        wait_for(
+            "it has taken effect", lambda: album.client.cancel_flow(album.albums, first).cancellation == "effective"
+        )
+    finally:
+        is_over.set()
+        worker.join()
+    assert all(isinstance(each, PreconditionFailed) or each.details["cancelled"] == 1 for each in refusals)
+    assert album.client.pull(album.photos, "c") == []
+    rejected.reject("too late")
+    progress = album.client.flow_progress(album.albums, first, wait_ms=10_000)
+    assert (progress.status, progress.ended, album.final_status(first)) == ("cancelled", True, "cancelled")
+    assert album.dead_letters() == []
+
+
+def test_no_retry_and_no_redrive_starts_a_dead_step_of_a_cancelled_flow(album):
+    first = album.begin([0, 1])
+    dead, _ = album.take(album.photos, 2)
+    dead.reject("it is blurred")
+    album.client.cancel_flow(album.albums, first)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(album.client.pull, album.photos, "c", wait_ms=2000)
+        [failure] = album.client.retry_jobs(album.photos, "c", [dead.id]).failed
+        assert (failure.code, "cancelled flow" in failure.detail) == ("precondition_failed", True)
+        album.client.redrive(album.photos)
+        assert waiting.result() == []
+    assert (album.client.job(album.photos, dead.id).status, len(album.dead_letters())) == ("dead", 1)
+
+
+def test_a_final_job_that_goes_on_without_a_failed_step_stands_for_it(album):
+    first = album.begin(["part"])
+    album.forward(album.photos, *album.take(album.photos), ["good", "bad"], then=(album.zips, "inner"))
+    bad, good = album.take(album.photos, 2)
+    album.complete(good)
+    bad.reject("it is blurred")
+    [inner] = album.take(album.zips)
+    steps = album.client.steps(album.zips, inner.id, awaited=True).steps
+    assert [step.status for step in steps] == ["acked", "dead"]
+    album.complete(inner)
+    assert album.run_final() == ["inner"]
+    assert album.client.wait_for_steps(album.albums, first).results == [None]
+    progress = album.client.cancel_flow(album.albums, first)
+    assert (progress.status, progress.failed, progress.cancellation) == ("acked", 1, None)
+
+
+def test_final_jobs_that_fill_their_topic_leave_room_for_those_that_they_wait_for(album):
+    album.client.put_topic(album.zips, {"quotas": {"storedBytes": 2048}})
+    firsts = []
+    with pytest.raises(QuotaExceeded):  # noqa: PT012 (it takes an unknown number of flows)
+        while len(firsts) < 100:
+            firsts.append(album.begin(["part"]))
+    for part in album.take(album.photos, len(firsts)):
+        album.forward(album.photos, part, [0], then=(album.zips, "inner"))
+    for topic in (album.photos, album.zips, album.zips):
+        for job in album.take(topic, len(firsts)):
+            job.ack()
+    assert {album.client.flow_progress(album.albums, each).status for each in firsts} == {"acked"}
+
+
+@pytest.mark.parametrize("event", ["seek", "deletion"])
+def test_a_final_job_finds_its_steps_whatever_becomes_of_the_job_that_named_it(album, event):
+    album.client.put_topic(album.albums, {"retention": {"acked": False}})
+    first = album.begin([0, 1])
+    if event == "seek":
+        album.client.seek(album.albums, "c", "earliest")
+        assert album.counts(first) == [(1, 0, 0), (2, 0, 0), (1, 0, 0)]
+    else:
+        album.client.delete_topic(album.albums)
+    album.complete(*album.take(album.photos, 2))
+    assert album.run_final() == [0, 1]
+
+
+def test_siblings_run_on_after_a_failure_until_a_worker_cancels_the_flow(album):
+    first = album.begin([0, 1, 2])
+    album.take(album.photos)[0].reject("it is blurred")
+    album.kill_leader()
+    [running] = album.take(album.photos)
+    assert album.client.cancel_flow(album.albums, first).cancellation == "effective"
+    assert album.client.cancel_flow(album.albums, first) == album.client.flow_progress(album.albums, first)
+    assert album.client.job(album.photos, running.id).cancel_requested
+    album.complete(running)
+    assert album.counts(first) == [(1, 1, 0), (3, 1, 2), (1, 0, 1)]
+
+
+def test_workers_join_stages_and_nested_flows_and_an_album_without_photos(album):
+    splitter, resizer, zipper = (album.client.worker(topic, "c") for topic in album.topics)
+
+    def split(job):
+        if isinstance(job.message, list):
+            job.forward(album.photos, job.message)
+            job.then(album.zips, "zip", keep_key=True)
+        return job.message
+
+    splitter.handler(split)
+    resizer.handler(split)
+
+    @zipper.handler
+    async def join(job):
+        return f"({' '.join([each async for each in job.step_results_async(str)])})"
+
+    first = album.client.publish(album.albums, ["a", ["b", [], "c"], "d"], keep_outcome_ms="1h").id
+    assert drain_flow(album.client, album.albums, first, splitter, resizer, zipper).status == "acked"
+    assert album.client.wait_for_steps(album.albums, first).results == ["(a (b () c) d)"]
+
+
+def test_steps_beyond_one_response_are_waited_for_and_read_in_the_order_of_their_forwards(album):
+    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    album.forward(album.albums, *album.take(album.albums), [0, 1, 2])
+    for part in reversed(album.take(album.photos, 3)):
+        album.forward(album.photos, part, [part.message * 100 + n for n in range(100)])
+    *others, last = sorted(album.take(album.photos, 300), key=lambda job: job.message)
+    album.complete(*others)
+    found = album.client.steps(album.albums, first)
+    assert (found.status, found.ended, found.truncated, found.cause.id) == ("running", False, True, last.id)
+    album.complete(last)
+    assert album.client.wait_for_steps(album.albums, first).results == list(range(300))
+    part = album.client.steps(album.albums, first)
+    assert (part.status, part.ended, part.steps[-1].has_result) == ("acked", True, False)
+    with pytest.raises(NoResult):
+        _ = part.results
+    with pytest.raises(BadRequest):
+        album.client.steps(album.albums, first, after="0-7")
+
+
+def test_results_that_exceed_one_response_are_read_by_pages(album):
+    first = album.begin(range(45))
+    for job in album.take(album.photos, 45):
+        album.forward(album.photos, job, [job.message] * 2)
+    for job in album.take(album.photos, 90):
+        job.ack(result=[job.message, "x" * 60_000])
+    assert [number for number, _ in album.run_final()] == [number // 2 for number in range(90)]
+    assert len(album.client.wait_for_steps(album.albums, first).steps) == 137
+
+
+def test_jobs_that_are_forwarded_together_never_get_each_others_results(album):
+    def forward_both(*, has_sources):
+        ids = [album.client.publish(album.albums, name, keep_outcome_ms="1h").id for name in ("alice", "bob")]
+        leases = [job.lease.id for job in album.take(album.albums, 2)]
+        sources = [leases[1], leases[0], leases[1]] if has_sources else None
+        steps = album.client.forward(album.albums, "c", leases, album.photos, ["b1", "a", "b2"], sources=sources)
+        album.complete(*album.take(album.photos, 3))
+        return ids, album.client.job(album.photos, steps[0].id).forwarded_by
+
+    (alice, bob), source = forward_both(has_sources=True)
+    assert [album.client.wait_for_steps(album.albums, each).results for each in (alice, bob)] == [["a"], ["b1", "b2"]]
+    assert source.id == bob
+    (alice, _), source = forward_both(has_sources=False)
+    assert source is None
+    with pytest.raises(NoResult, match="may be another job's"):
+        _ = album.client.wait_for_steps(album.albums, alice).results
+
+
+def test_a_forward_beyond_the_limit_or_without_a_kept_outcome_is_refused_whole(album):
+    first = album.begin(range(400))
+    jobs = album.take(album.photos, 2)
+    album.forward(album.photos, jobs[0], range(400))
+    with pytest.raises(PreconditionFailed, match="would have 1001 steps, and flow_steps_max is 1000"):
+        album.forward(album.photos, jobs[1], range(201))
+    album.forward(album.photos, jobs[1], range(200))
+    assert album.counts(first)[1] == (1000, 2, 0)
+    with pytest.raises(PreconditionFailed, match=f"is a step of job {first}"):
+        album.client.cancel_flow(album.photos, jobs[0].id)
+    album.client.publish(album.albums, "not kept")
+    [job] = album.take(album.albums)
+    with pytest.raises(PreconditionFailed, match="keepOutcomeMs"):
+        album.forward(album.albums, job, [0], then=(album.zips, "zip"))
+    with pytest.raises(BadRequest, match="no delay"):
+        album.forward(album.albums, job, [0], then=(album.zips, NewMessage("zip", delay_ms=5)))
+    assert album.client.job(album.albums, job.id).status == "running"
+
+
+def test_a_web_front_follows_and_cancels_only_its_customers_jobs_and_can_delete_nothing(album):
+    first = album.begin([0, 1], key="acme")
+    with album.as_token(f"track:{album.albums}") as web, album.as_token(f"publish:{album.albums}") as publisher:
+        for look_up in (web.job, web.flow_progress, web.steps, web.cancel_flow, publisher.job, album.client.job):
+            with pytest.raises(MessageNotFound):
+                look_up(album.albums, first, partition_key="globex")
+        assert publisher.job(album.albums, first, partition_key="acme").status == "acked"
+        assert not web.job(album.albums, first, partition_key="acme").has_message
+        stages = web.flow_progress(album.albums, first, partition_key="acme").stages
+        assert [(each.topic, each.total) for each in stages] == [(album.albums, 1), (None, 2), (None, 1)]
+        for refused in (
+            lambda: publisher.cancel_flow(album.albums, first),
+            lambda: publisher.flow_progress(album.albums, first),
+            lambda: web.steps(album.albums, first),
+            lambda: web.delete_topic(album.albums),
+            lambda: web.purge_topic(album.albums),
+            lambda: web.pull(album.albums, "c"),
+            lambda: web.publish(album.albums, 1),
+        ):
+            with pytest.raises(Forbidden):
+                refused()
+        with album.as_token(f"manage:{album.albums}") as manager, pytest.raises(Forbidden):
+            manager.cancel_flow(album.albums, first)
+        assert web.cancel_flow(album.albums, first, partition_key="acme").failed == 3
+
+
+def test_the_start_of_a_running_job_does_not_move_with_an_outage(album):
+    first = album.client.publish(album.albums, "album").id
+    album.take(album.albums)[0].nack(error="once more")
+    album.take(album.albums)
+    started_at = album.client.job(album.albums, first).started_at
+    album.nodes.kill_all()
+    album.nodes.start()
+    album.client.put_consumer(album.zips, "c")
+    assert album.client.job(album.albums, first).started_at == started_at
+
+
+def test_the_commands_count_and_cancel_a_flow(album):
+    first, where = album.begin([0, 1]), ("--url", ",".join(album.urls))
+    shown = album.nodes.cli("job", "show", album.albums, first, "--progress", *where, token=ADMIN)
+    assert shown.stdout.split()[-3:] == ["1", "0", "0"], shown
+    cancelled = album.nodes.cli("job", "cancel", album.albums, first, "--steps", *where, token=ADMIN)
+    assert (cancelled.returncode, "effective" in cancelled.stdout) == (0, True), cancelled
+    assert album.counts(first) == [(1, 1, 0), (2, 0, 2), (1, 0, 1)]
