@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench import check, compare, dashboard, fairness, growth, moves, outcomes, shards, timed, unique, workers
+from bench import check, compare, dashboard, fairness, flows, growth, moves, outcomes, shards, timed, unique, workers
 from bench.cost import run as cost
 from bench.falconq import ROOT, FalconQ, export
 from bench.overload import run as overload
@@ -74,6 +74,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "fairness": lambda options: "\n".join(fairness.measure(options.rounds, options.seconds, options.only)),
     "outcomes": lambda options: "\n".join(outcomes.measure(options.rounds, options.seconds)),
     "unique": lambda options: asyncio.run(unique.measure(options.scale)),
+    "flows": lambda options: asyncio.run(flows.measure(options.scale)),
     "moves": lambda options: "\n".join(moves.measure(options.only)),
     "shards": lambda options: "\n".join(shards.measure(options.rounds, 2 * options.seconds)),
     "timed": lambda options: asyncio.run(timed.measure(options.only)),
@@ -98,7 +99,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, help=f"length of a turn; default {compare.TURN_S} for speed, else 2")
     parser.add_argument("--rounds", type=int, help=f"turns of each server; default {compare.ROUNDS} for speed, else 3")
     of_stalls = parser.add_argument_group("stalls")
-    of_stalls.add_argument("--scale", type=float, default=1, help="share of the full size, also for unique; default 1")
+    of_stalls.add_argument(
+        "--scale", type=float, default=1, help="share of the full size, also for unique and flows; default 1"
+    )
     of_stalls.add_argument(
         "--states", nargs="+", choices=stalls.STATES, default=list(stalls.STATES), help="default: all"
     )
@@ -111,7 +114,7 @@ def main() -> None:
     options = parser.parse_args()
     rounds, seconds = (compare.ROUNDS, compare.TURN_S) if options.benchmark == "speed" else (3, 2)
     options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
-    has_turns = options.benchmark not in ("stalls", "cost")
+    has_turns = options.benchmark not in ("stalls", "cost", "flows")
     if options.reason and not options.record:
         parser.error("--reason needs --record.")
     if options.benchmark == "cost" and shutil.which("valgrind") is None:

@@ -157,8 +157,15 @@ async def _checkpoints(topic: Topic, count: int) -> Sequence[Any]:
     return [None] * count
 
 
-def _steps(name: str, fan_outs: Sequence[int], *, fan_in: int = 1, has_many_consumers: bool = False) -> Call:
-    """Looks up a job in a topic of its own. Each `fan_in` steps of a generation forward its fan-out together."""
+def _steps(
+    name: str,
+    fan_outs: Sequence[int],
+    operation: str = "getJobSteps",
+    *,
+    fan_in: int = 1,
+    has_many_consumers: bool = False,
+) -> Call:
+    """Asks for a job in a topic of its own. Each `fan_in` steps of a generation forward its fan-out together."""
 
     async def prepare(other: Topic, count: int) -> Sequence[Any]:
         topic = Topic(other.node, name)
@@ -174,7 +181,7 @@ def _steps(name: str, fan_outs: Sequence[int], *, fan_in: int = 1, has_many_cons
         await topic.settle("complete", await topic.lease(STEPS), result="x" * 1000)
         return [ids[0]] * count
 
-    return Call("getJobSteps", name, variables=lambda c: {"topic": name, "id": c.item}, prepare=prepare)
+    return Call(operation, name, variables=lambda c: {"topic": name, "id": c.item}, prepare=prepare)
 
 
 async def _swept(topic: Topic, count: int) -> Sequence[Any]:
@@ -375,6 +382,8 @@ OF_THE_NODE = (
     _steps("fan-out", [5, PULLED]),
     _steps("fan-in", [PULLED] * 5, fan_in=PULLED),
     _steps("many-consumers", [100], has_many_consumers=True),
+    _steps("counted", [10, PULLED], "getFlowProgress"),
+    _steps("cancelled", [10, PULLED], "cancelFlow"),
     Call("deleteTopic", "new", variables=_own("topic")),
     Call(f"{SQS}CreateQueue", body=lambda c: {"QueueName": f"queue-{c.number}"}),
     Call(f"{SQS}ListQueues", body={}),
