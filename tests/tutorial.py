@@ -5,13 +5,11 @@ They are installed from the package index, which `make test-all` does not need.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from textwrap import dedent
 
@@ -21,7 +19,7 @@ from falconq_cluster.dev.http import call
 from falconq_cluster.testing.node import running_node
 from tests.cluster.support.pages import put_program
 from tests.cluster.support.processes import free_ports
-from tests.cluster.support.waiting import until, wait_for
+from tests.cluster.support.waiting import wait_for
 from tests.deploy.tools import ROOT, built, run, running, tool
 
 INSTALL_SECONDS = 600
@@ -88,40 +86,46 @@ def test_the_tests_of_the_tutorial_pass_in_their_folder(tutorial):
 
 
 def test_the_tests_of_the_testing_page_pass_also_under_xdist_and_leave_nothing(wheel, tmp_path):
-    conftest, example, results, more, install = programs(ROOT / "docs/guides/testing.md")[:5]
+    conftest, example, results, more, roles, install = programs(ROOT / "docs/guides/testing.md")[:6]
     (tmp_path / "conftest.py").write_text(conftest)
-    (tmp_path / "test_page.py").write_text(example + results + more)
+    (tmp_path / "test_page.py").write_text(example + results + more + roles)
     (temporary := tmp_path / "temporary").mkdir()
     environment = activated(wheel.parent, wheel)
     for setup, flags in ((install, ""), ("pip install pytest-xdist\n", "-n 2")):
         command = f"{setup}TMPDIR={temporary} pytest -q -W error --basetemp=base {flags}"
-        assert "8 passed" in shell(command, tmp_path, environment)
+        assert "9 passed" in shell(command, tmp_path, environment)
         assert not list(temporary.iterdir())
 
 
-async def test_the_commands_of_the_tutorial_print_what_it_says(tutorial, node, monkeypatch):
+def test_the_commands_of_the_tutorial_print_what_it_says(tutorial, tmp_path, monkeypatch):
     shop, environment = tutorial
-    [port] = free_ports(1)
-    blocks = [block.replace(":8000", f":{port}") for block in programs_without_fence(TUTORIAL)]
-    [commands] = [block for block in blocks if "curl" in block]
-    [retry] = [block for block in blocks if "job retry" in block]
+    web_port, port = free_ports(2)
+    text = TUTORIAL.replace(":8000", f":{web_port}").replace(":8090", f":{port}")
+    _, start, url, declare, programs, order, retry = programs_without_fence(re.sub(r"(?s)```yaml.*?```", "", text))
     [shown] = re.findall(r"^```text\n(.*?)^```$", TUTORIAL, re.MULTILINE | re.DOTALL)
-    monkeypatch.chdir(shop)
-    variables = environment | {"FALCONQ_URL": node.url}
+    (make_token, serve), (web, workers) = start.strip().splitlines(), programs.strip().splitlines()
+    as_admin = f"{url}{declare.splitlines()[0]}\n"
+    monkeypatch.chdir(shutil.copytree(shop, shop := tmp_path / "shop"))
 
-    async def is_listening():
-        with suppress(AssertionError):
-            return json.loads(shell(f"curl -s localhost:{port}/openapi.json", shop, variables))
+    def in_a_terminal(command):
+        return running(["bash", "-ec", f"{url}exec env {command}"], env=environment)
 
-    with (
-        running(["uvicorn", "web:app", "--port", str(port)], env=variables),
-        running(["python", "billing.py"], env=variables),
-    ):
-        await until("the application listens", is_listening)
-        assert shell(commands, shop, variables) == shown
-        shell("falconq pull shop-orders analytics | falconq ack shop-orders analytics --reject down", shop, variables)
-        shell(f"{retry.strip()} --yes", shop, variables)
-        assert "tea" in shell("falconq pull shop-orders analytics --wait 10s", shop, variables)
+    shell(make_token, shop, environment)
+    with in_a_terminal(serve):
+        wait_for("the node is ready", lambda: call("GET", port, "/readyz").status == 200)
+        shell(url + declare, shop, environment)
+        with in_a_terminal(f"{web} --port {web_port}"):
+            wait_for("the application listens", lambda: call("GET", web_port, "/openapi.json").status == 200)
+            with in_a_terminal(workers):
+                assert shell(order, shop, environment) == shown
+                *place, ask = order.replace("cake", "soup").replace("6f1c", "7f1c").strip().splitlines()
+                job = shell("\n".join([*place, "echo $job"]), shop, environment).strip()
+                dead = f"{as_admin}falconq job list shop.items --status dead"
+                wait_for("the step is dead", lambda: "soup has no price" in shell(dead, shop, environment))
+            (file := shop / "billing.py").write_text(file.read_text().replace('{"tea"', '{"soup": 600, "tea"'))
+            with in_a_terminal(workers):
+                shell(f"{as_admin}{retry.strip()} --yes", shop, environment)
+                assert '"total_cents":1050' in shell(f"job={job}\n{ask}", shop, environment)
 
 
 DJANGO_TEST = """

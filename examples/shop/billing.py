@@ -1,25 +1,36 @@
-"""The worker, which makes one invoice for each order."""
+"""The workers, which price each item of an order, and then make its invoice."""
 
-from models import INVOICES, ORDERS, Invoice, Order
+from typing import Any
+from uuid import UUID
+
+from models import INVOICES, ITEMS, ORDERS, Invoice, Order
 
 from falconq_cluster.client import Client, Job, RejectMessage, Worker
 
 PRICES_CENTS = {"tea": 450, "cake": 380}
 
 
-def bill(job: Job[Order]) -> None:
-    order = job.message
-    if order.item not in PRICES_CENTS:
-        raise RejectMessage(f"{order.item} has no price")
-    invoice = Invoice(order_id=order.id, total_cents=PRICES_CENTS[order.item] * order.quantity)
-    job.forward(INVOICES, [invoice])
+def split(job: Job[Order]) -> None:
+    job.forward(ITEMS, job.message.items, keep_key=True)
+    job.then(INVOICES, job.message.id, keep_key=True)
 
 
-def billing_worker(client: Client) -> Worker[Order]:
-    worker = client.worker(ORDERS, message_type=Order)
-    worker.handler(bill)
-    return worker
+def price(job: Job[str]) -> int:
+    if job.message not in PRICES_CENTS:
+        raise RejectMessage(f"{job.message} has no price")
+    return PRICES_CENTS[job.message]
 
 
-if __name__ == "__main__":
-    billing_worker(Client.from_env()).run()
+def bill(job: Job[UUID]) -> Invoice:
+    return Invoice(order_id=job.message, total_cents=sum(job.step_results(int)))
+
+
+def workers(client: Client | None = None) -> list[Worker[Any]]:
+    client = client or Client.from_env()
+    orders = client.worker(ORDERS, message_type=Order)
+    orders.handler(split)
+    items = client.worker(ITEMS, message_type=str)
+    items.handler(price)
+    invoices = client.worker(INVOICES, message_type=UUID)
+    invoices.handler(bill)
+    return [orders, items, invoices]

@@ -1,17 +1,15 @@
-"""The messages that the web application and the worker share."""
+"""The messages that the web application and the workers share."""
 
 from uuid import UUID
 
-from pydantic import BaseModel, PositiveInt
+from pydantic import BaseModel, Field
 
-ORDERS, INVOICES = "shop-orders", "shop-invoices"
+ORDERS, ITEMS, INVOICES = "shop.orders", "shop.items", "shop.invoices"
 
 
 class Order(BaseModel):
     id: UUID
-    customer: str
-    item: str
-    quantity: PositiveInt
+    items: list[str] = Field(max_length=100)
 
 
 class Invoice(BaseModel):

@@ -1,66 +1,72 @@
-"""The handler is tested alone, and the whole application with a real node."""
+"""A handler is tested alone, and the whole application with a real node and the roles that it has in production."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from uuid import uuid4
 
 import pytest
-from billing import bill, billing_worker
+from billing import PRICES_CENTS, bill, workers
 from fastapi.testclient import TestClient
-from httpx2 import Response
-from models import INVOICES, ORDERS, Invoice, Order
+from models import INVOICES, ITEMS, ORDERS, Order
 from web import app
 
 from falconq_cluster.client import Client
-from falconq_cluster.testing import make_job
+from falconq_cluster.testing import drain_flow, make_job
 
-TEA = Order(id=uuid4(), customer="acme", item="tea", quantity=2)
+pytestmark = pytest.mark.falconq_roles("publish:shop.orders", "track:shop.*")
+TEA = Order(id=uuid4(), items=["tea", "cake"])
 
 
 @pytest.fixture
 def web(request: pytest.FixtureRequest) -> Iterator[TestClient]:
     request.getfixturevalue("falconq_url")  # The node must run before the application starts.
-    with TestClient(app) as started:
+    with TestClient(app, headers={"Customer": "acme"}) as started:
         yield started
 
 
-def post(web: TestClient, order: Order) -> Response:
-    return web.post("/orders", json=order.model_dump(mode="json"))
+@pytest.fixture
+def billing(falconq_client_with: Callable[..., Client]) -> Client:
+    return falconq_client_with("consume:shop.*", "publish:shop.items", "publish:shop.invoices")
 
 
-def test_the_total_is_the_price_times_the_quantity() -> None:
-    job = make_job(TEA)
-    bill(job)
-    assert job.forwarded == (INVOICES, [Invoice(order_id=TEA.id, total_cents=900)])
+def place(web: TestClient, order: Order) -> str:
+    """Returns the id of the order's job."""
+    return web.post("/orders", json=order.model_dump(mode="json")).headers["Location"].removeprefix("/jobs/")
 
 
-def test_an_order_that_is_sent_twice_gets_one_invoice(web: TestClient, falconq_client: Client) -> None:
-    assert [post(web, TEA).status_code, post(web, TEA).status_code] == [202, 202]
-    assert billing_worker(falconq_client).drain() == 1
-    [invoice] = falconq_client.replay(INVOICES).messages
-    assert invoice.message == {"order_id": str(TEA.id), "total_cents": 900}
+def test_the_total_is_the_sum_of_the_prices() -> None:
+    assert bill(make_job(TEA.id, step_results=[450, 380])).total_cents == 830
+
+
+def test_an_order_that_is_sent_twice_gets_one_invoice(web: TestClient, billing: Client) -> None:
+    job = place(web, TEA)
+    assert place(web, TEA) == job
+    assert drain_flow(billing, ORDERS, job, *workers(billing)).succeeded == 4
+    assert web.get(f"/jobs/{job}").json()["invoice"] == {"order_id": str(TEA.id), "total_cents": 830}
 
 
 def test_another_order_with_the_same_id_is_refused(web: TestClient) -> None:
-    assert post(web, TEA).status_code == 202
-    assert post(web, TEA.model_copy(update={"quantity": 3})).status_code == 409
+    place(web, TEA)
+    assert web.post("/orders", json={"id": str(TEA.id), "items": ["tea"]}).status_code == 409
 
 
-def test_the_web_client_learns_how_billing_went(web: TestClient, falconq_client: Client) -> None:
-    soup = Order(id=uuid4(), customer="acme", item="soup", quantity=1)
-    tea_job, soup_job = (post(web, order).headers["Location"] for order in (TEA, soup))
-    assert web.get(tea_job).json() == {"status": "waiting", "reason": None}
-    assert billing_worker(falconq_client).drain() == 1
-    assert web.get(tea_job).json() == {"status": "acked", "reason": None}
-    assert web.get(soup_job).json() == {"status": "dead", "reason": "soup has no price"}
-    assert web.get("/jobs/1.0").status_code == 404
+def test_only_its_customer_sees_and_cancels_an_order(web: TestClient, billing: Client) -> None:
+    job, (orders, items, invoices) = place(web, TEA), workers(billing)
+    orders.drain()
+    for method in ("GET", "DELETE"):
+        assert web.request(method, f"/jobs/{job}", headers={"Customer": "globex"}).status_code == 404
+    assert web.get(f"/jobs/{job}").json() == {"status": "waiting", "done": 1, "total": 4}
+    assert web.delete(f"/jobs/{job}").json() == {"status": "cancelled"}
+    assert items.drain() + invoices.drain() == 0
 
 
-def test_retrying_another_consumer_bills_nobody_twice(web: TestClient, falconq_client: Client) -> None:
-    post(web, TEA)
-    assert billing_worker(falconq_client).drain() == 1
-    [order] = falconq_client.pull(ORDERS, "analytics")
-    order.reject("the warehouse is down")
-    assert falconq_client.retry_jobs(ORDERS, "analytics", [order.id]).count == 1
-    assert len(falconq_client.pull(ORDERS, "analytics", wait_ms=10_000)) == 1
-    assert billing_worker(falconq_client).drain() == 0
-    assert len(falconq_client.replay(INVOICES).messages) == 1
+def test_the_invoice_follows_once_a_dead_step_is_retried(
+    web: TestClient, billing: Client, falconq_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    falconq_client.put_topic(INVOICES, {"maxDeliveries": 1})
+    job = place(web, Order(id=uuid4(), items=["tea", "soup"]))
+    assert drain_flow(billing, ORDERS, job, *workers(billing)).status == "dead"
+    monkeypatch.setitem(PRICES_CENTS, "soup", 600)
+    for topic in (ITEMS, INVOICES):
+        falconq_client.retry_jobs(topic, [each.id for each in falconq_client.jobs(topic, status="dead")])
+    drain_flow(billing, ORDERS, job, *workers(billing))
+    assert web.get(f"/jobs/{job}").json()["invoice"]["total_cents"] == 1050

@@ -1,47 +1,60 @@
-"""The web application, which accepts orders and tells how their billing went."""
+"""The web application, which accepts orders, tells how far they are, and cancels them."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Annotated
 
-from fastapi import FastAPI, HTTPException, Request, Response
-from models import ORDERS, Order
+from fastapi import Depends, FastAPI, Header, Request, Response
+from fastapi.responses import JSONResponse
+from models import ORDERS, Invoice, Order
 
 from falconq_cluster.client import AsyncClient, ProblemError
-from falconq_cluster.client.errors import BadRequest, KeyReused, MessageNotFound, TopicNotFound
+from falconq_cluster.client.errors import BadRequest, KeyReused, MessageNotFound
 
 
 @asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+async def lifespan(_app: FastAPI) -> AsyncIterator[dict[str, AsyncClient]]:
     async with AsyncClient.from_env(timeout_s=5) as client:
-        app.state.queue = client
-        yield
+        yield {"queue": client}
+
+
+def queue_of(request: Request) -> AsyncClient:
+    queue: AsyncClient = request.state.queue
+    return queue
 
 
 app = FastAPI(lifespan=lifespan)
+Queue = Annotated[AsyncClient, Depends(queue_of)]
+Customer = Annotated[str, Header(min_length=1)]  # A real shop takes the customer from its session.
 
 
 @app.post("/orders", status_code=202)
-async def place_order(order: Order, request: Request, response: Response) -> dict[str, bool]:
-    queue: AsyncClient = request.app.state.queue
-    try:
-        published = await queue.publish(
-            ORDERS, order, partition_key=order.customer, idempotency_key=order.id, keep_outcome_ms="1d"
-        )
-    except KeyReused as error:
-        raise HTTPException(409, "Another order has this id.") from error
-    except ProblemError as error:
-        raise HTTPException(503, "The order is not confirmed. Send it again with the same id.") from error
+async def place_order(order: Order, customer: Customer, queue: Queue, response: Response) -> dict[str, bool]:
+    published = await queue.publish(
+        ORDERS, order, partition_key=customer, idempotency_key=order.id, keep_outcome_ms="1d"
+    )
     response.headers["Location"] = f"/jobs/{published.id}"
     return {"duplicate": published.duplicate}
 
 
 @app.get("/jobs/{job_id}")
-async def billing_state(job_id: str, request: Request) -> dict[str, str | None]:
-    queue: AsyncClient = request.app.state.queue
-    try:
-        job = await queue.job(ORDERS, job_id)
-    except (BadRequest, MessageNotFound, TopicNotFound) as error:
-        raise HTTPException(404, "This job is not known, or has ended more than a day ago.") from error
-    except ProblemError as error:
-        raise HTTPException(503, "The job's state is not available. Ask again.") from error
-    return {"status": job.status, "reason": job.reason}
+async def show_order(job_id: str, customer: Customer, queue: Queue) -> dict[str, object]:
+    progress = await queue.flow_progress(ORDERS, job_id, partition_key=customer)
+    if progress.status != "acked":
+        return {"status": progress.status, "done": progress.succeeded, "total": progress.total}
+    [invoice] = (await queue.steps(ORDERS, job_id, partition_key=customer, result_type=Invoice)).results
+    return {"status": progress.status, "invoice": invoice}
+
+
+@app.delete("/jobs/{job_id}")
+async def cancel_order(job_id: str, customer: Customer, queue: Queue) -> dict[str, str]:
+    return {"status": (await queue.cancel_flow(ORDERS, job_id, partition_key=customer)).status}
+
+
+@app.exception_handler(ProblemError)
+async def explain(_request: Request, error: ProblemError) -> Response:
+    if isinstance(error, KeyReused):
+        return JSONResponse({"detail": "Another order has this id."}, 409)
+    if isinstance(error, BadRequest | MessageNotFound):
+        return JSONResponse({"detail": "This order is not known, or is older than a day."}, 404)
+    return JSONResponse({"detail": "The request is not confirmed. Send it again unchanged."}, 503)

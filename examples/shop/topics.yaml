@@ -1,0 +1,10 @@
+topics:
+  shop.orders: &queue
+    workQueue: true
+    retention: 1GiB
+    fairness: key
+    autoCreateConsumers: false
+    consumers:
+      billing: {}
+  shop.items: *queue
+  shop.invoices: *queue
