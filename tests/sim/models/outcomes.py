@@ -64,7 +64,7 @@ class Told(NamedTuple):
 
     @classmethod
     def of(cls, state: JobState, result: bytes | None) -> Told:
-        step_ids = () if state.steps is None else tuple(state.steps.ids)
+        step_ids = () if state.forwarded is None else tuple(state.forwarded.ids)
         return cls(state.status, result, state.progress, step_ids, state.is_cancelling)
 
 
