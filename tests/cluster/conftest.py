@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from falconq_cluster.testing import (  # noqa: F401 (fixtures)
+from falconq_cluster.testing import (  # noqa: F401 (the fixtures and the mark of the plugin)
     falconq_async_client,
     falconq_client,
     falconq_client_with,
@@ -20,6 +20,7 @@ from falconq_cluster.testing import (  # noqa: F401 (fixtures)
     falconq_secure_node,
     falconq_sqs_url,
     falconq_url,
+    pytest_configure,
 )
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
