@@ -67,6 +67,7 @@ def test_the_invoice_follows_once_a_dead_step_is_retried(
     assert drain_flow(billing, ORDERS, job, *workers(billing)).status == "dead"
     monkeypatch.setitem(PRICES_CENTS, "soup", 600)
     for topic in (ITEMS, INVOICES):
-        falconq_client.retry_jobs(topic, [each.id for each in falconq_client.jobs(topic, status="dead")])
+        dead = falconq_client.jobs(topic, "billing", "dead")
+        falconq_client.retry_jobs(topic, "billing", [each.id for each in dead])
     drain_flow(billing, ORDERS, job, *workers(billing))
     assert web.get(f"/jobs/{job}").json()["invoice"]["total_cents"] == 1050
