@@ -179,7 +179,11 @@ OUTSIDE = (
         about="The dashboard and the API's page in Chromium",
         tests=("tests/e2e",),
         share=Share.THIRD,
-        paths=(*product("gateway/dashboard gateway/routes/docs.* gateway/http/origins.py"), *BROWSER_SUPPORT),
+        paths=(
+            *product("gateway/dashboard gateway/routes/docs.* gateway/http/origins.py"),
+            *product("gateway/parsing/topic_settings.py gateway/parsing/units.py"),  # The forms follow their schemas.
+            *BROWSER_SUPPORT,
+        ),
         packages=(*BROWSER, "nginx"),
         tools=("node",),
     ),

@@ -15,7 +15,8 @@ export async function loadSchema(route = "/v1/topics/{topic}") {
     if (found.error) return found;
     api = found;
   }
-  const resolved = (part) => {
+  const resolved = ({ anyOf, ...notes }) => {
+    const part = { ...anyOf?.[0], ...notes }; // The other choices are the same as text, such as "7d".
     const own = part.$ref ? { ...api.components.schemas[part.$ref.split("/").at(-1)], ...part } : part;
     const fields = Object.entries(own.properties ?? {}).filter(([, field]) => !field.deprecated).map(([name, field]) => [name, resolved(field)]);
     return fields.length ? { ...own, properties: Object.fromEntries(fields) } : own;
@@ -24,7 +25,7 @@ export async function loadSchema(route = "/v1/topics/{topic}") {
 }
 
 function kindOf(field) {
-  const type = [field.type ?? field.anyOf?.[0].type].flat()[0];
+  const type = [field.type].flat()[0];
   if (field.enum) return "choice";
   if (type === "array" && field.items?.type === "string") return "list";
   return { integer: "number", number: "number", boolean: "flag", string: "text" }[type] ?? "json";
