@@ -25,6 +25,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUME
 from falconq_cluster.machine.versions import JOB_FACTS_VERSION, JOBS_VERSION, OUTCOME_ROOM_VERSION, OWN_TIMES_VERSION
 from falconq_cluster.machine.views.jobs import ENDED
 from tests.unit.machine.edits import position_of
+from tests.unit.machine.mixed.flows import first_of
 
 
 @dataclass(eq=False)
@@ -213,7 +214,8 @@ class Outcomes:
         again.death = letter.death
         if letter.death is not None:
             job = letter.death[0]
-            assert name not in job.topic.consumers or not self._exists(job), f"{letter.message} was not redriven"
+            may_stay = name not in job.topic.consumers or not self._exists(job) or first_of(job).is_flow_cancelled
+            assert may_stay, f"{letter.message} was not redriven"
             if job.deaths[name].letter is letter:
                 job.deaths[name].letter = again
 
