@@ -133,6 +133,7 @@ IN_PROOFS = [
     Kept(68000295, "The callers took the log index for a job's id, although a move had raised the ids.", "outcomes"),
     Kept(68000297, "The model of SQS missed a dead message that a later receipt of the request deleted.", "sqs"),
     Kept(68100293, "The model of SQS missed that a FIFO receipt expires within the request that releases it.", "sqs"),
+    Kept(1, "No drawn seed moved a family before cluster version 10, so `ExpectFamilies` never ran.", "shards"),
 ]
 """These found mistakes of the simulation, or are slow and also have a story. `make test-all` leaves them out."""
 
