@@ -142,6 +142,7 @@ groups:
           (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
           and (max by (namespace, job, topic, consumer, priority) (falconq_consumer_oldest_age_seconds) > 300)
           and on (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_rate_limited[1m]) > 0)
+          unless on (namespace, job, topic, consumer) (max_over_time(falconq_consumer_has_pause[1m]) > 0)
         for: 10m
         labels:
           severity: warning

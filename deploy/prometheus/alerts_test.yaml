@@ -356,6 +356,23 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQRateTooLow"}', value: 1}
 
+  - name: A backlog behind a pause asks neither for more workers nor for a higher rate
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x120
+      - series: falconq_consumer_lag_messages{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+10x120
+      - series: falconq_consumer_oldest_age_seconds{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+15x120
+      - series: falconq_consumer_is_rate_limited{job="falconq", instance="a", topic="t", consumer="c", shard="shard-0"}
+        values: 1x120
+      - series: falconq_consumer_has_pause{job="falconq", instance="a", topic="t", consumer="c", shard="shard-0"}
+        values: 1x120
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+
   - name: A consumer that waits for room is not told to start more workers
     interval: 15s
     input_series:

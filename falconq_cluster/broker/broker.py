@@ -65,6 +65,7 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Ordering,
     PauseConsumer,
+    PauseFor,
     Redriven,
 )
 from falconq_cluster.machine.commands.deliver import LeaseSettled
@@ -400,6 +401,10 @@ class Broker:
     async def pause_consumer(self, topic: str, consumer: str, *, is_paused: bool, deadline_ms: int) -> ConsumerInfo:
         """Pauses or resumes delivery to the consumer."""
         return await self._consumer_set(PauseConsumer(NO_DEADLINE, topic, consumer, is_paused), deadline_ms)
+
+    async def pause_for(self, operation: PauseFor, deadline_ms: int) -> ConsumerInfo:
+        """Pauses the consumer or one of its keys for a time, or ends that pause."""
+        return await self._consumer_set(operation, deadline_ms)
 
     async def _consumer_set(self, operation: ConsumerOperation, deadline_ms: int) -> ConsumerInfo:
         """Proposes the operation; returns the consumer as it is then, or as soon after as the work budget allows."""

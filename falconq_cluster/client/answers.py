@@ -185,6 +185,19 @@ class Settled(Answer, frozen=True):
     """The leases that were not, each with the reason."""
     cancelled: list[str] = []
     """The leases in `progress` and `extend` whose jobs were cancelled. Stop their work, and release them."""
+    unpaused: list[str] = []
+    """The leases in `postpone` whose keys could not be paused, because they have none or keys don't take turns."""
+
+
+class Pause(Answer, frozen=True):
+    """A pause of a key or of a consumer that ends by itself."""
+
+    until: str
+    """When it ends."""
+    reason: str | None = None
+    """The reason that was given, or None."""
+    partition_key: str | None = None
+    """The paused key, or None if the whole consumer is paused."""
 
 
 class Topic(Answer, frozen=True):
@@ -228,11 +241,15 @@ class KeyBacklog(Answer, frozen=True):
     in_flight: int | None
     """None unless the key is ordered or has a limit."""
     waits_for: str
-    """`turn`, `key_limit`, `key_order`, `key_rate` or `retry`."""
+    """`turn`, `key_limit`, `key_order`, `key_rate`, `pause` or `retry`."""
     oldest_at: str
     """When its oldest undelivered message was published."""
     retrying: int = 0
     """The number of its messages that have failed, and wait for their next try."""
+    postponed: int = 0
+    """The number of its messages that a worker has postponed."""
+    pause: Pause | None = None
+    """The key's pause, or None."""
 
 
 class Keys(Answer, frozen=True):
@@ -246,6 +263,8 @@ class Keys(Answer, frozen=True):
     """The number of messages that are not sorted by key yet."""
     exact: bool
     """False if so many keys have a similar backlog that these are only a sample."""
+    pauses: list[Pause] = []
+    """The paused keys, with or without a backlog, the longest first."""
 
 
 class ReportedError(Answer, frozen=True):
@@ -279,7 +298,7 @@ class Consumer(Answer, frozen=True):
     expire_after_ms: int
     """It is deleted after this time without use. 0 means never."""
     paused: bool
-    """Whether its deliveries are paused."""
+    """Whether its deliveries are paused until they are resumed."""
     created_at: str
     """When it was created."""
     lag: dict[str, int]
@@ -302,6 +321,8 @@ class Consumer(Answer, frozen=True):
     """The limit on all its deliveries, such as `{"messages": 5, "perMs": 1000}`, or None without one."""
     rate_per_key: dict[str, int] | None = None
     """The limit on the deliveries of each partition key, in the form of `rate`, or None without one."""
+    pause: Pause | None = None
+    """A pause of the whole consumer that ends by itself, or None."""
 
     @property
     def lag_count(self) -> int:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import msgspec
 from msgspec.structs import force_setattr
 
-from falconq_cluster.client.answers import Answer
+from falconq_cluster.client.answers import Answer, Pause
 from falconq_cluster.client.reading import reader
 from falconq_cluster.client.typed.decoders import Decode, Misfit, decoder_of
 from falconq_cluster.client.typed.encoding import own_decoder
@@ -206,6 +206,12 @@ class _Outcome(_State, frozen=True, kw_only=True):
     """The jobs that a kept job has forwarded, or None."""
     final_job: JobAddress | None = None
     """The job that it has named with `then`, or None."""
+    postponed_for: str | None = None
+    """The reason that its worker has given for postponing it, or None."""
+    replaced_by: str | None = None
+    """The id of the newer unique job for which it was `cancelled`, or None."""
+    pause: Pause | None = None
+    """The pause of its key or consumer that it is `waiting` for, or None."""
     result_error: str | None = None
     """Why no result is stored, although the handler has returned one."""
     raw_result: msgspec.Raw = msgspec.field(name="result", default=_ABSENT)

@@ -21,6 +21,7 @@ from falconq_cluster.client.calls.queues import (
     Completion,
     Extend,
     Nack,
+    PauseScope,
     Postponement,
     Progress,
     Reject,
@@ -92,9 +93,9 @@ class LeasedMessage(_Leased, frozen=True):
         """Returns the message at once, without counting a failed delivery."""
         self._settle("release", str)
 
-    def postpone(self, delay_ms: Duration) -> None:
-        """Returns the message after `delay_ms`, without counting a failed delivery."""
-        self._settle("postpone", lambda lease_id: Postponement(lease_id, delay_ms))
+    def postpone(self, delay_ms: Duration, *, pause: PauseScope | None = None, reason: str | None = None) -> None:
+        """Returns the message after `delay_ms`, without counting a failed delivery. `pause` is as for `Postpone`."""
+        self._settle("postpone", lambda lease_id: Postponement(lease_id, delay_ms, pause, reason))
 
     def extend(self, lease_ms: Duration | None = None) -> None:
         """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""
@@ -134,9 +135,9 @@ class AsyncLeasedMessage(_Leased, frozen=True):
         """Returns the message at once, without counting a failed delivery."""
         await self._settle("release", str)
 
-    async def postpone(self, delay_ms: Duration) -> None:
-        """Returns the message after `delay_ms`, without counting a failed delivery."""
-        await self._settle("postpone", lambda lease_id: Postponement(lease_id, delay_ms))
+    async def postpone(self, delay_ms: Duration, *, pause: PauseScope | None = None, reason: str | None = None) -> None:
+        """Returns the message after `delay_ms`, without counting a failed delivery. `pause` is as for `Postpone`."""
+        await self._settle("postpone", lambda lease_id: Postponement(lease_id, delay_ms, pause, reason))
 
     async def extend(self, lease_ms: Duration | None = None) -> None:
         """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
+from email.utils import mktime_tz, parsedate_tz
 from typing import Any, overload
 from uuid import UUID
 
@@ -48,6 +50,17 @@ def seconds(value: Duration) -> float:
     if isinstance(value, str):
         return milliseconds(value) / 1000
     return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+def retry_after_s(header: str) -> float | None:
+    """Reads `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3), or else returns None."""
+    if (number := parse_number(header)) is not None:
+        return max(float(number), 0)
+    try:
+        date = parsedate_tz(header)
+        return None if date is None else max(mktime_tz(date) - time.time(), 0)
+    except (ValueError, OverflowError):
+        return None
 
 
 def rfc3339(value: Moment | None) -> str | None:

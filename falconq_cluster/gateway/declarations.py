@@ -367,6 +367,7 @@ RESPONSE_HEADERS: Mapping[str, tuple[str, Schema]] = {
     "FalconQ-Partition": ("Raw responses: partition of the message.", {"type": "integer"}),
     "FalconQ-Offset": ("Raw responses: offset of the message.", {"type": "integer"}),
     "FalconQ-Timestamp": ("Raw responses: when the message was appended.", {"type": "string", "format": "date-time"}),
+    "FalconQ-Progress": ("Raw responses: the progress of an earlier try, as percent-encoded JSON.", {"type": "string"}),
     "FalconQ-Delivery-Count": ("Raw responses: number of deliveries, including this one.", {"type": "integer"}),
     "FalconQ-Key": ("Raw responses: partition key of the message, percent-encoded.", {"type": "string"}),
     "FalconQ-Lease": ("Raw responses: lease id, used to settle or extend the lease.", {"type": "string"}),

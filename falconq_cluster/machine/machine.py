@@ -42,6 +42,7 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Expire,
     PauseConsumer,
+    PauseFor,
     Redrive,
     Redriven,
     Seek,
@@ -123,7 +124,8 @@ from falconq_cluster.machine.operations.sqs.moves import redrive_from_queue
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.operations.topics import delete_topic, set_topic
-from falconq_cluster.machine.operations.unique import append_unique, keep_order_after_change
+from falconq_cluster.machine.operations.unique import append_unique, place
+from falconq_cluster.machine.operations.unique_before_v12 import keep_order_after_change, place_by_prediction
 from falconq_cluster.machine.rolling_hash import DIGEST_BYTES, hash_of_entry, hash_of_positions
 from falconq_cluster.machine.room import RESERVE_PERCENT_MAX, Claim
 from falconq_cluster.machine.state.loading import read_state
@@ -134,6 +136,7 @@ from falconq_cluster.machine.versions import (
     FIRST_VERSION,
     KEY_QUEUES_VERSION,
     SORTED_CHANGES_VERSION,
+    SUPERSEDING_VERSION,
 )
 from falconq_cluster.storage.store import Change, Reader
 
@@ -359,7 +362,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
         case QueueCommand():
             return manage_queue(tx, operation)
         case AppendUnique():
-            return append_unique(tx, operation)
+            is_frozen = tx.state.cluster.version < SUPERSEDING_VERSION
+            return append_unique(tx, operation, place_by_prediction if is_frozen else place)
         case AppendMany():
             return append_many(tx, operation)
         case AckAndAppend():
@@ -389,7 +393,7 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return delete_topic(tx, operation)
         case OpenStream():
             return open_stream(tx, operation)
-        case SetConsumer() | DeleteConsumer() | Seek() | PauseConsumer():
+        case SetConsumer() | DeleteConsumer() | Seek() | PauseConsumer() | PauseFor():
             return manage_consumer(tx, operation)
         case Redrive():
             return redrive(tx, operation)

@@ -163,6 +163,12 @@ CRASHES_VERSION = 12
 """A message remembers the deliveries that ended with their worker's process (machine/delivery/crashes.py)."""
 FLOWS_VERSION = 12
 """A step has a source, a position and a flow, which can be joined and cancelled (machine/delivery/flows.py)."""
+PAUSES_VERSION = 12
+"""A key or a consumer can be paused until a time (machine/operations/pauses.py), and a postponement has a reason."""
+SUPERSEDING_VERSION = 12
+"""A pull cancels a unique job whose consumer has received a newer one (machine/operations/superseding.py)."""
+TAKEN_TURNS_VERSION = 12
+"""A turn skips a message that was cancelled for its consumer, so the key queues need not be built again."""
 STARTS_VERSION = 12
 """A redelivery stores the log time at which it began."""
 

@@ -115,12 +115,13 @@ class _Consumer:
     meter: _Meter
     kept_up_ms: int
     progress_ms: int
-    """The monotonic times at which it last kept up, and at which it last settled a message or had no backlog."""
+    """The monotonic times at which it last kept up, and at which it last got on or had nothing to take."""
     number: int = 0
     """A seek gives the consumer another number, and moves its cursors without any delivery."""
     passed: int = 0
     held: int = 0
     failed_count: int = 0
+    progress_count: int = 0
     used_ms: int = 0
     failures_in_a_row: int = 0
     failed_ms: int = 0
@@ -162,6 +163,7 @@ class Sampler:
         self._series_max, self._long_job_ms = series_max, long_job_ms
         self._latest = Activity(clock.wall_ms())
         self.failing: Collection[SeriesName] = ()
+        self.with_pauses: Collection[SeriesName] = ()
         self.rate_limited: Collection[SeriesName] = ()
         """The consumers with these statuses in the last complete sample. Reading them does not speed up sampling."""
         self.long_jobs: Mapping[SeriesName, int] = {}
@@ -269,6 +271,7 @@ class Sampler:
         consumers: list[ConsumerActivity] = []
         failing: set[SeriesName] = set()
         rate_limited: set[SeriesName] = set()
+        with_pauses: set[SeriesName] = set()
         long_jobs: dict[SeriesName, int] = {}
         skipping: dict[SeriesName, int] = {}
         lost: dict[tuple[str], int] = {}
@@ -281,7 +284,8 @@ class Sampler:
                 consumers += topic.shown.consumers
                 if topic.shown.attention_count or topic.shown.backlog:
                     failing.update(each.name for each in topic.shown.consumers if each.status == "failing")
-                    rate_limited.update(each.name for each in topic.shown.consumers if each.status == "rate_limited")
+                    rate_limited.update(each.name for each in topic.shown.consumers if _is_held_back(each))
+                    with_pauses.update(each.name for each in topic.shown.consumers if each.has_pause)
                     long_jobs |= {
                         each.name: each.running_ms for each in topic.shown.consumers if "long_job" in each.attention
                     }
@@ -293,6 +297,7 @@ class Sampler:
             self._total += self._record(topic.shown, Flow(backlog=-topic.shown.backlog))
             yield SERIES_WORK
         self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
+        self.with_pauses = with_pauses
         self.long_jobs, self.skipping, self.lost = long_jobs, skipping, lost
         self._has_caught_up |= is_caught_up
         self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms))
@@ -454,14 +459,17 @@ class Sampler:
         shown.room_wait = self.room_waits.get(shown.name)
         if shown.room_wait is not None:
             consumer.longest.waited_ms = self._raft.elapsed_ms()
-        if settled > 0 or shown.room_wait is not None or not (shown.deliverable or (due_count and in_flight)):
+        has_reported, consumer.progress_count = state.progress_count != consumer.progress_count, state.progress_count
+        if settled > 0 or has_reported or shown.room_wait is not None or not shown.deliverable:
             consumer.progress_ms = self._times[-1]
+        elapsed_ms = self._raft.elapsed_ms()
+        shown.has_pause = state.keys_paused_ms > elapsed_ms or state.pause_at(elapsed_ms) is not None
         if state.rates is None or not backlog:
             consumer.at_rate_share = None
         else:
             now, before = is_at_rate(state, self._raft.elapsed_ms()), consumer.at_rate_share
             consumer.at_rate_share = now if before is None else before + AT_RATE_WEIGHT * (now - before)
-        self._update_status(consumer, is_paused=state.is_paused)
+        self._update_status(consumer, is_paused=state.is_paused or state.pause_at(elapsed_ms) is not None)
         return flow
 
     def _due_counts(self, topic: TopicState, state: ConsumerState, lag: int) -> tuple[int, int]:
@@ -566,6 +574,11 @@ def _longest(waits: Sequence[RoomWait]) -> dict[SeriesName, RoomWait]:
         if wait.source is not None:
             found.setdefault(wait.source, wait)
     return found
+
+
+def _is_held_back(shown: ConsumerActivity) -> bool:
+    """Whether more workers would not help, because of a rate or because a pause holds back all of the backlog."""
+    return shown.status == "rate_limited" or (shown.has_pause and shown.backlog > 0 and not shown.deliverable)
 
 
 def _is_failing(consumer: _Consumer, now_ms: int) -> bool:

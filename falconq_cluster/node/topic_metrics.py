@@ -61,7 +61,12 @@ class TopicMetrics:
             *(metrics.topic_recently_lost, metrics.consumer_is_waiting_for_room),
             *(metrics.consumer_lag, metrics.consumer_oldest_age, metrics.consumer_in_flight),
             *(metrics.consumer_redelivered, metrics.consumer_failed, metrics.consumer_is_failing),
-            *(metrics.consumer_is_rate_limited, metrics.consumer_long_job, metrics.schedule_skipped),
+            *(
+                metrics.consumer_is_rate_limited,
+                metrics.consumer_has_pause,
+                metrics.consumer_long_job,
+                metrics.schedule_skipped,
+            ),
         ):
             rows.clear()
             yield
@@ -217,6 +222,7 @@ class TopicMetrics:
         metrics, labels = self._metrics, (topic.name, consumer.name)
         metrics.consumer_failed.add(*labels, value=consumer.failed_count)
         metrics.consumer_is_failing.add(*labels, value=int(is_failing))
+        metrics.consumer_has_pause.add(*labels, value=int(labels in self._sampler.with_pauses))
         metrics.consumer_is_rate_limited.add(*labels, value=int(labels in self._sampler.rate_limited))
         metrics.consumer_is_waiting_for_room.add(*labels, value=int(labels in self._sampler.room_waits))
         for priority, count in _in_flight(topic, consumer):

@@ -353,7 +353,13 @@ class Metrics:
         self.consumer_is_rate_limited = self._rows(
             GaugeMetricFamily,
             "falconq_consumer_is_rate_limited",
-            "On the leader: 1 while the consumer's workers take all that its delivery rates allow.",
+            "On the leader: 1 while the consumer's workers take all that its delivery rates and timed pauses allow.",
+            ("topic", "consumer"),
+        )
+        self.consumer_has_pause = self._rows(
+            GaugeMetricFamily,
+            "falconq_consumer_has_pause",
+            "On the leader: 1 while the consumer has a backlog, and it or one of its keys is paused for a time.",
             ("topic", "consumer"),
         )
         self.consumer_is_waiting_for_room = self._rows(

@@ -403,6 +403,33 @@ async def test_retries_are_not_called_waiting_and_a_job_given_up_meanwhile_stays
     assert (await shop.call("GET", f"topics/{scratch}/messages/{pulled[0]['id']}"))["status"] == "dead"
 
 
+async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_paused(
+    page: Page, shop: Shop, scratch: str, tmp_path: Path
+) -> None:
+    await shop.call("PUT", f"topics/{scratch}", {"fairness": "key"})
+    await shop.publish(scratch, 3, partitionKey="acme")
+    path = f"topics/{scratch}/consumers/worker"
+    [held] = (await shop.call("POST", f"{path}/pull", {"max": 1}))["deliveries"]
+    postponed = {"id": held["lease"]["id"], "delayMs": "1h", "pause": "key", "reason": "429 from <b>the CRM</b>"}
+    await shop.call("POST", f"{path}/ack", {"postpone": [postponed]})
+    await shop.publish(scratch, 1, partitionKey="birch")
+    await opened(page, shop.url, f"#/{path}")
+    rows = page.get_by_role("region", name="Keys with the largest backlog").locator("tbody tr")
+    await expect(rows.first).to_contain_text("429 from <b>the CRM</b>")
+    await page.screenshot(path=tmp_path / "paused.png", full_page=True)
+    await rows.last.get_by_role("button", name="Pause").click()
+    await page.fill("dialog[open] [name=reason]", "upkeep")
+    await page.click("dialog[open] button.primary")
+    await expect(rows.last).to_contain_text("upkeep")
+    await page.set_viewport_size({"width": 390, "height": 800})
+    await page.screenshot(path=tmp_path / "paused-phone.png", full_page=True)
+    await rows.first.get_by_role("button", name="Resume").click()
+    await page.click("dialog[open] button.primary")
+    await expect(page.locator("#toast")).to_have_text("Resumed the key.")
+    pulled = (await shop.call("POST", f"{path}/pull", {"max": 9}))["deliveries"]
+    assert [each["partitionKey"] for each in pulled] == ["acme", "acme"]
+
+
 async def test_a_shared_dead_letter_of_a_crash_is_explained_and_not_deleted_with_another_topics(
     page: Page, shop: Shop, scratch: str
 ) -> None:

@@ -25,6 +25,7 @@ from tests.sim.clients.flows import Flows
 from tests.sim.clients.jobs import Jobs
 from tests.sim.clients.keyed_batches import KeyedBatches
 from tests.sim.clients.ordered import OrderedConsumers, StreamConsumers
+from tests.sim.clients.pauses import Pauses
 from tests.sim.clients.pipelines import Pipelines
 from tests.sim.clients.poison import Poison
 from tests.sim.clients.pollers import Pollers
@@ -155,6 +156,7 @@ KINDS: dict[str, Kind] = {
     "limits": Kind(1.0, "a pipeline is filled to its limits, and all its jobs must end under them", FullPipeline),
     "poison": Kind(0.15, "jobs kill their workers, and must become dead letters without their neighbours", Poison),
     "flows": Kind(0.15, "final jobs wait for steps that die, expire and are retried, and flows are cancelled", Flows),
+    "pauses": Kind(0.15, "keys are paused, and unique jobs replace older ones that fail, die and return", Pauses),
     "producers": Kind(0.2, "bursts of publishes are coalesced, retried and cancelled", Producers),
     "long_polls": Kind(0.2, "pulls wait, share operations and are cancelled", Pollers),
     "topic_changes": Kind(0.4, "topics are created, changed and deleted", TopicAdmin),

@@ -49,6 +49,7 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Ordering,
     PauseConsumer,
+    PauseFor,
     Redrive,
     RedriveToFailed,
     Seek,
@@ -145,7 +146,7 @@ from falconq_cluster.machine.commands.topics import (
     SetTopicWithDefault,
 )
 from falconq_cluster.machine.format.keys import TABLES
-from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.format.records import UNIQUE_KEY, pack_record, write_headers
 from falconq_cluster.machine.format.rows import ConsumerRow, TopicRow, encode_row
 from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.machine.limits import MachineLimits
@@ -433,6 +434,7 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
 
     A full work queue forwards into its reserve, forgets jobs beside a dead one, and loses a dead letter by its age.
     Another topic keeps a job whose outcome has had its time, and in a third a job crashes its worker.
+    A flow is cancelled, a unique job supersedes another, and a key and its consumer are paused.
     """
     yield 0, [RaiseVersion(12)]
     given = TopicSettings(retention=Retention(messages=4, acked=True), overflow=REJECT)
@@ -469,6 +471,14 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
         yield 0, [ForwardSteps(0, "flows", "c", [(0, offset, NONCE)], steps, {}, (2, 0, 3, 1), (), final)]
     yield 0, [CancelFlow(0, "flows", first.topic_number, first.log_index, first.number)]
     yield 0, [AdvanceFlows([CancelJobs(0, "flows", first.topic_number, "c", [(0, 2)])], [(first, 1)])]
+    yield 0, [ConfigureTopic(0, "drafts", 0, False, TopicSettings(), later=LaterTopicSettings(fairness="key"))]
+    record = pack_record(b"1", "acme", write_headers({UNIQUE_KEY: "u"}))
+    for _ in range(2):
+        head = 0, "drafts", [Part(0, 0, 1, record)], False
+        yield 0, [AppendUnique(*head, keeps_ms=[0], unique_key="u", replaces=True, replace_within_ms=1000)]
+        yield 0, [lease("drafts", "c", 1)]
+    pausing = SettleItem(SettleKind.PAUSE_KEY, 0, 1, NONCE, 10**8, reason="429")
+    yield 0, [SettleCrashes(0, "drafts", "c", [pausing], [b""], {}), PauseFor(0, "drafts", "c", None, 10**8, "upkeep")]
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

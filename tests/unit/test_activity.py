@@ -18,7 +18,7 @@ from falconq_cluster.machine.commands.consumers import (
     Start,
     StartKind,
 )
-from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleJobs, SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, Purge
 from falconq_cluster.machine.stored_settings import Rate, TopicConfig
 from falconq_cluster.machine.versions import LATEST_VERSION
@@ -66,6 +66,18 @@ async def test_a_consumer_at_its_rate_is_told_from_one_with_too_few_workers(node
     row = await node.consumer("t")
     assert (row["status"], row["needsAttention"]) == (status, False)
     assert (("t", "c") in node.sampler.rate_limited) == (status == "rate_limited")
+
+
+@pytest.mark.parametrize(("backlog", "reports", "is_stalled"), [(5, False, True), (5, True, False), (0, False, False)])
+async def test_a_long_job_is_stalled_only_without_progress_while_others_wait(node, backlog, reports, is_stalled):
+    node.put("t", 1 + backlog)
+    node.command(LeasePull(0, "t", "c", 1, 1 << 20, HOUR_MS, 0, NONCE, 0))
+    for second in range(90):
+        if reports and not second % 20:
+            node.command(SettleJobs(0, "t", "c", [SettleItem(SettleKind.PROGRESS, 0, 0, NONCE)], [b"%d" % second], {}))
+        node.workers.heard([("t", "c")])
+        node.wait()
+    assert ((await node.consumer("t"))["status"] == "stalled") == is_stalled
 
 
 async def test_seeks_purges_expiry_and_replays_are_no_traffic(node: Watched) -> None:

@@ -118,5 +118,7 @@ def test_the_file_of_the_latest_version_has_all_that_its_script_writes(tmp_path:
 def test_every_kind_of_row_has_golden_bytes() -> None:
     within_others = {rows.RedriveRow, rows.LevelCounts, rows.CursorPosition, rows.KeyPosition}
     in_test_lease_runs = {rows.LeaseRunRow}
-    kinds = {kind for kind in rows.Row.__subclasses__() if kind.__module__ in (rows.__name__, job_rows.__name__)}
+    direct = rows.Row.__subclasses__()
+    every = {*direct, *(child for kind in direct for child in kind.__subclasses__())}
+    kinds = {kind for kind in every if kind.__module__ in (rows.__name__, job_rows.__name__)}
     assert {type(row) for row, _ in ROWS} | within_others | in_test_lease_runs == kinds

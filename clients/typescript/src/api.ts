@@ -137,8 +137,10 @@ export interface components {
             ordering: "key" | "none" | "partition";
             /** @description Idle time after which it is deleted, in ms; 0 means never. */
             expireAfterMs: number;
-            /** @description Whether deliveries are paused. */
+            /** @description Whether deliveries are paused until they are resumed. */
             paused: boolean;
+            /** @description A pause of the whole consumer that ends by itself. */
+            pause: components["schemas"]["PauseAnswer"] | null;
             /**
              * Format: date-time
              * @description Time of creation.
@@ -238,8 +240,10 @@ export interface components {
              * @description When the lease expires; null unless it or its redrive is `leased`.
              */
             leaseExpiresAt: string | null;
-            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, and `rate` for the consumer's `rate`. Otherwise it is null. */
+            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, `rate` for the consumer's `rate`, and `pause` for a pause of its key or consumer. Otherwise it is null. */
             waitsFor: string | null;
+            /** @description The pause that a `ready` message waits for. */
+            pause: components["schemas"]["PauseAnswer"] | null;
             /**
              * @description The job's status. Overall, it is the first of this list that any consumer has.
              * @enum {string}
@@ -288,6 +292,10 @@ export interface components {
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
             /** @description The job that its forward has named with `then`. */
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
+            /** @description The reason that a worker has given for postponing it. */
+            postponedFor: string | null;
+            /** @description Id of the newer unique job for which it was `cancelled`. */
+            replacedBy: string | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
@@ -468,8 +476,10 @@ export interface components {
             state: "delayed" | "ready" | "leased" | "acked" | "dead" | "running" | "retrying" | "waiting" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "skipped";
             /** @description Number of messages before this one or its redrive; null unless `ready` and counted. */
             ahead: number | null;
-            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, and `rate` for the consumer's `rate`. Otherwise it is null. */
+            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, `rate` for the consumer's `rate`, and `pause` for a pause of its key or consumer. Otherwise it is null. */
             waitsFor: string | null;
+            /** @description The pause that a `ready` message waits for. */
+            pause: components["schemas"]["PauseAnswer"] | null;
             /** @description Number of deliveries; null if settled and no longer known. */
             deliveries: number | null;
             /**
@@ -538,6 +548,10 @@ export interface components {
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
             /** @description The job that its forward has named with `then`. */
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
+            /** @description The reason that a worker has given for postponing it. */
+            postponedFor: string | null;
+            /** @description Id of the newer unique job for which it was `cancelled`. */
+            replacedBy: string | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
@@ -789,6 +803,21 @@ export interface components {
             offset: number | null;
         };
         /**
+         * PauseAnswer
+         * @description A pause that ends by itself.
+         */
+        PauseAnswer: {
+            /**
+             * Format: date-time
+             * @description When it ends.
+             */
+            until: string;
+            /** @description The reason that was given; null without the role `consume`. */
+            reason: string | null;
+            /** @description The paused key; null if the whole consumer is paused. */
+            partitionKey: string | null;
+        };
+        /**
          * PlaceAnswer
          * @description A position in the topic: either an offset or a time.
          */
@@ -823,6 +852,10 @@ export interface components {
             id: string;
             /** @description Delay before redelivery, in ms. */
             delayMs: number;
+            /** @description Also deliver no other message of its key, or none at all, meanwhile. */
+            pause?: ("consumer" | "key") | null;
+            /** @description Why; lookups show it with the job and with the pause. */
+            reason?: string | null;
         };
         /**
          * Problem
@@ -1240,6 +1273,8 @@ export interface components {
             failed: components["schemas"]["FailedAnswer"][];
             /** @description The leases in `progress` and `extend` whose jobs were cancelled; absent without any. Stop their work, and release them. An acknowledgement still counts as a success. */
             cancelled?: string[];
+            /** @description The leases in `postpone` whose keys were not paused, because they have none or the consumer's keys don't take turns; absent without any. Their jobs are postponed. */
+            unpaused?: string[];
         };
         /**
          * StageAnswer
@@ -1333,6 +1368,10 @@ export interface components {
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
             /** @description The job that its forward has named with `then`. */
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
+            /** @description The reason that a worker has given for postponing it. */
+            postponedFor: string | null;
+            /** @description Id of the newer unique job for which it was `cancelled`. */
+            replacedBy: string | null;
             /** @description How often the job was redriven. */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */

@@ -27,6 +27,15 @@ export function milliseconds(duration: Duration): number {
   throw new TypeError(`"${duration}" is not a duration; give milliseconds as a number, or a unit as in "30s" or "2m"`);
 }
 
+/** Reads `Retry-After`, which is a number of seconds or a date in GMT. It returns nothing for any other text. */
+export function readRetryAfter(header: string): number | undefined {
+  if (/^\s*\d+(\.\d+)?\s*$/.test(header)) return Math.round(Number(header) * 1000);
+  const ms = /\d\d:\d\d:\d\d/.test(header)
+    ? Date.parse(/GMT|UTC|[+-]\d{4}/.test(header) ? header : `${header} GMT`)
+    : Number.NaN;
+  return Number.isNaN(ms) ? undefined : Math.max(ms - Date.now(), 0);
+}
+
 /** Converts the texts among the options that end with `Ms`. Without one, it returns the same object. */
 export function inMilliseconds<T>(options: T): T {
   let converted = options;

@@ -3,6 +3,6 @@ export type { Duration } from "./durations.js";
 export { BatchError, FalconQError, ProxyError, UnknownOutcome, Unreachable } from "./errors.js";
 export { JobError, JobFailed, JobUnknown, NoResult, WaitTimeout } from "./jobs.js";
 export type * from "./types.js";
-export { Cancelled, Postpone, RejectMessage, RetryLater } from "./worker/outcomes.js";
+export { Cancelled, type Delay, Postpone, type PostponeOptions, RejectMessage, RetryLater } from "./worker/outcomes.js";
 export type { ForwardOptions, Handler, Job, RunOptions, WorkerOptions } from "./worker/types.js";
 export type { Worker } from "./worker/worker.js";

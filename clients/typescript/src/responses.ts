@@ -4,6 +4,7 @@
  * Only a 2xx response with the header `FalconQ-Node` is a success. Redirects and sign-in pages come from a proxy.
  */
 
+import { readRetryAfter } from "./durations.js";
 import { errorOfProblem, FalconQError, ProxyError, UnknownOutcome, Unreachable } from "./errors.js";
 import type { Problem } from "./types.js";
 
@@ -42,11 +43,9 @@ export function connectionError(address: string, error: unknown): FalconQError {
     : new UnknownOutcome(`${address} did not respond: ${message || code}`, { cause });
 }
 
-/** Reads `Retry-After`, which is a number of seconds or a date. */
 export function retryAfterMs(response: Response): number {
-  const value = response.headers.get("Retry-After") ?? "";
-  const ms = /^\d+$/.test(value) ? Number(value) * 1000 : Date.parse(value) - Date.now();
-  return Number.isNaN(ms) ? RETRY_AFTER_MS.usual : Math.max(ms, RETRY_AFTER_MS.least);
+  const ms = readRetryAfter(response.headers.get("Retry-After") ?? "");
+  return ms === undefined ? RETRY_AFTER_MS.usual : Math.max(ms, RETRY_AFTER_MS.least);
 }
 
 /** API gateways have error documents with a `code` too, so only the `type` identifies that of a node. */

@@ -109,6 +109,8 @@ class ConsumerActivity(Series):
     """Wall time at which a worker last pulled or waited, on any node; None if none ever did."""
     catch_up_ms: int | None = None
     """Time until the backlog is gone at the current rates; None unless it is `catching_up` or `rate_limited`."""
+    has_pause: bool = False
+    """Whether it or one of its keys is paused for a time."""
 
     @property
     def needs_attention(self) -> bool:

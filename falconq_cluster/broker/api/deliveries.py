@@ -36,6 +36,8 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     lease_id: str | None = None
     expires_ms: int = 0
     """Log time at which the lease expires."""
+    progress: bytes = b""
+    """What an earlier try has reported, as JSON."""
 
 
 class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
@@ -114,6 +116,7 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
                 each.delivery_count,
                 lease_id(message.partition, message.offset, each.nonce) if each.expires_ms else None,
                 each.expires_ms,
+                each.progress,
             )
             for each in self.slices
             for message in each.stored.messages()

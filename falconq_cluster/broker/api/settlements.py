@@ -22,6 +22,8 @@ class ActionKind(IntEnum):
     ALONE = 7
     CRASH = 8
     STOPPING = 9
+    PAUSE_KEY = 10
+    PAUSE_CONSUMER = 11
 
 
 class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -59,8 +61,8 @@ class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     deadline_ms: int
     has_details: bool = False
     """Whether any action has details."""
-    has_crashes: bool = False
-    """Whether any action is ALONE, CRASH or STOPPING."""
+    has_later_kinds: bool = False
+    """Whether any action needs cluster version 12, as the kinds from ALONE on and the reason of a RELEASE do."""
 
 
 class FailedAction(msgspec.Struct, frozen=True, gc=False):
@@ -80,3 +82,5 @@ class Settled(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     index: int
     cancelled: Sequence[str] = ()
     """The leases that go on, although their jobs were cancelled."""
+    unpaused: Sequence[str] = ()
+    """The leases that were postponed, although their keys could not be paused."""

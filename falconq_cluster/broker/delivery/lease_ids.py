@@ -153,7 +153,9 @@ class Settlement:
             self._failed.append((self._action_indexes[number], action))
         failed = [action for _, action in sorted(self._failed, key=itemgetter(0))] if self._failed else []
         cancelled = () if result is None or not result.cancelled else self._lease_ids(result.cancelled)
-        return Settled(ok_count=len(self.items) - len(refused), failed=failed, index=index, cancelled=cancelled)
+        unpaused = () if result is None or not result.unpaused else self._lease_ids(result.unpaused)
+        ok_count = len(self.items) - len(refused)
+        return Settled(ok_count=ok_count, failed=failed, index=index, cancelled=cancelled, unpaused=unpaused)
 
     def _lease_ids(self, numbers: Sequence[int]) -> list[str]:
         """Returns the leases of these items. Progress and an extension may name the same one."""

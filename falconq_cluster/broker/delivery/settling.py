@@ -73,8 +73,8 @@ class Settler:
             return
         try:
             version = views.version
-            if request.has_crashes and version < SettleCrashes.since:
-                text = "crashes are not stored until all nodes have release 0.6.0 or later"
+            if request.has_later_kinds and version < SettleCrashes.since:
+                text = "crashes and pauses are not stored until all nodes have release 0.6.0 or later"
                 raise FalconQError("unknown_field", text)  # Clients then act as they do with an earlier node.
             has_kept = version >= SettleJobs.since and topic.outcomes.message_count > 0
             ranges = as_ranges(request) if version >= AckRanges.since else None
@@ -94,13 +94,13 @@ class Settler:
     def _operation(self, request: SettleRequest, settlement: Settlement, version: int, *, has_kept: bool) -> Settle:
         fields = NO_DEADLINE, request.topic, request.consumer, settlement.items.copy()
         # Until all members can store details, a settlement succeeds without them.
-        if not (request.has_details or request.has_crashes or has_kept) or version < SettleWithDetails.since:
+        if not (request.has_details or request.has_later_kinds or has_kept) or version < SettleWithDetails.since:
             return Settle(*fields)
         details = details_of(settlement.actions, self._engine)
         if version < SettleJobs.since:
             return SettleWithDetails(*fields, details)
         nonces = (item.nonce for item in settlement.items)
-        kind = SettleCrashes if request.has_crashes else SettleJobs
+        kind = SettleCrashes if request.has_later_kinds else SettleJobs
         return kind(*fields, details, self._engine.workers.names(request.topic, request.consumer, nonces))
 
     def settle_receipts(
@@ -166,7 +166,8 @@ class Settler:
             end = start + count
             failed = result.failed and [(at - start, code, why) for at, code, why in result.failed if start <= at < end]
             cancelled = result.cancelled and tuple(at - start for at in result.cancelled if start <= at < end)
-            done(ProposalResult(LeaseSettled(count - len(failed), failed, cancelled), outcome.index))
+            unpaused = result.unpaused and tuple(at - start for at in result.unpaused if start <= at < end)
+            done(ProposalResult(LeaseSettled(count - len(failed), failed, cancelled, unpaused), outcome.index))
             start = end
 
     def _count(self, shared: _SharedSettlement, failed: set[int]) -> None:

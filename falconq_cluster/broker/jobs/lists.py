@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.job_lists import STEPS_MAX, JobPage, JobsRequest
@@ -12,7 +14,7 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import TAG_BYTES
 from falconq_cluster.machine.views.job_lists import JobFilter, JobListStep, ListedJob, ListPosition
-from falconq_cluster.machine.views.keys import EXAMINED_MAX, KEYS_SHOWN_MAX, KeysView, with_retries
+from falconq_cluster.machine.views.keys import EXAMINED_MAX, KEYS_SHOWN_MAX, KeysView, with_pauses, with_returned
 from falconq_cluster.machine.views.leases import LeaseGroup, running_leases
 from falconq_cluster.machine.views.succeeded_jobs import SucceededJobsStep
 
@@ -65,17 +67,21 @@ class JobLists:
         )
 
     async def keys(self, topic: str, consumer: str, limit: int) -> KeysView:
-        """Returns the keys with the largest backlog, of which retries are a part."""
-        request = JobsRequest(
-            topic=topic, consumer=consumer, status="retrying", wanted=JobFilter(), start=(), limit=EXAMINED_MAX
-        )
-        retries, views = await self.page(request), self._engine.views()
-        is_by_partition = known_consumer(views, topic, consumer)[1].config.ordering is Ordering.PARTITION
-        view = views.consumers.keys(topic, consumer, KEYS_SHOWN_MAX if retries.jobs else limit)
+        """Returns the keys with the largest backlog, of which retries and postponed jobs are a part."""
+        request = partial(JobsRequest, topic=topic, consumer=consumer, wanted=JobFilter(), start=(), limit=EXAMINED_MAX)
+        retries, delayed = await self.page(request(status="retrying")), await self.page(request(status="delayed"))
+        retrying, postponed = ([job.message for job in page.jobs if job.state.is_held] for page in (retries, delayed))
+        views, elapsed_ms = self._engine.views(), self._engine.raft.elapsed_ms()
+        found = known_consumer(views, topic, consumer)
+        returned = retrying + postponed
+        view = views.consumers.keys(topic, consumer, KEYS_SHOWN_MAX if returned else limit, returned)
         if not view.is_keyed:
             return view
-        view = with_retries(view, (job.message for job in retries.jobs), limit, is_by_partition=is_by_partition)
-        return replace(view, is_exact=view.is_exact and retries.following is None)
+        is_by_partition = found[1].config.ordering is Ordering.PARTITION
+        view = with_returned(view, retrying, postponed, limit, is_by_partition=is_by_partition)
+        view = with_pauses(view, views.jobs(elapsed_ms).pauses, *found, limit)
+        has_all = retries.following is None and (delayed.following is None or len(postponed) < len(delayed.jobs))
+        return replace(view, is_exact=view.is_exact and has_all)
 
     async def workers(self, topic: str, consumer: str) -> tuple[list[ConnectedWorker], int]:
         """Returns the first workers, beginning with that of the oldest job, and the number of all of them."""

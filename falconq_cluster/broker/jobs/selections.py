@@ -42,6 +42,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC
 from falconq_cluster.machine.operations.leases.job_actions import WRONG_STATE
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.stored_settings import dead_letter_topic
+from falconq_cluster.machine.versions import TAKEN_TURNS_VERSION
 from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
 
@@ -117,7 +118,7 @@ class Selections:
         return action.result("the job is no longer retained")
 
     async def cancel(self, selection: Selection, consumer: str, status: str | None) -> ActionResult:
-        """Cancels jobs for this consumer. One that is delayed, or waits for no other consumer, leaves the topic."""
+        """Cancels jobs for this consumer. One that is delayed, or that a work queue would remove anyway, leaves it."""
         action = await self._begin(selection)
         spares_running = status not in (None, "running")
         operation = CancelJobs(NO_DEADLINE, selection.topic, action.topic_number, consumer, [], spares_running)
@@ -127,6 +128,7 @@ class Selections:
             states = await action.states(consumer, status)
             topic = known_consumer(self._engine.views(), selection.topic, consumer)[0]
             is_alone = len(topic.consumers) == 1 and not topic.is_dead_letters  # A dead letter waits for its redrive.
+            is_alone &= topic.config.retention.acked or self._engine.views().version < TAKEN_TURNS_VERSION
             for job, state in states.items():
                 if (at := state.position) is None or state.status in ENDED:
                     action.fail(job, WRONG_STATE, _has_ended(state))

@@ -192,13 +192,16 @@ class Schedules:
                 f"field 'keepOutcomeMs' is {settings.keep_ms}, and keep_outcome_ms_max is {limits.keep_outcome_ms_max}"
             )
             raise bad_field("keepOutcomeMs", text)
-        is_early = self._engine.views().version < SetOwnedSchedule.since and not settings.keep_ms
+        priority = settings.message.priority
+        # A leader from before kept schedules would refuse every run whose priority is no level, as `normal` may be.
+        is_late = settings.keep_ms or (isinstance(priority, str) and priority not in found.config.levels)
+        is_early = self._engine.views().version < SetOwnedSchedule.since and not is_late
         if is_early and not (timing.cron and has_later_syntax(timing.cron)):
             return SetSchedule(*head, msgspec.msgpack.encode(settings.message), next_ms, limits.schedules_max)
         message = msgspec.msgpack.encode(replace(settings.message, quotas=account and account.quotas))
         owner = None if account is None else account.owner
         fields = *head, message, next_ms, limits.schedules_max, owner, self._share(account), expected
-        return SetKeptSchedule(*fields, keep_ms=settings.keep_ms) if settings.keep_ms else SetOwnedSchedule(*fields)
+        return SetKeptSchedule(*fields, keep_ms=settings.keep_ms) if is_late else SetOwnedSchedule(*fields)
 
     def _share(self, account: ScheduleAccount | None) -> int:
         """Returns how many schedules the token may have. One with quotas leaves a ninth of the free ones to others."""

@@ -16,6 +16,7 @@ from falconq_cluster.cli.output import EXIT_USAGE, confirm, counted, echo, print
 from falconq_cluster.cli.responses import with_verb
 from falconq_cluster.cli.tables import fields, table
 from falconq_cluster.declarations.values import POSITIONS, parse_position, settings_of_arguments
+from falconq_cluster.units import DAY_MS, parse_duration_ms
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
@@ -65,7 +66,7 @@ def _show_consumers(
             each.lag_count,
             each.in_flight,
             each.returned,
-            "yes" if each.paused else None,
+            "yes" if each.paused else each.pause and f"until {each.pause.until}",
             *shown.get((each.topic, each.consumer), (None, None)),
         )
         for each in found
@@ -132,10 +133,22 @@ def list_keys(
         show(found, as_json=as_json, text=text)
         return
     rows = [
-        (each.partition_key, each.partition, each.waiting, each.retrying, each.in_flight, each.waits_for)
+        (
+            each.partition_key,
+            each.partition,
+            each.waiting,
+            each.retrying,
+            each.postponed,
+            each.in_flight,
+            each.waits_for,
+        )
         for each in found.keys
     ]
-    table(("key", "partition", "waiting", "retrying", "in flight", "waits for"), rows, shorten=("key",))
+    table(("key", "partition", "waiting", "retrying", "postponed", "in flight", "waits for"), rows, shorten=("key",))
+    if found.pauses:
+        echo("")
+        pauses = [(each.partition_key, each.until, each.reason) for each in found.pauses]
+        table(("paused key", "until", "reason"), pauses, shorten=("paused key", "reason"))
     if found.unsorted:
         warn(f"the list leaves out {counted(found.unsorted, 'message')} that the consumer has yet to sort by key")
 
@@ -246,30 +259,69 @@ def seek(
     show(found, as_json=as_json, text=text)
 
 
+OnlyKey = Annotated[str | None, typer.Option("--key", metavar="KEY", help="Only the messages of this partition key.")]
+
+
 @app.command()
 @with_connection
-def pause(topic: Topic, consumer: OptionalConsumer = None, *, as_json: AsJson = False, connection: Connection) -> None:
-    """Stop delivering messages to a consumer.
+def pause(
+    topic: Topic,
+    consumer: OptionalConsumer = None,
+    *,
+    key: OnlyKey = None,
+    duration: Annotated[
+        str | None, typer.Option("--for", metavar="DURATION", help="End the pause after this time, at most 7d.")
+    ] = None,
+    reason: Annotated[str | None, typer.Option(metavar="TEXT", help="Why; lookups show it.")] = None,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Stop delivering messages to a consumer, or those of one key.
 
     Examples:
         falconq consumer pause orders billing
+        falconq consumer pause orders billing --key acme --for 1h --reason "their API is down"
     """
+    if duration is None and (key is not None or reason):
+        raise stop("--key and --reason need --for, such as --for 1h", EXIT_USAGE)
+    try:
+        for_ms = None if duration is None else parse_duration_ms(duration)
+    except ValueError as error:
+        raise stop(f"--for: {error}", EXIT_USAGE) from None
+    if duration is not None and (duration.strip().isdigit() or not 0 < (for_ms or 0) <= 7 * DAY_MS):
+        raise stop("--for needs a time with its unit, of at most a week, such as 30s or 1h", EXIT_USAGE)
     with connection.client() as client:
         consumer = consumer_of(client, topic, consumer)
-        show(client.pause(topic, consumer), as_json=as_json, text=f"paused consumer {topic}/{consumer}")
+        text = f"paused {_paused_name(topic, consumer, key)}" + (f" for {duration}" if duration else "")
+        show(client.pause(topic, consumer, key=key, for_ms=for_ms, reason=reason), as_json=as_json, text=text)
+
+
+def _paused_name(topic: str, consumer: str, key: str | None) -> str:
+    return f"{'' if key is None else f'key {key!r} of '}consumer {topic}/{consumer}"
 
 
 @app.command()
 @with_connection
-def resume(topic: Topic, consumer: OptionalConsumer = None, *, as_json: AsJson = False, connection: Connection) -> None:
-    """Deliver messages to a paused consumer again.
+def resume(
+    topic: Topic,
+    consumer: OptionalConsumer = None,
+    *,
+    key: OnlyKey = None,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Deliver messages to a paused consumer again, or those of a paused key.
 
     Examples:
         falconq consumer resume orders billing
     """
     with connection.client() as client:
         consumer = consumer_of(client, topic, consumer)
-        show(client.resume(topic, consumer), as_json=as_json, text=f"resumed consumer {topic}/{consumer}")
+        show(
+            client.resume(topic, consumer, key=key),
+            as_json=as_json,
+            text=f"resumed {_paused_name(topic, consumer, key)}",
+        )
 
 
 @app.command()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _TOLD_FOR_EACH_CONSUMER = frozenset(
     {"tries", "nextTryAt", "error", "traceback", "reason", "leaseExpired", "startedAt", "runningMs", "worker"}
     | {"redrives", "currentId", "deadLetter", "result", "resultError", "endedAt"}
-    | {"durationMs", "earlierError", "forwarded", "finalJob", "progress"}
+    | {"durationMs", "earlierError", "forwarded", "finalJob", "progress", "postponedFor", "replacedBy", "pause"}
 )
 
 
@@ -176,6 +176,9 @@ def _details(job: dict[str, Any]) -> dict[str, object]:
         "redriven": f"{counted(count, 'time')}, last as {job.get('currentId')}" if count else None,
         "ended at": job.get("endedAt"),
         "forwarded": later and f"{counted(len(later['ids']), 'job')} to topic {later['topic']}; --steps shows them",
+        "postponed for": job.get("postponedFor"),
+        "paused": (pause := job.get("pause")) and f"until {pause['until']}: {pause['reason'] or 'no reason was given'}",
+        "replaced by": job.get("replacedBy"),
         "final job": final and f"{final['id']} in topic {final['topic']}",
         "result": job.get("result"),
         "no result": job.get("resultError"),

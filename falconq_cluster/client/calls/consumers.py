@@ -12,7 +12,7 @@ from falconq_cluster.client.answers import Answer, Consumer, Keys
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.connections.exchange import Call, Reply
-from falconq_cluster.client.values import setting
+from falconq_cluster.client.values import Duration, Key, key_text, milliseconds, setting
 
 
 class _Consumers(Answer, frozen=True):
@@ -67,18 +67,35 @@ def seek(topic: str, name: str, to: str | datetime | Mapping[str, Any]) -> Call[
     )
 
 
-def pause(topic: str, name: str | None = None) -> Call[Consumer]:
-    """Stops deliveries to the consumer until it is resumed."""
+def pause(
+    topic: str,
+    name: str | None = None,
+    *,
+    key: Key | None = None,
+    for_ms: Duration | None = None,
+    reason: str | None = None,
+) -> Call[Consumer]:
+    """Stops deliveries to the consumer until it is resumed, or with `for_ms` for up to a week.
+
+    With `key` and `for_ms`, only that partition key is paused. Raises: PreconditionFailed unless keys take turns.
+    """
     if name is None:
-        return for_only_consumer(topic, lambda found: pause(topic, found))
-    return Call("POST", path("v1", "topics", topic, "consumers", name, "pause"), reads(Consumer))
+        return for_only_consumer(topic, lambda found: pause(topic, found, key=key, for_ms=for_ms, reason=reason))
+    return _paused(topic, name, "pause", partitionKey=key_text(key), forMs=milliseconds(for_ms), reason=reason)
 
 
-def resume(topic: str, name: str | None = None) -> Call[Consumer]:
-    """Resumes deliveries to the consumer."""
+def resume(topic: str, name: str | None = None, *, key: Key | None = None) -> Call[Consumer]:
+    """Resumes deliveries to the consumer, or ends the pause of one `key`. Postponed jobs keep their own delays."""
     if name is None:
-        return for_only_consumer(topic, lambda found: resume(topic, found))
-    return Call("POST", path("v1", "topics", topic, "consumers", name, "resume"), reads(Consumer))
+        return for_only_consumer(topic, lambda found: resume(topic, found, key=key))
+    return _paused(topic, name, "resume", partitionKey=key_text(key))
+
+
+def _paused(topic: str, name: str, action: str, **fields: object) -> Call[Consumer]:
+    target = path("v1", "topics", topic, "consumers", name, action)
+    if all(each is None for each in fields.values()):
+        return Call("POST", target, reads(Consumer))
+    return Call("POST", target, reads(Consumer), body(**fields), JSON)
 
 
 def _listed(reply: Reply) -> list[Consumer]:

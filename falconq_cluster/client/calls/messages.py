@@ -6,10 +6,13 @@ Rules:
 
 from __future__ import annotations
 
+import itertools
+import logging
 import struct
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Literal, TypedDict
 
 import msgspec
@@ -33,6 +36,8 @@ from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_
 from falconq_cluster.client.reserve import reserve_headers
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
 from falconq_cluster.client.values import Duration, Key, Moment, key_text, milliseconds, rfc3339
+
+log = logging.getLogger("falconq.client")
 
 MINIMAL = {"Prefer": "return=minimal"}
 LINES = {"Content-Type": "application/x-ndjson"}
@@ -187,12 +192,13 @@ def publish_batch(
 ) -> Call[list[Published | ProblemError]]:
     """Publishes values or `NewMessage`s, each exactly once, and returns their results in the same order.
 
-    A batch has up to 10,000 messages. An `atomic` batch has up to 1,000, and stores all of them or none.
+    A refused message's result is its error, which is also logged. A batch has up to 10,000 messages. An `atomic`
+    batch has up to 1,000, and stores all of them or none.
     """
     return Call(
         "POST",
         path("v1", "topics", topic, "messages:batch", atomic=atomic or None),
-        _results,
+        partial(_logged_results, topic),
         _encode_messages(messages),
         {**JSON, **key_header(idempotency_key), **reserve_headers.get()},
     )
@@ -212,7 +218,7 @@ def publish_bytes(
     return Call(
         "POST",
         path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
-        _results,
+        partial(_logged_results, topic),
         b"".join(_BINARY_RECORD.pack(1 + len(each), _NO_KEY, _NO_HEADERS) + each for each in payloads),
         {**COMPACT, **key_header(idempotency_key), **reserve_headers.get()},
     )
@@ -393,6 +399,21 @@ def _results(reply: Reply) -> list[Published | ProblemError]:
         problem_of(each, status=each["status"]) if "code" in each else _decode_published(each | index)
         for each in results
     ]
+
+
+def _logged_results(topic: str, reply: Reply) -> list[Published | ProblemError]:
+    """A caller that overlooks the returned errors loses messages, so each kind is logged once a minute."""
+    results = _results(reply)
+    refused = [each for each in results if isinstance(each, ProblemError)]
+    if refused and next(_counter(topic, refused[0].code, time.monotonic() // 60)) == 0:
+        text = "Topic %r has refused %d of %d messages of a batch, whose results have the errors. The first is: %s"
+        log.warning(text, topic, len(refused), len(results), refused[0])
+    return results
+
+
+@lru_cache(maxsize=1024)
+def _counter(*_name: object) -> Iterator[int]:
+    return itertools.count()
 
 
 def _failures(reply: Reply) -> dict[int, ProblemError]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import force_setattr, replace
@@ -88,16 +88,33 @@ class Completion(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
         return 0 if self.result is msgspec.UNSET else len(self.result)
 
 
-class Postponement(msgspec.Struct, frozen=True, rename="camel"):
+PauseScope = Literal["key", "consumer"]
+_POSTPONED_FOR_CHARS_MAX = 200
+
+
+def checked_scope(pause: PauseScope | None) -> PauseScope | None:
+    if pause not in (None, "key", "consumer"):
+        raise ValueError(f"pause must be 'key', 'consumer' or None, not {pause!r}")
+    return pause
+
+
+class Postponement(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """A message that is to be delivered again after `delay_ms`, without counting as a failed delivery."""
 
     id: str
     """The id of the lease, from the message's `lease.id`."""
     delay_ms: Duration
     """How long the message waits, up to a week."""
+    pause: PauseScope | None = None
+    """With `key` or `consumer`, the other messages of its key or of its consumer wait for as long."""
+    reason: str | None = None
+    """Why; lookups show its first 200 characters."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "delay_ms", milliseconds(self.delay_ms))
+        checked_scope(self.pause)
+        if self.reason is not None:
+            force_setattr(self, "reason", str(self.reason)[:_POSTPONED_FOR_CHARS_MAX].encode(errors="replace").decode())
 
 
 class Reject(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -334,7 +351,12 @@ def after_refusal(groups: Groups, refusal: Exception) -> list[Groups]:
 
 def _joined(parts: Sequence[Settled]) -> Settled:
     failed = [each for part in parts for each in part.failed]
-    return Settled(sum(part.ok for part in parts), failed, [each for part in parts for each in part.cancelled])
+    return Settled(
+        sum(part.ok for part in parts),
+        failed,
+        [each for part in parts for each in part.cancelled],
+        [each for part in parts for each in part.unpaused],
+    )
 
 
 def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[None]:
@@ -390,12 +412,17 @@ def _without(entries: Sequence[Any], *names: str) -> list[Any]:
 
 def _older_body(groups: Groups) -> bytes | None:
     """Nodes before 0.3.0 know no errors, and the closest they have to a postponement is a nack with a delay."""
+    postponements = groups.get("postpone", ())
+    if any(each.pause or each.reason for each in postponements):  # A cluster before 0.6.0 only postpones.
+        groups = {**groups, "postpone": [Postponement(each.id, each.delay_ms) for each in postponements]}
+        if not groups.get("crash"):
+            return _encode_groups(groups)
     if crashes := groups.get("crash"):  # A cluster before 0.6.0 fails a job that ran alone, and releases the others.
         failed = [each for each in crashes if each.id in groups["alone"]]
         released = [each.id for each in crashes if each.id not in groups["alone"]]
         older = {"nack": [*groups["nack"], *failed], "release": [*groups["release"], *released]}
         return _encode_groups({**groups, **older, "alone": (), "crash": ()})
-    nacks, postponements = groups.get("nack", ()), groups.get("postpone", ())
+    nacks = groups.get("nack", ())
     if not postponements and not any(getattr(each, "error", None) for each in nacks):
         return None
     plain, rejects = _without(nacks, "error", "traceback"), _without(groups.get("reject", ()), "traceback")

@@ -14,10 +14,8 @@ from __future__ import annotations
 import errno
 import math
 import re
-import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from email.utils import mktime_tz, parsedate_tz
 from http import HTTPStatus
 from typing import Any, Generic, TypeVar, cast
 
@@ -42,6 +40,7 @@ from falconq_cluster.client.errors import (
     problem_of,
 )
 from falconq_cluster.client.tracing import trace_headers
+from falconq_cluster.client.values import retry_after_s
 from falconq_cluster.errors import ERROR_CODES, quoted
 
 T = TypeVar("T")
@@ -480,15 +479,8 @@ def _named(call: Call[T]) -> str:
 
 
 def _retry_after_s(reply: Reply | Broken) -> float:
-    """Reads `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3)."""
-    value = reply.headers.get("retry-after", "").strip() if isinstance(reply, Reply) else ""
-    if value.isdecimal():
-        return max(float(value), PAUSE_S)
-    try:
-        date = parsedate_tz(value)
-        return PAUSE_S_MAX if date is None else max(mktime_tz(date) - time.time(), PAUSE_S)
-    except (ValueError, OverflowError):
-        return PAUSE_S_MAX
+    wait_s = retry_after_s(reply.headers.get("retry-after", "")) if isinstance(reply, Reply) else None
+    return PAUSE_S_MAX if wait_s is None else max(wait_s, PAUSE_S)
 
 
 def _given_up(

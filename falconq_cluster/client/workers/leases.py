@@ -20,6 +20,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import compress, repeat
 from typing import NamedTuple
 
@@ -372,6 +373,8 @@ class Leases:
             log.warning("%d messages of topic %s %s: %s", len(outcomes), source.topic, what, result)
         else:
             _warn(result.failed, source.topic, "may be redelivered")
+            if result.unpaused:
+                _warn_of_unpaused(source.topic)
         with self._lock:
             if is_retried:
                 self._outcomes[source].extend(outcomes)
@@ -411,6 +414,15 @@ def as_ranges(lease_ids: Sequence[str]) -> list[str]:
         joined.append(first)
         start = end
     return joined
+
+
+@lru_cache(maxsize=1000)
+def _warn_of_unpaused(topic: str) -> None:
+    log.warning(
+        "A job of topic %s was postponed, but its key was not paused. That needs a partition key, and keys that take "
+        "turns, as with the topic's fairness 'key'.",
+        topic,
+    )
 
 
 def _warn(failed: Iterable[FailedLease], topic: str, what: str) -> None:

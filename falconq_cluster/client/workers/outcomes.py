@@ -6,9 +6,11 @@ message is redelivered.
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import accumulate
 
 from falconq_cluster.client.answers import Settled
@@ -16,15 +18,17 @@ from falconq_cluster.client.calls.queues import (
     LEASES_MAX,
     Completion,
     Nack,
+    PauseScope,
     Postponement,
     Reject,
     after_refusal,
+    checked_scope,
     settle_groups,
 )
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.tracebacks import describe, traceback_of
-from falconq_cluster.client.values import Duration, seconds
+from falconq_cluster.client.values import Duration, retry_after_s, seconds
 
 REASON_CHARS_MAX = 1_024
 REJECTS_MAX, NACKS_MAX = 100, 200
@@ -43,6 +47,12 @@ _COUNTS_MAX = {
 }
 DELAY_MS_MAX = 604_800_000
 """A week is the longest delay that a nack can have."""
+NO_HEADER_S = 10.0
+_HEADER_S_MIN = 1.0
+"""A date may have passed by our clock, and must not make a worker call again at once."""
+_LIKE_MS_MIN = 5000
+"""From here on, a round number that is no whole hour was probably meant as milliseconds."""
+log = logging.getLogger("falconq.client")
 
 
 class RejectMessage(Exception):
@@ -52,23 +62,55 @@ class RejectMessage(Exception):
 class RetryLater(Exception):
     """A handler raises this to have its message redelivered after `delay_s`, which is capped at a week.
 
-    The delivery counts as failed. With `raise RetryLater("1m") from error`, that error is reported.
+    The delivery counts as failed. With `raise RetryLater("1m") from error`, that error is reported. The delay may be
+    a `Retry-After` header, as for `Postpone`.
     """
 
-    def __init__(self, delay_s: Duration) -> None:
-        self.delay_s = seconds(delay_s)
+    def __init__(self, delay_s: Duration | None) -> None:
+        self.delay_s = _wait_s(delay_s)
         super().__init__(f"the message will be retried in {self.delay_s:g} s")
 
 
 class Postpone(Exception):
     """A handler raises this to have its message redelivered after `delay_s`, which is capped at a week.
 
-    The delivery does not count as failed, so no number of postponements makes a dead letter.
+    The delivery does not count as failed, so no number of postponements makes a dead letter. The delay may be the text
+    of a `Retry-After` header, which means ten seconds if it is None or unreadable. With `pause`, the other jobs of this
+    `"key"` or of the whole `"consumer"` wait for as long. Lookups show the `reason`.
     """
 
-    def __init__(self, delay_s: Duration) -> None:
-        self.delay_s = seconds(delay_s)
+    def __init__(self, delay_s: Duration | None, *, pause: PauseScope | None = None, reason: str | None = None) -> None:
+        self.delay_s, self.pause, self.reason = _wait_s(delay_s), checked_scope(pause), reason
         super().__init__(f"the message is postponed by {self.delay_s:g} s")
+
+
+def _wait_s(delay: Duration | None) -> float:
+    if delay is None:
+        return NO_HEADER_S
+    if isinstance(delay, int | float) and delay >= _LIKE_MS_MIN and not delay % 1000 and delay % 3600:
+        _warn_of_unit(delay)
+    if isinstance(delay, str) and (header_s := retry_after_s(delay)) is not None:
+        return max(header_s, _HEADER_S_MIN)
+    try:
+        return seconds(delay)
+    except ValueError:
+        _warn_of_text(str(delay)[:100])
+        return NO_HEADER_S
+
+
+@lru_cache(maxsize=8)
+def _warn_of_text(delay: str) -> None:
+    log.warning("The delay %r is neither a duration nor a Retry-After, so the job waits %g s.", delay, NO_HEADER_S)
+
+
+@lru_cache(maxsize=8)
+def _warn_of_unit(delay: float) -> None:
+    log.warning(
+        'A delay of %g counts seconds, so it lasts %.1f hours. Write "%gms" for milliseconds.',
+        delay,
+        delay / 3600,
+        delay,
+    )
 
 
 class Cancelled(Exception):
@@ -119,7 +161,7 @@ def detached(error: Exception) -> Exception:
     if isinstance(error, RejectMessage):
         return Rejected(_text_of(error), error.traceback if isinstance(error, Rejected) else traceback_of(error))
     if isinstance(error, Postpone):
-        return Postpone(error.delay_s)
+        return Postpone(error.delay_s, pause=error.pause, reason=error.reason)
     if is_lack_of_room(error):
         return Postpone(NO_ROOM_S)
     if isinstance(error, Failed):
@@ -183,7 +225,7 @@ class Outcomes:
             reason = str(error)[:REASON_CHARS_MAX].encode(errors="replace").decode()
             self.reject.append(Reject(lease_id, reason or None, error.traceback))
         elif isinstance(error, Postpone):
-            self.postpone.append(Postponement(lease_id, _delay_ms(error.delay_s)))
+            self.postpone.append(Postponement(lease_id, _delay_ms(error.delay_s), error.pause, error.reason))
         elif isinstance(error, Failed):
             delay_ms = None if error.delay_s is None else _delay_ms(error.delay_s)
             self.nack.append(Nack(lease_id, delay_ms, error=str(error), traceback=error.traceback))

@@ -28,6 +28,7 @@ from falconq_cluster.gateway.parsing.fields import media_type
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.deliveries import encode_compact, json_array, json_messages
 from falconq_cluster.gateway.rendering.shapes import BatchAnswer
+from falconq_cluster.machine.format.records import JOB_ID
 from falconq_cluster.times import rfc3339
 
 RAW = "application/octet-stream"
@@ -52,6 +53,7 @@ MESSAGE_HEADERS = (
     "FalconQ-Key",
     "FalconQ-Lease",
     "FalconQ-Lease-Expires-At",
+    "FalconQ-Progress",
 )
 """The headers of a raw response. `declarations.RESPONSE_HEADERS` describes them."""
 NO_RAW_MESSAGE = HttpReply(
@@ -64,7 +66,14 @@ _WEIGHT = re.compile(r";\s*q\s*=\s*([0-9]\.?[0-9]{0,3}|\.[0-9]{1,3})", re.IGNORE
 _NO_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
 _OWN = ("traceparent", "tracestate")
 """Message headers that keep their names."""
-_NOT_OF_PUBLISHERS = ("data", "falconqlease", "falconqleaseexpiresat", "falconqdeliverycount")
+_NOT_OF_PUBLISHERS = (
+    "data",
+    "falconqlease",
+    "falconqleaseexpiresat",
+    "falconqdeliverycount",
+    "falconqprogress",
+    "falconqjobid",
+)
 """Members of an event that no message header sets."""
 
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
@@ -197,6 +206,8 @@ def _http_headers(message: Message) -> dict[str, str]:
     if message.lease_id is not None:
         headers["FalconQ-Lease"] = message.lease_id
         headers["FalconQ-Lease-Expires-At"] = rfc3339(message.expires_ms)
+    if message.progress:
+        headers["FalconQ-Progress"] = _safe(message.progress.decode())
     for name, value in _headers_of(message).items():
         if name.startswith(PREFIX):
             headers[quote(name, safe="")] = quote(value, safe=_VISIBLE)  # CloudEvents encodes inner spaces too.
@@ -228,6 +239,10 @@ def _event(topic: str, message: Message) -> dict[str, object]:
         event |= {"falconqlease": message.lease_id, "falconqleaseexpiresat": rfc3339(message.expires_ms)}
     if message.delivery_count:
         event["falconqdeliverycount"] = message.delivery_count
+    if message.progress:
+        event["falconqprogress"] = message.progress.decode()
+    if JOB_ID in headers:
+        event["falconqjobid"] = headers[JOB_ID]
     if "contentType" in headers:
         event["datacontenttype"] = headers["contentType"]
     if message.message != b"null":

@@ -11,6 +11,7 @@ from falconq_cluster.broker.api.message import JobReport
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.rendering.workers import WorkerAnswer, shown_worker
 from falconq_cluster.machine.views.jobs import ENDED, ORDER, Forwarded, JobState
+from falconq_cluster.machine.views.pauses import PauseView
 from falconq_cluster.times import rfc3339
 
 
@@ -26,6 +27,18 @@ class JobAddressAnswer(msgspec.Struct, frozen=True):
 
     topic: Annotated[str, describe("Topic name.")]
     id: Annotated[str, describe("The job's id.")]
+
+
+class PauseAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """A pause that ends by itself."""
+
+    until: Annotated[str, describe("When it ends.", format="date-time")]
+    reason: Annotated[str | None, describe("The reason that was given; null without the role `consume`.")]
+    partition_key: Annotated[str | None, describe("The paused key; null if the whole consumer is paused.")]
+
+
+def shown_pause(pause: PauseView | None) -> PauseAnswer | None:
+    return None if pause is None else PauseAnswer(rfc3339(pause.until_ms), pause.reason or None, pause.key)
 
 
 class ForwardedAnswer(msgspec.Struct, frozen=True):
@@ -65,6 +78,8 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ]
     forwarded: Annotated[ForwardedAnswer | None, describe("The jobs that an `acked` job has forwarded, if it is kept.")]
     final_job: Annotated[JobAddressAnswer | None, describe("The job that its forward has named with `then`.")]
+    postponed_for: Annotated[str | None, describe("The reason that a worker has given for postponing it.")]
+    replaced_by: Annotated[str | None, describe("Id of the newer unique job for which it was `cancelled`.")]
     redrives: Annotated[int, describe("How often the job was redriven.")]
     current_id: Annotated[str, describe("Id of the job's latest message. A redrive makes a new one.")]
     dead_letter: Annotated[
@@ -111,6 +126,8 @@ def job_fields(
         "forwarded": None if state.forwarded is None else show_forward(state.forwarded),
         "final_job": None if final is None else JobAddressAnswer(final.topic, final.id),
         "progress": msgspec.Raw(state.progress) if state.progress else msgspec.UNSET,
+        "postponed_for": state.postponed_for or None,
+        "replaced_by": state.successor or None,
         "redrives": state.redrive_count,
         "current_id": state.id,
         "dead_letter": None if state.dead_letter is None else JobDeadLetterAnswer(*state.dead_letter),
@@ -130,7 +147,7 @@ def duration_ms(state: JobState) -> int | None:
 
 _FOR_PUBLISHER = (
     *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "forwarded"),
-    *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired"),
+    *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired", "successor"),
 )
 """Errors and reasons are not among these, because they quote messages."""
 

@@ -8,12 +8,18 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
-from falconq_cluster.machine.commands.deliver import LEASE_BYTES, OpenStream, StreamOpened
+from falconq_cluster.machine.commands.deliver import LEASE_BYTES, PAUSE_KEYS, OpenStream, StreamOpened
 from falconq_cluster.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import Rate
 from falconq_cluster.machine.times import DurationMs
-from falconq_cluster.machine.versions import JOBS_VERSION, KEY_QUEUES_VERSION, LATER_SETTINGS_VERSION, RATES_VERSION
+from falconq_cluster.machine.versions import (
+    JOBS_VERSION,
+    KEY_QUEUES_VERSION,
+    LATER_SETTINGS_VERSION,
+    PAUSES_VERSION,
+    RATES_VERSION,
+)
 
 _MOVED_MAX = MachineLimits().move_count_max
 _PARTITIONS_MAX = MachineLimits().partitions_per_topic_max
@@ -167,6 +173,9 @@ class Seek(TopicRequest, frozen=True, tag=24):
         return _consumer_keys(partitions)
 
 
+PAUSE_REASON_CHARS_MAX = 200
+
+
 class PauseConsumer(TopicRequest, frozen=True, tag=25):
     """Stop deliveries to a consumer, or resume them. Leases can be settled meanwhile."""
 
@@ -178,6 +187,23 @@ class PauseConsumer(TopicRequest, frozen=True, tag=25):
 
     def keys_written(self, partitions: int) -> KeysWritten:
         return _consumer_keys(partitions)
+
+
+class PauseFor(TopicRequest, frozen=True, tag=198):
+    """Pause a consumer or one of its keys for a time, or end such a pause."""
+
+    since: ClassVar[int] = PAUSES_VERSION
+    consumer: str
+    key: str | None
+    duration_ms: int
+    """With 0, the pause ends now. Otherwise a later end stays."""
+    reason: str = ""
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + len(self.consumer) + 4 * (len(self.key or "") + len(self.reason)) + 160
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        return KeysWritten(_consumer_keys(partitions).own + PAUSE_KEYS)
 
 
 class Redrive(TopicRequest, frozen=True, tag=26):
@@ -220,7 +246,14 @@ def with_consumer_settings(config: ConsumerConfig, given: ConsumerSettings) -> C
 
 
 ConsumerOperation = (
-    SetConsumer | SetBatchingConsumer | SetRatedConsumer | ConfigureConsumer | DeleteConsumer | Seek | PauseConsumer
+    SetConsumer
+    | SetBatchingConsumer
+    | SetRatedConsumer
+    | ConfigureConsumer
+    | DeleteConsumer
+    | Seek
+    | PauseConsumer
+    | PauseFor
 )
 QueueOperation = OpenStream | Redrive | RedriveToFailed
 

@@ -32,6 +32,8 @@ SQS_CONSUMER = "sqs"
 """The consumer that receives the messages of an SQS queue."""
 ZERO_LEASE = -1
 """A lease of this length ends at once. Only the consumer of an SQS queue can have one."""
+PAUSE_KEYS = 6
+"""A key's pause writes its row, two timers, its entry and its neighbours in a ring."""
 JOBS_MAX = 100
 """One operation retries, gives up or cancels this many messages."""
 TAG_BYTES = 5
@@ -200,6 +202,9 @@ class SettleKind(IntEnum):
     """The worker's process has ended during the job."""
     STOPPING = 9
     """The lease goes on, and no longer counts as running alone, because its worker was asked to stop."""
+    PAUSE_KEY = 10
+    PAUSE_CONSUMER = 11
+    """These two postpone a job, and pause its key or its consumer for as long. They need a `SettleCrashes`."""
 
 
 class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -215,7 +220,7 @@ class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     priority: int = -1
     """NACK: the level for redelivery; -1 leaves it."""
     reason: str = ""
-    """REJECT: why, for people; NACK and CRASH: the worker's error. Both are stored with the message."""
+    """REJECT and RELEASE: why, for people; NACK and CRASH: the worker's error. It is stored with the message."""
 
 
 class Settle(TopicRequest, frozen=True, tag=21):
@@ -278,6 +283,10 @@ class SettleCrashes(SettleJobs, frozen=True, tag=194):
     """A `SettleJobs` that may have the kinds from ALONE on. The detail of a CRASH is a traceback."""
 
     since: ClassVar[int] = CRASHES_VERSION
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        pause_count = sum(item.kind is SettleKind.PAUSE_KEY for item in self.items)
+        return KeysWritten(SettleJobs.keys_written(self, partitions).own + PAUSE_KEYS * pause_count)
 
 
 class RetryJobs(TopicRequest, frozen=True, tag=154):
@@ -471,6 +480,8 @@ class LeaseSettled(msgspec.Struct, frozen=True, tag=True):
     """(position in the items, code, detail) of those that changed nothing."""
     cancelled: tuple[int, ...] = ()
     """The positions of the items whose leases go on, although their jobs were cancelled."""
+    unpaused: tuple[int, ...] = ()
+    """The positions of the items that have postponed their jobs, but could not pause their keys."""
 
 
 class OpenStream(TopicRequest, frozen=True, tag=29):

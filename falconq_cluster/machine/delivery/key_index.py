@@ -33,7 +33,12 @@ from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionSt
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, SKIPPING_VERSION, STORED_RETRIES_VERSION
+from falconq_cluster.machine.versions import (
+    KEY_QUEUES_VERSION,
+    SKIPPING_VERSION,
+    STORED_RETRIES_VERSION,
+    TAKEN_TURNS_VERSION,
+)
 
 INDEX_AFTER_COUNT = 256
 """Appends check the indexes of their topic once for this many messages."""
@@ -139,10 +144,13 @@ def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> 
 def take_out_of_turn(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: PartitionState, number: int, ordinal: int
 ) -> None:
-    """Settles an undelivered message of this level without a pull. An index that names it is built again."""
+    """Settles an undelivered message of this level without a pull. If the index names it, its turn will skip it."""
     level, cursor = partition.levels[number], consumer.cursors_of(partition)[number]
-    if is_indexed(cursor, ordinal):
+    if is_indexed(cursor, ordinal) and tx.state.cluster.version < TAKEN_TURNS_VERSION:
         drop_index(tx, topic, consumer)
+    elif is_indexed(cursor, ordinal):
+        consumer.has_taken_in_turn = True
+        tx.consumer_changed(topic, consumer)
     elif consumer.key_index is None:
         consumer.key_index = KeyIndex()  # The leader moves a cursor past taken messages only if there is an index.
         tx.consumer_changed(topic, consumer)
@@ -186,7 +194,7 @@ def drop_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> N
     erase_index(tx, topic, consumer)
     if consumer.rates is not None:
         consumer.rates.next_unthrottle = None
-    consumer.key_index = KeyIndex()
+    consumer.key_index, consumer.has_taken_in_turn = KeyIndex(), False
     consumer.retries = tuple(
         RetrySummary(summary.count, summary.first, unsorted=summary.first) for summary in consumer.retries
     )

@@ -100,7 +100,7 @@ class KeyTurns:
         self._unindexed = update_index(tx, topic, consumer)
         if consumer.retries:
             sort_due(tx, topic, consumer)
-        self.rates = KeyRates(tx, topic, consumer) if consumer.has_key_rate else None
+        self.rates = KeyRates(tx, topic, consumer) if consumer.limits_keys else None
         if self.rates is not None:
             self.rates.run_timers(room.count_left)
         self._serves_ungrouped = (
@@ -311,6 +311,9 @@ class KeyTurns:
             level = topic.partitions[partition].levels[queue.level]
             cursor = self._consumer.cursors[partition][queue.level]
             gone_count = min(max(cursor.delivered_count, level.trimmed_count) - ordinal, count)
+            if gone_count < 1 and self._consumer.has_taken_in_turn:
+                count = TakenBits(tx.key_store, self._consumer, level, cursor).untaken_count(ordinal, count)
+                gone_count = int(not count)
             if gone_count < 1:
                 if stamp_ms <= topic.edited_ms:
                     # The batch may have been split since, and this message cancelled or removed.

@@ -5,13 +5,23 @@ a delivery is allowed while it fits. The usage does not depend on the rate, so t
 
 The usage of each key is a row in the store, which a timer deletes once it has drained. A key that has used up its rate
 is *throttled*: it leaves the rings of turns until another timer, so it delays no other key and takes no memory.
+
+A *pause* allows nothing until its end. That of a key is in the key's row, and throttles it in the same way.
 """
 
 from __future__ import annotations
 
 from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import DeliveryLimits, Timer, UsageRow, decode_row, encode_row
+from falconq_cluster.machine.format.rows import (
+    DeliveryLimits,
+    KeyUsageRow,
+    Pause,
+    Timer,
+    UsageRow,
+    decode_row,
+    encode_row,
+)
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.key_store import KeyEntry
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -29,9 +39,10 @@ The last quarter is a margin for the clocks that users see, which differ a littl
 """
 USAGE_KEPT_MS = 60_000
 """A key's row stays this long after it has drained, so that a busy key's timer is seldom written."""
+NEVER_MS = 1 << 62
 RECHECK_MS = 1_000
 """A wait that no change of the rates can end lasts at most this long."""
-_UNUSED = UsageRow()
+_UNUSED, _UNUSED_KEY = UsageRow(), KeyUsageRow()
 
 
 def burst_of(rate: Rate) -> int:
@@ -67,16 +78,51 @@ def _charged(rate: Rate, usage: UsageRow, now_ms: int, count: int) -> UsageRow:
     return UsageRow(now_ms, _used(rate, usage, now_ms) + count * MESSAGE)
 
 
+def _paused_usage(rate: Rate, usage: UsageRow, now_ms: int, until_ms: int) -> UsageRow:
+    """A pause saves up no burst, so one delivery fits at its end. If it ends now, the usage drains from now on."""
+    if not rate.messages or until_ms <= now_ms:
+        return UsageRow(min(usage.at_ms, now_ms), usage.amount)
+    return UsageRow(until_ms, max(_used(rate, usage, until_ms), _capacity(rate) - MESSAGE))
+
+
+def key_allowed_count(rate: Rate, usage: KeyUsageRow, now_ms: int) -> int:
+    return 0 if usage.pause is not None and usage.pause.until_ms > now_ms else allowed_count(rate, usage, now_ms)
+
+
 def total_allowed(consumer: ConsumerState, now_ms: int) -> int:
-    rates = consumer.rates
-    return UNLIMITED if rates is None else allowed_count(rates.total, rates.usage, now_ms)
+    if (rates := consumer.rates) is None:
+        return UNLIMITED
+    return 0 if consumer.pause and consumer.pause_at(now_ms) else allowed_count(rates.total, rates.usage, now_ms)
+
+
+def set_pause(tx: Transaction, topic: TopicState, consumer: ConsumerState, pause: Pause | None) -> None:
+    """Pauses the whole consumer until a time, or ends that pause."""
+    rates = consumer.rates = consumer.rates or DeliveryLimits()
+    rates.usage = _paused_usage(rates.total, rates.usage, tx.elapsed_ms, pause.until_ms if pause else 0)
+    consumer.pause = pause
+    _store_limits(tx, topic, consumer)
+
+
+def _store_limits(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
+    """A consumer without rates and pauses has no `rates`, so that its pulls check nothing."""
+    if consumer.rates == DeliveryLimits() and consumer.pause is None and not consumer.keys_paused_ms:
+        consumer.rates = None
+    tx.consumer_changed(topic, consumer)
 
 
 def charge_total(tx: Transaction, topic: TopicState, consumer: ConsumerState, count: int) -> None:
-    rates = consumer.rates
-    if count and rates is not None and rates.total.messages:
+    """Ends a pull, and forgets the pauses that are over."""
+    if (rates := consumer.rates) is None:
+        return
+    if count and rates.total.messages:
         rates.usage = _charged(rates.total, rates.usage, tx.elapsed_ms, count)
         tx.consumer_changed(topic, consumer)
+    if consumer.keys_paused_ms and rates.first_usage is None:
+        consumer.keys_paused_ms = 0
+        _store_limits(tx, topic, consumer)
+    if consumer.pause is not None and not consumer.pause_at(tx.elapsed_ms):
+        consumer.pause = None
+        _store_limits(tx, topic, consumer)
 
 
 def set_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, total: Rate, per_key: Rate) -> None:
@@ -86,15 +132,17 @@ def set_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, total
         is_kept = total.messages and rates.total.messages
         rates.usage = _charged(rates.total, rates.usage, tx.elapsed_ms, 0) if is_kept else _UNUSED
     rates.total, rates.per_key = total, per_key
-    consumer.rates = None if rates == DeliveryLimits() else rates
-    tx.consumer_changed(topic, consumer)
+    consumer.rates = rates
+    _store_limits(tx, topic, consumer)
 
 
 def waits_for_rate(topic: TopicState, consumer: ConsumerState, now_ms: int) -> bool:
-    """Whether a rate keeps messages back at this elapsed time: the total one, or that of some key. Reads only."""
-    rates = consumer.rates
-    if rates is None or total_allowed(consumer, now_ms):
-        return rates is not None and rates.next_unthrottle is not None
+    """Whether the total rate or that of a key keeps messages back at this elapsed time, and no pause. Reads only."""
+    if (rates := consumer.rates) is None or consumer.pause_at(now_ms):
+        return False
+    if total_allowed(consumer, now_ms):
+        longest_ms = rates.per_key.per_ms if consumer.keys_paused_ms else NEVER_MS  # A pause may last far longer.
+        return rates.next_unthrottle is not None and rates.next_unthrottle[0] - now_ms <= longest_ms
     return consumer.unsettled_count > consumer.in_flight.leased_count_at(now_ms) or any(
         cursor.left_count(level)
         for partition in topic.partitions
@@ -107,15 +155,15 @@ def is_at_rate(consumer: ConsumerState, now_ms: int) -> bool:
     rates = consumer.rates
     if rates is None:
         return False
-    if rates.total.messages and _used(rates.total, rates.usage, now_ms):
+    if consumer.pause_at(now_ms) or (rates.total.messages and _used(rates.total, rates.usage, now_ms)):
         return True
     return rates.next_unthrottle is not None and rates.next_unthrottle[0] > now_ms - SLACK_MS and _has_no_turn(consumer)
 
 
 def next_allowed_ms(consumer: ConsumerState) -> int:
-    """Returns the elapsed time from which the total rate allows a delivery, or 0 without one. It may have passed."""
-    rates = consumer.rates
-    return 0 if rates is None else allowed_ms(rates.total, rates.usage)
+    """Returns the elapsed time from which the total rate and a pause allow a delivery, which may have passed."""
+    rates, pause = consumer.rates, consumer.pause
+    return 0 if rates is None else max(allowed_ms(rates.total, rates.usage), pause.until_ms if pause else 0)
 
 
 def wait_ms(consumer: ConsumerState, now_ms: int) -> int:
@@ -138,14 +186,19 @@ def has_due_timer(consumer: ConsumerState, now_ms: int) -> bool:
     )
 
 
-def key_usage(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, key: bytes) -> UsageRow:
+def key_usage(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, key: bytes) -> KeyUsageRow:
     value = rows.get(keys.KEY_USAGE + keys.owner(topic.number, consumer.number) + key)
-    return _UNUSED if value is None else decode_row(value, UsageRow)
+    return _UNUSED_KEY if value is None else decode_row(value, KeyUsageRow)
 
 
 def throttle_before_adding(tx: Transaction, topic: TopicState, consumer: ConsumerState, entry: KeyEntry) -> bool:
     """Keeps a key that is about to get a message out of the rings if it has no rate left; returns whether it did."""
-    return consumer.has_key_rate and tx.skips_apart and KeyRates(tx, topic, consumer).throttle_if_exhausted(entry)
+    return consumer.limits_keys and tx.skips_apart and KeyRates(tx, topic, consumer).throttle_if_exhausted(entry)
+
+
+def _wake(queues: KeyQueues, entry: KeyEntry) -> None:
+    entry.is_throttled, entry.is_changed = False, True
+    queues.wake(entry)
 
 
 class KeyRates:
@@ -156,21 +209,50 @@ class KeyRates:
         self._tx, self._topic, self._consumer, self._rates = tx, topic, consumer, consumer.rates
         self._rows, self._owner = tx.key_store.rows, keys.owner(topic.number, consumer.number)
 
-    def _usage(self, key: bytes) -> UsageRow:
+    def _usage(self, key: bytes) -> KeyUsageRow:
         return key_usage(self._rows, self._topic, self._consumer, key)
 
     def allowed_count(self, key: bytes) -> int:
-        return allowed_count(self._rates.per_key, self._usage(key), self._tx.elapsed_ms)
+        return key_allowed_count(self._rates.per_key, self._usage(key), self._tx.elapsed_ms)
 
     def allowed_ms(self, key: bytes) -> int:
-        return allowed_ms(self._rates.per_key, self._usage(key))
+        usage = self._usage(key)
+        return max(allowed_ms(self._rates.per_key, usage), usage.pause.until_ms if usage.pause else 0)
 
     def charge(self, key: bytes, count: int) -> None:
-        before = self._usage(key)
-        usage = _charged(self._rates.per_key, before, self._tx.elapsed_ms, count)
-        self._rows.put(keys.KEY_USAGE + self._owner + key, encode_row(usage))
-        if before is _UNUSED:
-            self._keep(key, usage)
+        if self._rates.per_key.messages:
+            before = self._usage(key)
+            usage = _charged(self._rates.per_key, before, self._tx.elapsed_ms, count)
+            self._put(key, before, usage, None)
+
+    def set_pause(self, key: bytes, pause: Pause | None) -> None:
+        """Pauses the key, or ends its pause. It takes turns again, and its next turn finds out if it must wait."""
+        before, consumer = self._usage(key), self._consumer
+        if pause is None and before.pause is None:
+            return
+        if consumer.key_index is not None and self._rates.next_unthrottle is not None:
+            self._unthrottle(KeyQueues(self._tx.key_store, self._topic, consumer, consumer.key_index), key)
+        until_ms = pause.until_ms if pause else 0
+        self._put(key, before, _paused_usage(self._rates.per_key, before, self._tx.elapsed_ms, until_ms), pause)
+        consumer.keys_paused_ms = max(consumer.keys_paused_ms, until_ms)
+        self._tx.consumer_changed(self._topic, consumer)
+
+    def _put(self, key: bytes, before: KeyUsageRow, usage: UsageRow, pause: Pause | None) -> None:
+        row = usage if pause is None else KeyUsageRow(usage.at_ms, usage.amount, pause)
+        self._rows.put(keys.KEY_USAGE + self._owner + key, encode_row(row))
+        if before is _UNUSED_KEY:
+            self._keep(key, usage, pause)
+
+    def _unthrottle(self, queues: KeyQueues, key: bytes) -> None:
+        prefix = self._throttle_prefix()
+        name = keys.timer_key(prefix, (self.allowed_ms(key), key))
+        if self._rows.get(name) is not None:  # Otherwise the key has no timer, or one that is due.
+            self._rows.delete(name)
+            first = self._rows.first_key(
+                keys.timer_key(prefix, self._rates.next_unthrottle or (0, b"")), prefix + b"\xff"
+            )
+            self._rates.next_unthrottle = None if first is None else keys.read_timer_key(first)[1]
+            _wake(queues, queues.entry(key))
 
     def throttle_if_exhausted(self, entry: KeyEntry) -> bool:
         """Parks a key that has more to deliver, unless it may; returns whether it did. The caller ends its turn."""
@@ -191,13 +273,13 @@ class KeyRates:
             queues = KeyQueues(self._tx.key_store, self._topic, self._consumer, index)
             due, rates.next_unthrottle = self._take_due(self._throttle_prefix(), rates.next_unthrottle, count_max)
             for entry in map(queues.entry, due):
-                entry.is_throttled, entry.is_changed = False, True
-                queues.wake(entry)
+                _wake(queues, entry)
         due, rates.first_usage = self._take_due(keys.USAGE_TIMER + self._owner, rates.first_usage, count_max)
         for key in due:
             usage = self._usage(key)
-            if rates.per_key != NO_RATE and _used(rates.per_key, usage, self._tx.elapsed_ms):
-                self._keep(key, usage)
+            pause = usage.pause if usage.pause and usage.pause.until_ms > self._tx.elapsed_ms else None
+            if pause or (rates.per_key != NO_RATE and _used(rates.per_key, usage, self._tx.elapsed_ms)):
+                self._keep(key, usage, pause)
             else:
                 self._rows.delete(keys.KEY_USAGE + self._owner + key)
 
@@ -206,8 +288,9 @@ class KeyRates:
         assert self._consumer.key_index is not None
         return keys.THROTTLE_TIMER + keys.owner(self._topic.number, self._consumer.key_index.number)
 
-    def _keep(self, key: bytes, usage: UsageRow) -> None:
-        timer = _drained_ms(self._rates.per_key, usage, 0) + USAGE_KEPT_MS, key
+    def _keep(self, key: bytes, usage: UsageRow, pause: Pause | None) -> None:
+        drained_ms = _drained_ms(self._rates.per_key, usage, 0) if self._rates.per_key.messages else 0
+        timer = max(drained_ms, pause.until_ms if pause else 0) + USAGE_KEPT_MS, key
         self._rates.first_usage = self._start(keys.USAGE_TIMER + self._owner, self._rates.first_usage, timer)
 
     def _start(self, prefix: bytes, first: Timer | None, timer: Timer) -> Timer:

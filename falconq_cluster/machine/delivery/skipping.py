@@ -11,7 +11,7 @@ from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.key_turns import KeyTurns, first_retry
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
-from falconq_cluster.machine.delivery.rates import allowed_count, key_usage
+from falconq_cluster.machine.delivery.rates import key_allowed_count, key_usage
 from falconq_cluster.machine.delivery.retries import first_due, first_expired, next_due
 from falconq_cluster.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.machine.delivery.undeliverable import drop_gone, is_gone
@@ -161,9 +161,9 @@ class Fronts:
         self.cost += _READ_COST
         queues = KeyQueues(store, topic, consumer, index)
         entry, queue = queues.linked(index.rings[number].first, number)
-        if consumer.rates is not None and consumer.has_key_rate:
+        if consumer.rates is not None and consumer.limits_keys:
             usage = key_usage(store.rows, topic, consumer, entry.key)
-            if entry.is_throttled or not allowed_count(consumer.rates.per_key, usage, self._elapsed_ms):
+            if entry.is_throttled or not key_allowed_count(consumer.rates.per_key, usage, self._elapsed_ms):
                 return True
         retries, has_fresh = entry.retry_queue(number), queue.count > 0 and queues.room(entry, queue) > 0
         if retries is not None and not (has_fresh and entry.retried_levels >> number & 1):

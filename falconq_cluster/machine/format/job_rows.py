@@ -338,6 +338,8 @@ class DeadRow(Row, frozen=True):
     is_replayed: bool = False
     """Whether the consumer has received the message again since, after a seek or a new start."""
     progress: bytes = b""
+    successor: str = ""
+    """The id of the newer unique job for which it was cancelled."""
 
 
 class LevelStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -375,8 +377,9 @@ def within_page(_key: bytes, _value: bytes) -> int:
 
 
 class UniqueRow(Row, frozen=True):
-    """The latest job of a unique key."""
+    """The latest job of a unique key, or an older one that a replacement has superseded."""
 
+    written_count: ClassVar[int] = 9
     log_index: int
     number: int
     partition: int
@@ -390,7 +393,13 @@ class UniqueRow(Row, frozen=True):
     due_ms: LogTimeMs = 0
     """When its last publish has made it due, or 0 without a delay. An edit may have changed that since."""
     earlier: tuple[int, ...] = ()
-    """The id, the position and the due time of a job that was left to run before it, and may still wait."""
+    """The id, the position and the due time of the job before it, which may still wait."""
+    replacing: tuple[int, ...] = ()
+    """The id of the key's last job that a publish with `replace` has made or changed. It supersedes all before it."""
+    older_count: int = 0
+    """The number of the key's superseded jobs that have rows. This row stays as long as they do."""
+    received: tuple[tuple[int, int, int], ...] = ()
+    """While there are such rows, the number of each consumer with the id of the newest job that it has received."""
 
     def of_earlier(self) -> UniqueRow | None:
         """Returns a row by which that job can be located."""

@@ -95,7 +95,7 @@ RETRY_TALLY = _table(
 )
 ERRORS = _table(0x3A, "last errors", Owner.CONSUMER, "", rows.ErrorsRow, since=9, room=Room.OVERHEAD)
 KEY_USAGE = _table(
-    0x3B, "usage of a key's rate", Owner.CONSUMER, "key_hash", rows.UsageRow, since=9, room=Room.OVERHEAD
+    0x3B, "usage of a key's rate", Owner.CONSUMER, "key_hash", rows.KeyUsageRow, since=9, room=Room.OVERHEAD
 )
 USAGE_TIMER = _table(
     0x3C, "timer of a key's usage", Owner.CONSUMER, "drained_ms:ElapsedMs key_hash", since=9, room=Room.OVERHEAD

@@ -376,6 +376,8 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The dead letters or jobs that retention has dropped while no consumer was there to count them as lost."""
     mark: tuple[int, ...] = ()
     """The number and the size of its jobs when it began to admit only writes that close a circle (machine/room.py)."""
+    superseded_count: int = 0
+    """The number of its `UniqueRow`s that are of superseded jobs. Only with some do pulls look for such jobs."""
 
     @property
     def later_settings(self) -> LaterTopicSettings:
@@ -564,6 +566,22 @@ class UsageRow(Row, frozen=True):
     """The usage at that time, in millionths of a message."""
 
 
+class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Nothing is delivered before its end."""
+
+    until_ms: ElapsedMs
+    reason: str = ""
+    key: str = ""
+    """The paused key, whose row is named by its hash."""
+
+
+class KeyUsageRow(UsageRow, frozen=True):
+    """The usage of one key."""
+
+    written_count: ClassVar[int] = 2
+    pause: Pause | None = None
+
+
 class DeliveryLimits(msgspec.Struct, array_like=True, gc=False):
     """What a consumer keeps in memory of its delivery rates."""
 
@@ -662,6 +680,12 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     """When it was created, or was used again after a long pause, if its topic had `retention.acked` then."""
     solved_crash: int = 0
     """The `Crashes.reported_in` of the last job that has crashed alone, which clears its neighbours of that crash."""
+    pause: Pause | None = None
+    """It may be over. The consumer has `rates` while it has this or the next field, even if it has no rate."""
+    keys_paused_ms: ElapsedMsOrZero = 0
+    """No pause of a key ends later. It is 0 once no key's row has a pause."""
+    has_taken_in_turn: bool = False
+    """Whether its key queues may name messages that were cancelled for it."""
 
     @property
     def later_settings(self) -> LaterConsumerSettings:
@@ -800,6 +824,10 @@ class InFlightRow(Row, frozen=True):
     is_cancelled: bool = False
     """Anything but an acknowledgement ends the job, without a dead letter. `is_last` is then set too."""
     crashes: Crashes | None = None
+    postponed_for: str = ""
+    """The reason of its last postponement."""
+    successor: str = ""
+    """The id of the newer unique job for which it was cancelled."""
 
     @property
     def first_ms(self) -> int:

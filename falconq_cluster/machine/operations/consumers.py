@@ -24,6 +24,7 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Ordering,
     PauseConsumer,
+    PauseFor,
     Seek,
     SetConsumer,
     Start,
@@ -39,7 +40,7 @@ from falconq_cluster.machine.delivery.consumers import (
     start_cursor,
 )
 from falconq_cluster.machine.delivery.key_index import drop_index, erase_index
-from falconq_cluster.machine.delivery.rates import set_rates
+from falconq_cluster.machine.delivery.rates import set_pause, set_rates
 from falconq_cluster.machine.delivery.starts import note_start
 from falconq_cluster.machine.events import ConsumerUnlinked, InFlightChanged
 from falconq_cluster.machine.format import keys
@@ -47,6 +48,7 @@ from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.format.rows import DeletionRow, DeliveryLimits
 from falconq_cluster.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings, Mistake
+from falconq_cluster.machine.operations.pauses import pause_for
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import IN_FLIGHT_MAX, LEASE_MS_MAX, LEASE_MS_MIN, NO_RATE, Rate
@@ -85,6 +87,11 @@ def manage_consumer(tx: Transaction, operation: ConsumerOperation) -> ConsumerSe
             return _seek(tx, topic, consumer, operation)
         case PauseConsumer():
             consumer.is_paused = operation.is_paused
+            if consumer.pause is not None and not operation.is_paused:
+                set_pause(tx, topic, consumer, None)
+        case PauseFor():
+            if (refusal := pause_for(tx, topic, consumer, operation)) is not None:
+                return refusal
         case _:
             assert_never(operation)
     tx.consumer_changed(topic, consumer)
@@ -228,7 +235,9 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     moved.config, moved.is_paused = consumer.config, consumer.is_paused
     moved.store_later(consumer.later_settings)
     if (rates := consumer.rates) is not None:  # The usage of the keys is erased with the old number.
-        moved.rates = DeliveryLimits(rates.total, rates.per_key, rates.usage)
+        moved.rates, moved.pause = DeliveryLimits(rates.total, rates.per_key, rates.usage), consumer.pause
+        if consumer.keys_paused_ms:
+            set_rates(tx, topic, moved, rates.total, rates.per_key)  # It may need no `rates` without those pauses.
     # An open stream continues, and no delivery number is used twice.
     moved.delivery_number, moved.stream = consumer.delivery_number, consumer.stream
     topic.consumers[consumer.name] = moved

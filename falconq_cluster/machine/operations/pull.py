@@ -12,10 +12,12 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import Pull, Pulled, PullExisting
 from falconq_cluster.machine.delivery.consumers import create_pulled, refusal_of_pulled, used
+from falconq_cluster.machine.delivery.key_index import is_keyed
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.delivery.rates import charge_total, total_allowed
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
+from falconq_cluster.machine.operations.leases.pull_and_settle import leave_out_outdated
 from falconq_cluster.machine.operations.preamble import advance
 from falconq_cluster.machine.state.levels import first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -48,6 +50,8 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
         text = f"consumer {consumer.name!r} has {count} messages in flight, which consume never returns"
         return Refused("messages_in_flight", f"{text}; settle them, use pull, or seek")
     taken = _take(tx, topic, consumer, operation)
+    if topic.superseded_count:
+        leave_out_outdated(tx, topic, consumer, taken)
     remember(tx, topic, consumer, (operation.attempt, operation.worker), taken)
     is_cut_short = taken.is_cut_short and not taken.ranges
     return Pulled(topic.name, consumer.name, taken.ranges, False, taken.start_offsets, is_cut_short)
@@ -60,7 +64,9 @@ def _take(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     count = min(count, total_allowed(consumer, tx.elapsed_ms))
     if count < 1:
         return Taken()
-    if consumer.has_key_rate:  # The keys must take turns, since an exhausted one would stop a cursor.
+    has_all = operation.partition == ALL_PARTITIONS or len(topic.partitions) == 1
+    has_pauses = has_all and consumer.keys_paused_ms > tx.elapsed_ms and is_keyed(tx.state, topic, consumer)
+    if consumer.has_key_rate or has_pauses:  # The keys must take turns, since an exhausted one would stop a cursor.
         first = topic.partitions[0]
         start = first_undelivered(tx.reader, first, consumer.cursors_of(first))
         count = min(count, tx.limits.lease_count_max)

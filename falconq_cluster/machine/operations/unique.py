@@ -4,12 +4,14 @@ Rules (P28):
 - A job waits while it could be cancelled, that is, until a consumer has received or passed it. Each publish checks
   that, so nothing has to release a key. A row only names the key's latest job (`unique_rows.py`).
 - A replacement keeps the id, and goes to the back as an edit does. The longest `keepOutcomeMs` holds.
-- A job that was put off for long enough is left to run, and the key gets a second one. While the earlier one waits, the
-  key gets no third one, and a publish or a change that lets newer content overtake it cancels it.
+- A job that was put off for long enough is left to run, and the key gets a second one, but no third while that waits.
+- Nothing here predicts which of two jobs is delivered first. A pull leaves out the outdated one (`superseding.py`).
 - The idempotency key is checked first, so a retried request never overwrites newer content.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from msgspec.structs import astuple, replace
 
@@ -23,89 +25,69 @@ from falconq_cluster.machine.commands.append import (
     Part,
     Uniqueness,
 )
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
+from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.facts import has_been_tried, is_being_forgotten, note_content
 from falconq_cluster.machine.delivery.outcomes import keep_longer, note_moved
 from falconq_cluster.machine.delivery.replays import note_edited
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, UNIQUE_BYTES, JobRun, JobsRow, UniqueRow
 from falconq_cluster.machine.format.keys import Waiting
-from falconq_cluster.machine.format.records import (
-    BATCH_HEADER_BYTES,
-    UNIQUE_KEY,
-    RecordError,
-    iter_records,
-    read_headers,
-    record_keys,
-    skip_records,
-)
+from falconq_cluster.machine.format.records import RecordError, record_keys
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.operations.admission import above_mark, refusal_of_full
 from falconq_cluster.machine.operations.append import append_many, refusal_of_many, store
 from falconq_cluster.machine.operations.clock import SHIFTING
 from falconq_cluster.machine.operations.dedupe import remember
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, take_out
-from falconq_cluster.machine.operations.edit import blocked_consumers, cancel_message, no_room_to_edit, take_stored
+from falconq_cluster.machine.operations.edit import blocked_consumers, no_room_to_edit, take_stored
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.operations.retention import SLACK_BYTES, SLACK_COUNT, is_near_dropping
 from falconq_cluster.machine.operations.splitting import StoredMessage
-from falconq_cluster.machine.operations.unique_rows import locate, read_row, write_row
+from falconq_cluster.machine.operations.superseding import note_replacement
+from falconq_cluster.machine.operations.unique_rows import OLDER_NAME, locate, read_row, record_of, write_row
 from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.stored_settings import BY_KEY, STRICT
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import RESERVE_VERSION
 
+Place = Callable[[Transaction, AppendUnique, Refused | None], AppendedUnique | Refused]
 _BEHIND = Refused("overloaded", "the topic is still freeing the room of earlier jobs; retry a little later")
 
 
-def append_unique(tx: Transaction, operation: AppendUnique) -> AppendedUnique | Duplicate | Refused:
+def append_unique(tx: Transaction, operation: AppendUnique, place: Place) -> AppendedUnique | Duplicate | Refused:
     """Keeps, replaces or creates the job of the key, or changes nothing."""
     topic = tx.state.topics.get(operation.topic)
     answer = _refusal(operation, topic) or refusal_of_many(tx, operation, topic)
     too_many = answer if isinstance(answer, Refused) and answer.code == "delayed_full" else None
     if answer is not None and too_many is None:
         return answer
-    row = None if topic is None else read_row(tx, topic, operation.unique_key)
-    found = None if topic is None or row is None else _waiting_job(tx, topic, row)
-    earlier = None if row is None else row.of_earlier()
-    left = None if topic is None or earlier is None else _waiting_job(tx, topic, earlier)
-    if isinstance(found, Refused):
-        return found
-    if isinstance(left, Refused):
-        return left
-    is_overtaken = left is not None and _overtakes(tx, operation, left)
-    earlier_fields = () if earlier is None or left is None else earlier.as_earlier()
-    if topic is None or row is None or found is None:
-        result = too_many or _create(tx, operation, topic, earlier_fields)
-    elif left is None and _is_left_to_run(tx, operation, row, found):
-        result = too_many or _create(tx, operation, topic, row.as_earlier())
-    elif too_many is not None and operation.replaces and isinstance(found, StoredMessage):
-        return too_many
-    else:
-        result = _merge(tx, operation, topic, replace(row, earlier=earlier_fields), found)
-    if is_overtaken and earlier and not isinstance(result, Refused) and result.uniqueness is not Uniqueness.KEPT:
-        _cancel(tx, operation.topic, earlier)
+    result = place(tx, operation, too_many)
     if operation.dedupe_id is not None and not isinstance(result, Refused):
         remember(tx, operation, operation.dedupe_id, tx.state.topics[operation.topic], result)
     return result
 
 
-def keep_order_after_change(tx: Transaction, operation: ChangeMessage, changed: MessageChanged) -> None:
-    """Cancels a key's earlier job if a change of the latest one lets the newer content run first."""
-    topic = tx.state.topics[operation.topic]
-    if not topic.unique_count:
-        return
-    job = UniqueRow(operation.log_index, operation.number, changed.partition, changed.offset, 0, 0, 0, changed.due_ms)
-    if (found := locate(tx, topic, job, tx.last_key)) is None:
-        return
-    key = read_headers(next(iter_records(record := _record(tx, found))).headers).get(UNIQUE_KEY)
-    if not key or (row := read_row(tx, topic, key)) is None or (earlier := row.of_earlier()) is None:
-        return
-    left = _waiting_job(tx, topic, earlier) if (row.log_index, row.number) == (job.log_index, job.number) else None
-    new = Part(changed.partition, changed.level, 1, record)
-    if isinstance(left, Waiting | StoredMessage) and _may_run_first(tx, topic, new, changed.due_ms, left):
-        _cancel(tx, topic.name, earlier)
+def place(tx: Transaction, operation: AppendUnique, too_many: Refused | None) -> AppendedUnique | Refused:
+    """`too_many` is the refusal of one more delayed message."""
+    topic, key = tx.state.topics.get(operation.topic), operation.unique_key
+    if OLDER_NAME.match(key):
+        return Refused("bad_request", "a unique key can't begin with an id and the character NUL")
+    row = None if topic is None else read_row(tx, topic, key)
+    if isinstance(found := None if topic is None or row is None else waiting_job(tx, topic, row), Refused):
+        return found
+    if topic is None or row is None or found is None or _is_left_to_run(tx, topic, operation, row):
+        result = too_many or create(tx, operation, topic, () if row is None else row.as_earlier(), row)
+    elif too_many is not None and operation.replaces and isinstance(found, StoredMessage):
+        return too_many
+    else:
+        result = merge(tx, operation, topic, row, found)
+    if topic is not None and operation.replaces and not isinstance(result, Refused):
+        note_replacement(tx, topic, key)
+    return result
+
+
+def _is_left_to_run(tx: Transaction, topic: TopicState, operation: AppendUnique, row: UniqueRow) -> bool:
+    is_over = operation.replaces and tx.elapsed_ms >= row.first_ms + operation.replace_within_ms
+    return is_over and ((earlier := row.of_earlier()) is None or waiting_job(tx, topic, earlier) is None)
 
 
 def _refusal(operation: AppendUnique, topic: TopicState | None) -> Refused | None:
@@ -122,7 +104,7 @@ def _refusal(operation: AppendUnique, topic: TopicState | None) -> Refused | Non
     return None
 
 
-def _waiting_job(tx: Transaction, topic: TopicState, row: UniqueRow) -> Waiting | StoredMessage | Refused | None:
+def waiting_job(tx: Transaction, topic: TopicState, row: UniqueRow) -> Waiting | StoredMessage | Refused | None:
     found = locate(tx, topic, row, tx.last_key)
     if isinstance(found, StoredMessage):
         if found.batch.is_expired(tx.log_time_ms):
@@ -133,38 +115,12 @@ def _waiting_job(tx: Transaction, topic: TopicState, row: UniqueRow) -> Waiting 
     return None if found is None or has_been_tried(tx, topic, row.log_index, row.number) else found
 
 
-def _is_left_to_run(tx: Transaction, operation: AppendUnique, row: UniqueRow, found: Waiting | StoredMessage) -> bool:
-    """Whether the job was put off for long enough. One that the new content would overtake must not run last."""
-    is_over = operation.replaces and tx.elapsed_ms >= row.first_ms + operation.replace_within_ms
-    return is_over and not _overtakes(tx, operation, found)
-
-
-def _overtakes(tx: Transaction, operation: AppendUnique, found: Waiting | StoredMessage) -> bool:
-    (new,) = operation.parts
-    return _may_run_first(tx, tx.state.topics[operation.topic], new, due_ms_of(tx, new), found)
-
-
-def _may_run_first(tx: Transaction, topic: TopicState, new: Part, due_ms: int, other: Waiting | StoredMessage) -> bool:
-    """Whether nothing ensures that the other job is delivered first. `due_ms` is 0 if the new one is stored at once.
-
-    A job that is due may wait for its release or in a backlog, so no delay is long enough to ensure that.
-    """
-    old = _position(tx, other)
-    is_behind = new.level <= old.level if topic.config.scheduler.policy == STRICT else new.level == old.level
-    if not is_behind or new.partition != old.partition or due_ms < old.due_ms:
-        return True
-    return topic.fairness.policy == BY_KEY and record_keys(new.records, 0) != record_keys(_record(tx, other), 0)
-
-
-def _cancel(tx: Transaction, topic: str, row: UniqueRow) -> None:
-    """The new content is stored by now, so this one edit may exceed the entry's budget."""
-    spent_bytes, tx.edit_bytes = tx.edit_bytes, 0
-    cancel_message(tx, CancelMessage(NO_DEADLINE, topic, row.log_index, row.number, row.partition, row.offset))
-    tx.edit_bytes += spent_bytes
-
-
-def _create(
-    tx: Transaction, operation: AppendUnique, topic: TopicState | None, earlier: tuple[int, ...]
+def create(
+    tx: Transaction,
+    operation: AppendUnique,
+    topic: TopicState | None,
+    earlier: tuple[int, ...],
+    before: UniqueRow | None = None,
 ) -> AppendedUnique | Refused:
     # A row leaves only after its message, so a topic that drops messages would never get out of refusing for rows.
     size = len(operation.parts[0].records) + UNIQUE_BYTES
@@ -175,11 +131,13 @@ def _create(
     assert isinstance(result, Appended)
     position, delay_ms = (result.partition, result.base_offset), max(result.due_ms - tx.log_time_ms, 0)
     row = UniqueRow(tx.id_index, result.first_id, *position, tx.log_time_ms, tx.elapsed_ms + delay_ms, earlier=earlier)
+    if before is not None:
+        row = replace(row, replacing=before.replacing, older_count=before.older_count, received=before.received)
     write_row(tx, tx.state.topics[operation.topic], operation.unique_key, row, result.due_ms)
     return AppendedUnique(*astuple(result), uniqueness=Uniqueness.CREATED, id_index=tx.id_index)
 
 
-def _merge(
+def merge(
     tx: Transaction, operation: AppendUnique, topic: TopicState, row: UniqueRow, found: Waiting | StoredMessage
 ) -> AppendedUnique | Refused:
     job_id, (part,), (keep_ms,) = (row.log_index, row.number), operation.parts, operation.keeps_ms
@@ -195,7 +153,7 @@ def _merge(
     else:
         if keep_ms and (refusal := refusal_of_full(tx, topic, [], 1) or no_room_to_edit(tx, len(part.records))):
             return refusal
-        position, record = _position(tx, found), _record(tx, found)
+        position, record = position_of(tx, found), record_of(tx, found)
     run = JobRun(*job_id, 1, keep_ms, position.partition, position.level, position.base_offset)
     if keep_longer(tx, topic, run):
         note_content(tx, topic, job_id, row.published_ms, record_keys(record, 0)[0])
@@ -247,7 +205,7 @@ def _refusal_of_replacement(
     refusal, claim = refusal_of_full(tx, topic, [part], int(is_kept)), tx.claim
     if refusal is None or tx.state.cluster.version < RESERVE_VERSION:
         return refusal
-    size = len(_record(tx, found))
+    size = len(record_of(tx, found))
     if 2 * topic.tombstone_count > SLACK_COUNT or topic.tombstone_count * size > SLACK_BYTES:
         return refusal  # The credit of earlier replacements has not been collected yet.
     page = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, job_id[0], job_id[1] >> PAGE_BITS), JobsRow)
@@ -267,16 +225,8 @@ def _put(tx: Transaction, topic: TopicState, part: Part, job_id: tuple[int, int]
     return position
 
 
-def _position(tx: Transaction, found: Waiting | StoredMessage) -> BatchPosition:
+def position_of(tx: Transaction, found: Waiting | StoredMessage) -> BatchPosition:
     if isinstance(found, StoredMessage):
         return BatchPosition(found.partition.number, found.level, found.offset, 1)
     delayed = decode_row(tx.latest(keys.delayed_key(found)), DelayedRow)
     return BatchPosition(delayed.partition, delayed.level, -1, 1, found.due_ms)
-
-
-def _record(tx: Transaction, found: Waiting | StoredMessage) -> bytes:
-    if isinstance(found, Waiting):
-        return decode_row(tx.latest(keys.delayed_key(found)), DelayedRow).records
-    value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
-    start = skip_records(value, BATCH_HEADER_BYTES, found.offset - found.batch.base)
-    return value[start : skip_records(value, start, 1)]

@@ -1,9 +1,13 @@
 """The rows of unique keys. Each names the latest job of its key, and stays while anything is known of that job.
 
+A job that a replacement has superseded has a row of the same kind, and its key's row stays as long as that one.
+
 A job is removed in many ways, so a timer checks that at growing intervals (P28). Nothing is in memory.
 """
 
 from __future__ import annotations
+
+import re
 
 from msgspec.structs import replace
 
@@ -11,13 +15,16 @@ from falconq_cluster.machine.delivery.outcomes import set_timer
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobsRow, UniqueRow
 from falconq_cluster.machine.format.keys import Kept, KeptKind, Waiting
-from falconq_cluster.machine.format.rows import PlacedRow, decode_row, encode_row
+from falconq_cluster.machine.format.records import BATCH_HEADER_BYTES, skip_records
+from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row, encode_row
 from falconq_cluster.machine.operations.delayed.waiting import LastKey, find_waiting
 from falconq_cluster.machine.operations.splitting import StoredMessage, find_placed, stored_at
 from falconq_cluster.machine.state.expiries import EXPIRED_KEPT_MS, SEARCH_EVERY_MS
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
+OLDER_NAME = re.compile(r"[0-9]+\.[0-9]+\0")
+"""The name of a superseded job's row has this before its key."""
 CHECK_MS_MIN = 10_000
 CHECK_MS_MAX = 86_400_000
 _CHECK_FACTOR = 3
@@ -44,6 +51,21 @@ def write_row(tx: Transaction, topic: TopicState, key: str, row: UniqueRow, due_
     tx.put_outcome(topic, keys.unique_key(topic.number, key), encode_row(row))
 
 
+def keep_older(tx: Transaction, topic: TopicState, key: str, older: UniqueRow) -> None:
+    """Gives a superseded job a row of its own, unless it can never run again."""
+    name = f"{older.log_index}.{older.number}\0{key}"
+    if read_row(tx, topic, name) is None and (locate(tx, topic, older, tx.last_key) or has_history(tx, topic, older)):
+        write_row(tx, topic, name, replace(older, first_ms=tx.elapsed_ms), older.due_ms)
+        _count_older(tx, topic, key, 1)
+
+
+def _count_older(tx: Transaction, topic: TopicState, key: str, change: int) -> None:
+    if (row := read_row(tx, topic, key)) is not None and (count := row.older_count + change) >= 0:
+        write_row(tx, topic, key, replace(row, older_count=count, received=row.received if count else ()), row.due_ms)
+        topic.superseded_count += change
+        tx.topic_changed(topic)
+
+
 def locate(tx: Transaction, topic: TopicState, row: UniqueRow, last_key: LastKey) -> Waiting | StoredMessage | None:
     """Returns where the row's message is now, even if it has expired, or None if it has left the topic."""
     if row.offset >= 0 and (found := _live_at(tx, topic, row.partition, row.offset)) is not None:
@@ -58,6 +80,19 @@ def locate(tx: Transaction, topic: TopicState, row: UniqueRow, last_key: LastKey
         return None
     placed = decode_row(tx.latest(key) if tx.edit_bytes else tx.stored(key), PlacedRow)
     return _live_at(tx, topic, placed.partition, placed.base + row.number - keys.read_placed_key(key).first_id)
+
+
+def record_of(tx: Transaction, found: Waiting | StoredMessage) -> bytes:
+    if isinstance(found, Waiting):
+        return decode_row(tx.latest(keys.delayed_key(found)), DelayedRow).records
+    value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
+    start = skip_records(value, BATCH_HEADER_BYTES, found.offset - found.batch.base)
+    return value[start : skip_records(value, start, 1)]
+
+
+def has_history(tx: Transaction, topic: TopicState, row: UniqueRow) -> bool:
+    histories = keys.job_range(keys.DEAD_JOB, topic.number, row.log_index, row.number)
+    return topic.history_count > 0 and tx.key_store.rows.first_key(*histories) is not None
 
 
 def check_row(tx: Transaction, topic: TopicState, timer: Kept) -> None:
@@ -79,14 +114,15 @@ def drop_needless_row(tx: Transaction, topic: TopicState, key: str) -> bool:
         page = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, row.log_index, row.number >> PAGE_BITS), JobsRow)
         is_new = row.log_index == tx.id_index
         found = (locate(tx, topic, each, tx.last_key_of_ids) for each in (row, row.of_earlier()) if each is not None)
-        if is_new or page.job(row.number) is not None or any(each is not None for each in found):
+        if is_new or row.older_count or page.job(row.number) is not None or any(each is not None for each in found):
             return False
-        histories = keys.job_range(keys.DEAD_JOB, topic.number, row.log_index, row.number)
-        if topic.history_count and tx.key_store.rows.first_key(*histories) is not None:
+        if has_history(tx, topic, row):
             return False
         tx.key_store.rows.delete(keys.kept_key(topic.number, _timer(key, row)))
         tx.put_outcome(topic, keys.unique_key(topic.number, key), None)
         topic.unique_count -= 1
+        if topic.superseded_count and (older := OLDER_NAME.match(key)):
+            _count_older(tx, topic, key[older.end() :], -1)
     return True
 
 

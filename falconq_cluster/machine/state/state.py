@@ -24,6 +24,7 @@ from falconq_cluster.machine.format.rows import (
     DeletionRow,
     ImportsRow,
     OriginRow,
+    Pause,
     PauseRow,
     QueueRow,
     ScheduleRow,
@@ -77,13 +78,23 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
     live_heads: tuple[int, int, int] = (-1, 0, 0)
     """The `change_count` when the leader began to look for expired messages at the cursors, the log time at which the
     first of those expires, and the next partition, which is 0 after the last. It only guides scans too."""
+    progress_count: int = 0
+    """How many reports of progress this process has applied. It is not stored, and only guides the status."""
 
     def __eq__(self, other: object) -> bool:
-        return _is_same(self, other, ignored=("idle_count", "live_heads"))
+        return _is_same(self, other, ignored=("idle_count", "live_heads", "progress_count"))
 
     @property
     def has_key_rate(self) -> bool:
         return self.rates is not None and self.rates.per_key.messages > 0
+
+    @property
+    def limits_keys(self) -> bool:
+        """Whether a rate or a pause may keep a key back."""
+        return self.rates is not None and (self.rates.per_key.messages > 0 or self.keys_paused_ms > 0)
+
+    def pause_at(self, elapsed_ms: int) -> Pause | None:
+        return self.pause if self.pause is not None and self.pause.until_ms > elapsed_ms else None
 
     @property
     def retry_count(self) -> int:

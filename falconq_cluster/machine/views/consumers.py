@@ -8,22 +8,25 @@ Rules:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
 from falconq_cluster.machine.delivery.failures import last_errors
 from falconq_cluster.machine.format.keys import OFFSET_MAX, batch_key, read_retry_key, retry_due_key, retry_key
 from falconq_cluster.machine.format.records import read_batch_header
-from falconq_cluster.machine.format.rows import LastError
+from falconq_cluster.machine.format.rows import LastError, Pause
 from falconq_cluster.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import offset_at
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.views.keys import KeysView, largest_keys
 from falconq_cluster.machine.views.leases import LeasesView, leases_view
+from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.storage.store import Reader
 
 LOOKUPS_MAX = 1_000
@@ -60,6 +63,8 @@ class ConsumerView(msgspec.Struct, frozen=True, gc=False):
     """The last different errors that its workers gave, the newest first."""
     error_positions: tuple[tuple[int, int] | None, ...] = ()
     """The partition and the offset of the last message with each error, if they are known."""
+    pause: Pause | None = None
+    """Its end is a log time here, and may have passed."""
 
 
 class ConsumerViews:
@@ -120,12 +125,12 @@ class ConsumerViews:
                 count += found if found < DUE_COUNTED_MAX else summary.count
         return count
 
-    def keys(self, topic: str, name: str, limit: int) -> KeysView:
+    def keys(self, topic: str, name: str, limit: int, returned: Iterable[DeliveredMessage] = ()) -> KeysView:
         """The consumer's keys with the largest backlog; none for an unknown consumer."""
         consumer = self._find(topic, name)
         if consumer is None:
             return KeysView([], is_keyed=False)
-        return largest_keys(self._reader, self._state, self._state.topics[topic], consumer, limit)
+        return largest_keys(self._reader, self._state, self._state.topics[topic], consumer, limit, returned)
 
     def stream_of(self, topic: str, name: str) -> bytes | None:
         """Nonce of the consumer's last exclusive event stream; empty without one, None for an unknown consumer."""
@@ -191,7 +196,9 @@ class ConsumerViews:
         return None if found is None else found.consumers.get(name)
 
     def _view(self, topic: TopicState, consumer: ConsumerState) -> ConsumerView:
-        return _consumer_view(self._reader, topic, consumer, used_ms=consumer.used_ms + self._ahead_ms)
+        view = _consumer_view(self._reader, topic, consumer, used_ms=consumer.used_ms + self._ahead_ms)
+        pause = consumer.pause and replace(consumer.pause, until_ms=consumer.pause.until_ms + self._ahead_ms)
+        return replace(view, pause=pause) if pause else view
 
 
 def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *, used_ms: int) -> ConsumerView:

@@ -22,6 +22,7 @@ from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phas
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, WEIGHTED
 from falconq_cluster.machine.views.keys import WaitsFor, position_in_turn
+from falconq_cluster.machine.views.pauses import PauseView, PauseViews
 from falconq_cluster.storage.store import Reader
 
 RETURNED_MAX = 1_000
@@ -51,6 +52,7 @@ class Wait(msgspec.Struct, frozen=True, gc=False):
     those of its partition. None if there are too many to count."""
     waits_for: WaitsFor | None = None
     """What its key or a rate makes it wait for."""
+    pause: PauseView | None = None
 
 
 class Waits:
@@ -65,18 +67,20 @@ class Waits:
         *,
         key: str | None,
         before_count: int,
-        elapsed_ms: int,
+        pauses: PauseViews,
     ) -> None:
         self._state, self._topic, self._key = state, topic, key
         self._store = KeyStore(reader)
         self._position = position
         self._before_count = before_count
         """Number of messages that ever entered its level before it."""
-        self._elapsed_ms = elapsed_ms
+        self._pauses, self._elapsed_ms = pauses, pauses.elapsed_ms
         self._counted_left = COUNTED_MAX
 
     def of(self, consumer: ConsumerState) -> Wait:
         """The message must be ready for this consumer."""
+        if pause := self._pauses.of_consumer(consumer) or self._pauses.of_key(self._topic, consumer, self._key):
+            return Wait(None, "pause", pause)
         held = unsettled(self._store.rows, self._topic, consumer, self._position.partition, self._position.offset)
         if held is not None:
             return Wait(self._ahead_of_held(consumer, held), "key_order" if held.is_held_back else None)
@@ -132,8 +136,13 @@ class Waits:
     def _waiting_in_level(self, consumer: ConsumerState) -> tuple[WaitsFor | None, int | None]:
         position, topic = self._position, self._topic
         if not is_keyed(self._state, topic, consumer):
-            cursor = consumer.cursors_of(topic.partitions[position.partition])[position.level]
-            return None, None if cursor.taken_count else self._before_count - cursor.delivered_count
+            partition = topic.partitions[position.partition]
+            cursor = consumer.cursors_of(partition)[position.level]
+            # The first number includes the messages that were removed from between the two.
+            count = min(
+                self._before_count - cursor.delivered_count, cursor.left_count(partition.levels[position.level]) - 1
+            )
+            return None, None if cursor.taken_count else max(count, 0)
         index = current_index(self._state, topic, consumer)
         if index is None or self._counted_left < KEY_QUEUES_COST:
             return "turn", None

@@ -53,6 +53,7 @@ from falconq_cluster.machine.transaction import index_of
 from falconq_cluster.machine.versions import STARTS_VERSION
 from falconq_cluster.machine.views.delivery_state import MessagePosition, has_passed
 from falconq_cluster.machine.views.messages import MessageViews, kept_run
+from falconq_cluster.machine.views.pauses import PauseViews
 from falconq_cluster.machine.views.reading import DeliveredMessage, read_messages
 
 Status = Literal[
@@ -149,6 +150,10 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     progress: bytes = b""
     """This is JSON, or empty."""
     forwarded: Forwarded | None = None
+    postponed_for: str = ""
+    """Why its worker has made it `delayed`."""
+    successor: str = ""
+    """The id of the unique job that has replaced it."""
     is_cancelling: bool = False
     """Whether it is running, and was cancelled."""
     is_abandoned: bool = False
@@ -213,6 +218,10 @@ class JobViews:
         self.messages = MessageViews(machine.state, machine.reader)
         self.store = KeyStore(machine.reader)
 
+    @property
+    def pauses(self) -> PauseViews:
+        return PauseViews(self.machine.reader, self.elapsed_ms, self.machine.ahead_ms)
+
     def follow(
         self, topic: str, log_index: int, number: int, position: MessagePosition | None, consumer: str | None = None
     ) -> JobView | None:
@@ -257,6 +266,7 @@ class JobViews:
             deliveries=row.acquired_count,
             error=row.error,
             traceback=row.traceback,
+            successor=row.successor,
             progress=progress_of(self.store.rows, topic, consumer, (held.partition, held.offset), row),
         )
         if row.reason and row.is_cancelled:
@@ -276,6 +286,8 @@ class JobViews:
         if not row.nonce and 0 < row.expires_ms <= self.passed_ms:
             return replace(state, status="expired", ended_ms=row.expires_ms)
         due_ms = held.ready_ms + machine.ahead_ms
+        if row.is_postponed and not row.nonce and held.ready_ms > self.elapsed_ms:
+            state = replace(state, postponed_for=row.postponed_for)
         if row.nonce or row.failed_count:
             return replace(state, status="retrying", due_ms=due_ms, is_lease_expired=bool(row.nonce))
         return replace(state, status="delayed", due_ms=due_ms) if held.ready_ms > self.elapsed_ms else state
@@ -653,6 +665,7 @@ def _of_death(consumer: str, dead: DeadRow) -> JobState:
         traceback=dead.traceback,
         progress=dead.progress,
         is_lease_expired=dead.is_lease_expired,
+        successor=dead.successor,
     )
 
 

@@ -5,7 +5,7 @@ A view reads a bounded number of rows, however many keys wait.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from itertools import chain, islice
 from typing import Literal
@@ -21,6 +21,7 @@ from falconq_cluster.machine.format.records import batch_records
 from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
 from falconq_cluster.machine.state.key_store import KeyEntry, KeyStore
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.views.pauses import PauseView, PauseViews
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.storage.store import Reader
 
@@ -30,8 +31,8 @@ EXAMINED_MAX = 500
 COUNTED_MAX = 50
 """Keys, and also pages of one key, over which the messages ahead of one are counted."""
 
-WaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate"]
-KeyWaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate", "retry"]
+WaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate", "pause"]
+KeyWaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate", "pause", "retry"]
 
 
 class KeyView(msgspec.Struct, frozen=True, gc=False):
@@ -48,6 +49,12 @@ class KeyView(msgspec.Struct, frozen=True, gc=False):
     oldest_ms: int
     """Log time of its oldest message."""
     retrying_count: int = 0
+    postponed_count: int = 0
+    pause: PauseView | None = None
+
+    @property
+    def backlog(self) -> int:
+        return self.waiting_count + self.retrying_count + self.postponed_count
 
 
 class KeysView(msgspec.Struct, frozen=True, gc=False):
@@ -59,6 +66,8 @@ class KeysView(msgspec.Struct, frozen=True, gc=False):
     unindexed_count: int = 0
     is_exact: bool = True
     """Otherwise there are too many keys of similar size, and an omitted one may be somewhat larger than the last."""
+    pauses: Sequence[PauseView] = ()
+    """The paused keys, with or without a backlog."""
 
 
 def deliverable_count(
@@ -79,8 +88,15 @@ def deliverable_count(
     return count
 
 
-def largest_keys(reader: Reader, state: State, topic: TopicState, consumer: ConsumerState, limit: int) -> KeysView:
-    """Returns up to `limit` keys with the largest backlog."""
+def largest_keys(
+    reader: Reader,
+    state: State,
+    topic: TopicState,
+    consumer: ConsumerState,
+    limit: int,
+    returned: Iterable[DeliveredMessage] = (),
+) -> KeysView:
+    """Returns up to `limit` keys with the largest backlog. The `returned` messages may hold their keys back."""
     index = current_index(state, topic, consumer)
     if not is_keyed(state, topic, consumer):
         return KeysView([], is_keyed=False)
@@ -95,10 +111,17 @@ def largest_keys(reader: Reader, state: State, topic: TopicState, consumer: Cons
     by_size = reader.scan_keys(*keys.consumer_range(keys.KEY_SIZE, topic.number, index.number))
     names = [name[-keys.KEY_HASH_BYTES :] for name in islice(by_size, EXAMINED_MAX)]
     if len(names) < limit:
-        # Small keys are not listed by size. Each is in a ring, or is parked by its messages in flight or its rate.
+        # Small keys are not listed by size. Each is in a ring, or is parked by a message or by a timer.
+        is_by_partition = index.ordering is Ordering.PARTITION
+        held = (
+            partition_hash(e.partition) if is_by_partition else key_hash(None if e.key is None else e.key.encode())
+            for e in returned
+        )
         in_rings = (entry.key for level in range(len(index.rings)) for entry, _ in queues.in_turn(level))
         throttled = reader.scan_keys(*keys.consumer_range(keys.THROTTLE_TIMER, topic.number, index.number))
-        parked = chain(consumer.in_flight.holders, (keys.read_timer_key(key)[1][1] for key in throttled))
+        parked = chain(
+            dict.fromkeys(held), consumer.in_flight.holders, (keys.read_timer_key(key)[1][1] for key in throttled)
+        )
         names += islice(chain(in_rings, parked), EXAMINED_MAX)
     entries = [entry for entry in map(queues.entry, dict.fromkeys(names)) if entry.count]
     largest = nlargest(limit, entries, key=lambda entry: entry.count)
@@ -106,15 +129,33 @@ def largest_keys(reader: Reader, state: State, topic: TopicState, consumer: Cons
     return KeysView(views, True, unindexed_count, is_exact=len(names) < EXAMINED_MAX)
 
 
-def with_retries(view: KeysView, retries: Iterable[DeliveredMessage], limit: int, *, is_by_partition: bool) -> KeysView:
+def with_returned(
+    view: KeysView,
+    retrying: Sequence[DeliveredMessage],
+    postponed: Sequence[DeliveredMessage],
+    limit: int,
+    *,
+    is_by_partition: bool,
+) -> KeysView:
     """Adds the messages that wait for their next try, which have left their keys' queues."""
     by_name: dict[object, KeyView] = {each.partition if is_by_partition else each.key: each for each in view.keys}
-    for message in retries:
+    for at, message in enumerate((*retrying, *postponed)):
         key, name = (None, message.partition) if is_by_partition else (message.key, message.key)
         known = by_name.get(name) or KeyView(key, message.partition, 0, None, "retry", message.timestamp_ms)
-        oldest_ms = min(known.oldest_ms, message.timestamp_ms)
-        by_name[name] = replace(known, retrying_count=known.retrying_count + 1, oldest_ms=oldest_ms)
-    return replace(view, keys=nlargest(limit, by_name.values(), key=lambda key: key.waiting_count + key.retrying_count))
+        by_name[name] = replace(
+            known,
+            retrying_count=known.retrying_count + (at < len(retrying)),
+            postponed_count=known.postponed_count + (at >= len(retrying)),
+            oldest_ms=min(known.oldest_ms, message.timestamp_ms),
+        )
+    return replace(view, keys=nlargest(limit, by_name.values(), key=lambda key: key.backlog))
+
+
+def with_pauses(view: KeysView, pauses: PauseViews, topic: TopicState, consumer: ConsumerState, limit: int) -> KeysView:
+    paused, is_whole = pauses.of_keys(topic, consumer)
+    found = ((each, pauses.of_key(topic, consumer, each.key)) for each in view.keys)
+    shown = [each if pause is None else replace(each, waits_for="pause", pause=pause) for each, pause in found]
+    return replace(view, keys=shown, pauses=paused[:limit], is_exact=view.is_exact and is_whole)
 
 
 def _key_view(reader: Reader, topic: TopicState, queues: KeyQueues, entry: KeyEntry) -> KeyView | None:

@@ -67,7 +67,7 @@ class MessageStates:
         if view is None:
             return DeliveryState(together.status, together.tries, wait=self._shortest_wait(jobs))
         if not jobs:
-            wait = self._views.messages.waits(self._topic, view, self._views.elapsed_ms).of_new_consumer()
+            wait = self._views.messages.waits(self._topic, view, self._views.pauses).of_new_consumer()
             return DeliveryState("cancelled" if together.status == "cancelled" else "ready", 0, wait=wait)
         states = list(map(self._own_state, jobs))
         state = min(states, key=ORDER.index)
@@ -103,7 +103,7 @@ class MessageStates:
         if job.id not in self._waits:
             view = self._stored.get(job.id)
             is_queued = view is not None and not view.due_ms
-            self._waits[job.id] = views.messages.waits(topic, view, views.elapsed_ms) if view and is_queued else None
+            self._waits[job.id] = views.messages.waits(topic, view, views.pauses) if view and is_queued else None
         return self._waits[job.id]
 
 

@@ -21,6 +21,7 @@ from falconq_cluster.machine.operations.splitting import find_placed
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.views.delivery_state import MessagePosition, Waits
+from falconq_cluster.machine.views.pauses import PauseViews
 from falconq_cluster.machine.views.reading import DeliveredMessage, read_messages
 from falconq_cluster.storage.store import Reader
 
@@ -67,7 +68,7 @@ class MessageViews:
         only = Range(position.partition, position.level, batch.base, position.offset, 1)
         return MessageView(next(read_messages(value, only)), 0, batch.expires_ms, header.before_count + skipped)
 
-    def waits(self, topic: TopicState, view: MessageView, elapsed_ms: int) -> Waits:
+    def waits(self, topic: TopicState, view: MessageView, pauses: PauseViews) -> Waits:
         """The message must not be delayed."""
         message = view.message
         position = MessagePosition(message.partition, message.level, message.offset)
@@ -78,7 +79,7 @@ class MessageViews:
             position,
             key=message.key,
             before_count=view.before_count,
-            elapsed_ms=elapsed_ms,
+            pauses=pauses,
         )
 
     def dead_lettered(self, topic: TopicState, position: MessagePosition) -> frozenset[int]:

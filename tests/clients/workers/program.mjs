@@ -38,7 +38,9 @@ function origin(depth, fail) {
 
 const results = { return: (value) => value, large: (count) => "x".repeat(count), odd: (number) => ODD_RESULTS[number] };
 const GIVEN = { retry: new RetryLater(3_600_000), reject: new RejectMessage("it is hopeless"), error: new Error("it has failed") };
-GIVEN.postpone = new Postpone(50);
+GIVEN.postpone = new Postpone("50ms");
+GIVEN.pause = new Postpone("3600", { pause: "key", reason: "429" });
+GIVEN.dated = new Postpone(new Date(Date.now() + 3_600_000).toUTCString(), { pause: "consumer" });
 results.give = (kind) => GIVEN[kind];
 
 const steps = {

@@ -15,6 +15,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
+from email.utils import formatdate
 from pathlib import Path
 
 from falconq_cluster.client import AsyncClient, Cancelled, Client, Postpone, RejectMessage, RetryLater
@@ -26,6 +27,8 @@ POOL = ThreadPoolExecutor(100)
 GIVEN = {"retry": RetryLater(3600), "reject": RejectMessage("it is hopeless"), "error": ValueError("it has failed")}
 GATE = Path(ARGUMENT["gate"])
 GIVEN["postpone"] = Postpone(0.05)
+GIVEN["pause"] = Postpone("3600", pause="key", reason="429")
+GIVEN["dated"] = Postpone(formatdate(time.time() + 3600, usegmt=True), pause="consumer")
 POLL_S = 0.02
 WORKERS, CLIENTS = [], []
 NAMES = {"concurrency": "concurrency", "leaseMs": "lease_ms", "waitMs": "wait_ms", "leaseAhead": "lease_ahead"}

@@ -290,6 +290,21 @@ def test_a_suspect_that_does_no_harm_runs_alone_only_once(stage):
     assert len(worker.logged(job_id, "alone")) == 1
 
 
+@pytest.mark.parametrize("given", ["pause", "dated"])
+def test_retry_after_pauses_a_key_or_the_consumer_for_as_long_as_it_says(stage, given):
+    stage.declare({"fairness": "key"})
+    stage.publish(["give", given], key="acme")
+    stage.start()
+
+    def pauses():
+        of_consumer = stage.client.consumer(stage.topic, CONSUMER).pause
+        return [of_consumer] if of_consumer else stage.client.keys(stage.topic, CONSUMER).pauses
+
+    [pause] = wait_for("the pause has begun", pauses)
+    assert (pause.partition_key, pause.reason) == (("acme", "429") if given == "pause" else (None, None))
+    assert timedelta(minutes=55) < datetime.fromisoformat(pause.until) - datetime.now(UTC) < timedelta(minutes=61)
+
+
 def test_jobs_that_keep_failing_with_an_error_still_run_side_by_side(stage):
     stage.declare({"retry": {"minMs": 0, "maxMs": 0}})
     stage.publish(["wait"], count=3)

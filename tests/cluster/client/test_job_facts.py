@@ -6,6 +6,8 @@ import asyncio
 import itertools
 import json
 from datetime import timedelta
+from urllib.parse import unquote
+from urllib.request import Request, urlopen
 
 import pytest
 from typer.testing import CliRunner
@@ -312,6 +314,22 @@ def test_a_loop_that_pulls_resumes_at_its_progress_and_learns_of_a_cancellation(
     with pytest.raises(JobFailed, match="was cancelled") as failure:
         client.wait(topic, job_id)
     assert (failure.value.job.progress, client.dead_letters(topic).dead_letters) == (4, [])
+
+
+def test_a_raw_pull_and_a_cloud_event_have_the_progress_of_an_earlier_try(node, client, topic):
+    def pull(media_type):
+        url, headers = f"{node.url}/v1/topics/{topic}/consumers/c/pull", {"Accept": media_type}
+        with urlopen(Request(url, method="POST", headers=headers)) as response:
+            return response.headers, response.read()
+
+    publish(client, topic)
+    first = take(client, topic)
+    first.set_progress({"page": 3})
+    first.nack(0)
+    headers, _ = pull("application/octet-stream")
+    client.settle(topic, "c", release=[headers["FalconQ-Lease"]])
+    [event] = json.loads(pull("application/cloudevents-batch+json")[1])
+    assert json.loads(unquote(headers["FalconQ-Progress"])) == json.loads(event["falconqprogress"]) == {"page": 3}
 
 
 async def test_the_asynchronous_client_does_the_same(node, topic):

@@ -123,7 +123,7 @@ class Poison(BrokerClients):
 
     def _settle(self, actions: list[tuple[ActionKind, str]], then: Callable[[Settled | FalconQError], None]) -> None:
         made = [LeaseAction(kind=kind, lease_id=name) for kind, name in actions]
-        request = partial(SettleRequest, topic=TOPIC, consumer=CONSUMER, actions=made, has_crashes=True)
+        request = partial(SettleRequest, topic=TOPIC, consumer=CONSUMER, actions=made, has_later_kinds=True)
         self._request(self._any_host(), lambda node, ms: node.broker.settle(request(deadline_ms=ms)), then)
 
     def run_last_phase(self) -> None:

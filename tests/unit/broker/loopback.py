@@ -318,8 +318,8 @@ class Loopback:
         self.tail.append((self.term, encode_entry(command, START_MS, START_MS)))
         self.settle()
 
-    def raise_to_latest(self) -> None:
-        for version in range(self.lead.machine.cluster.version + 1, LATEST_VERSION + 1):
+    def raise_to_latest(self, latest: int = LATEST_VERSION) -> None:
+        for version in range(self.lead.machine.cluster.version + 1, latest + 1):
             self.raise_version(version)
 
     def advance(self, ms: int, *, grain_ms: int = 10) -> None:

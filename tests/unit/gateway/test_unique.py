@@ -4,6 +4,7 @@ from urllib.parse import quote
 
 import pytest
 
+from tests.unit.broker.loopback import settled
 from tests.unit.gateway.rig import ask, running_gateway
 
 pytestmark = pytest.mark.rule("P28")
@@ -17,6 +18,15 @@ HOUR = 3_600_000
 async def rig():
     async with running_gateway() as running:
         yield running
+
+
+@pytest.fixture
+async def rig_of_11(rig):
+    """A cluster that has not risen to version 12."""
+    rig.service.use(cluster := settled("n1", leader="n1"))
+    cluster.raise_to_latest(11)
+    rig.service.add_topic("orders")
+    return rig
 
 
 async def publish(rig, message, key=None, **fields):
@@ -128,8 +138,8 @@ async def publish_two_that_wait(rig):
     return first, second[1]
 
 
-async def test_content_that_overtakes_the_job_that_was_left_to_run_cancels_it(rig):
-    first, second = await publish_two_that_wait(rig)
+async def test_version_11_cancels_the_job_that_was_left_to_run_when_content_overtakes_it(rig_of_11):
+    first, second = await publish_two_that_wait(rig := rig_of_11)
     assert (await ask(rig, "GET", f"{TOPIC}/messages/{first}"))[1]["status"] == "delayed"
     assert await publish(rig, 4, ifWaiting="replace") == ("replaced", second)
     assert await messages(rig) == [4]
@@ -150,8 +160,8 @@ async def test_a_second_cancellation_names_the_key(rig):
 
 
 @pytest.mark.parametrize("change", [{"delayMs": 0}, {"priority": "high"}, None])
-async def test_the_earlier_job_is_cancelled_however_the_later_one_comes_to_overtake_it(rig, change):
-    first, second = jobs = await publish_two_that_wait(rig)
+async def test_version_11_cancels_the_earlier_job_as_soon_as_the_later_one_may_overtake_it(rig_of_11, change):
+    first, second = jobs = await publish_two_that_wait(rig := rig_of_11)
     await ask(rig, "PATCH", f"{TOPIC}/messages/{second}", {"delayMs": 2 * HOUR})
     assert (await ask(rig, "GET", f"{TOPIC}/messages/{first}"))[1]["status"] == "delayed"
     if change is None:
@@ -159,6 +169,18 @@ async def test_the_earlier_job_is_cancelled_however_the_later_one_comes_to_overt
     else:
         assert (await ask(rig, "PATCH", f"{TOPIC}/messages/{second}", change))[0] == 200
     assert [(await ask(rig, "GET", f"{TOPIC}/messages/{job}"))[0] for job in jobs] == [404, 200]
+
+
+@pytest.mark.parametrize("is_by_change", [False, True])
+async def test_the_earlier_job_is_never_delivered_once_the_later_one_has_overtaken_it(rig, is_by_change):
+    first, second = await publish_two_that_wait(rig)
+    if is_by_change:
+        await ask(rig, "PATCH", f"{TOPIC}/messages/{second}", {"delayMs": 0})
+    else:
+        await publish(rig, 3, ifWaiting="replace")
+    assert await messages(rig) == [3]
+    assert (await ask(rig, "PATCH", f"{TOPIC}/messages/{first}", {"delayMs": 0}))[0] == 200
+    assert await messages(rig) == []
 
 
 async def test_the_jobs_of_a_key_share_a_partition(rig):

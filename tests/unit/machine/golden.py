@@ -177,6 +177,8 @@ ROWS = [
         "0196a0a0c40095a17409070201c39392010094a174090702c3",
     ),
     (job_rows.FlowTaskRow(_JOB, _JOB, job_rows.Steps.of(_JOB)), "019394a17409070294a17409070295a17409070201"),
+    (rows.KeyUsageRow(1, 2), "01920102"),
+    (rows.KeyUsageRow(1, 2, rows.Pause(3, "r", "k")), "019301029303a172a16b"),
     (job_rows.UniqueRow(1, 2, 3, -1, 5, 6, 7, 8, (9, 1, 2, 3, 4)), "0199010203ff05060708950901020304"),
     (job_rows.NotesRow("e", "t", b"5", job_rows.Steps("t", 1, 2, 3, 4)), "0194a165a174c4013595a17401020304"),
     (

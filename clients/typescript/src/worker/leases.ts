@@ -16,7 +16,14 @@ import type { CallOptions, Logger, Settled, Settlement } from "../types.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
 import type { Guard } from "./guard.js";
 import { Lease, newTable } from "./lease.js";
-import { Cancelled, forOlderNodes, hasTraceback, withoutDetails, withoutTracebacks } from "./outcomes.js";
+import {
+  Cancelled,
+  forOlderNodes,
+  hasTraceback,
+  withoutDetails,
+  withoutPauses,
+  withoutTracebacks,
+} from "./outcomes.js";
 import { Progress } from "./progress.js";
 import type { Options, Queue } from "./types.js";
 
@@ -72,6 +79,7 @@ export class Leases {
   #unsettledCount = 0;
   /** The size of those of them that have a result. */
   #resultBytes = 0;
+  #hasWarnedOfPause = false;
   #noTracebacksUntil = 0;
   /** The functions that wake whoever waits until there is none. */
   #sleepers: (() => void)[] = [];
@@ -359,9 +367,17 @@ export class Leases {
   async #settle(whole: Settlement, options: CallOptions): Promise<Settled> {
     const settlement = performance.now() < this.#noTracebacksUntil ? withoutTracebacks(whole) : whole;
     try {
-      return await this.#queue.settle(settlement, options);
+      const settled = await this.#queue.settle(settlement, options);
+      if (settled.unpaused?.length && !this.#hasWarnedOfPause) {
+        this.#hasWarnedOfPause = true;
+        const need = `That needs a partition key, and keys that take turns, as with the topic's fairness "key".`;
+        this.#logger.warn(`A job of ${this.#queue.name} was postponed, but its key was not paused. ${need}`);
+      }
+      return settled;
     } catch (error) {
       if (!(error instanceof FalconQError && error.code === "unknown_field")) throw error;
+      const postponed = withoutPauses(settlement);
+      if (postponed) return await this.#settle(postponed, options);
       if (!hasTraceback(settlement)) return await this.#queue.settle(forOlderNodes(settlement), options);
       this.#noTracebacksUntil = performance.now() + NO_TRACEBACKS_MS;
       return await this.#settle(settlement, options);

@@ -1,9 +1,10 @@
 /** How the end of a handler settles its message. */
 
-import { type Duration, milliseconds } from "../durations.js";
+import { type Duration, milliseconds, readRetryAfter } from "../durations.js";
 import { describe, FalconQError } from "../errors.js";
 import { byteLength, toJson, withExactIntegers } from "../json.js";
 import type { Settlement } from "../types.js";
+import { process } from "./runtime.js";
 import { tracebackOf } from "./stacks.js";
 
 const REASON_CHARS_MAX = 1024;
@@ -15,6 +16,42 @@ const NO_ROOM_CODES = ["topic_full", "quota_exceeded", "disk_low", "dedupe_full"
 const NO_ROOM_MS = 1000;
 /** A program may have several copies of this package, whose classes differ. All of them share this mark. */
 const OUTCOME = Symbol.for("falconq-cluster.outcome");
+
+const POSTPONED_FOR_CHARS_MAX = 200;
+const NO_HEADER_MS = 10_000;
+/** A whole number below this was probably meant as seconds. */
+const LIKE_SECONDS_BELOW = 100;
+/** A date may have passed by our clock, and must not make a worker call again at once. */
+const HEADER_MS_MIN = 1000;
+let hasWarnedOfUnit = false;
+let hasWarnedOfText = false;
+
+/** A `Duration`, or the text of a `Retry-After` header. A missing or unreadable header means ten seconds. */
+export type Delay = Duration | null;
+
+function waitMs(delay: Delay): number {
+  if (delay === null) return NO_HEADER_MS;
+  if (
+    typeof delay === "number" &&
+    Number.isInteger(delay) &&
+    delay > 0 &&
+    delay < LIKE_SECONDS_BELOW &&
+    !hasWarnedOfUnit
+  ) {
+    hasWarnedOfUnit = true;
+    const advice = `Pass Retry-After as the text that it is, or write "${delay}s" or "${delay}ms".`;
+    process?.emitWarning?.(`A delay of ${delay} counts milliseconds. ${advice}`, "FalconQWarning");
+  }
+  const headerMs = typeof delay === "string" ? readRetryAfter(delay) : undefined;
+  try {
+    return headerMs === undefined ? milliseconds(delay) : Math.max(headerMs, HEADER_MS_MIN);
+  } catch {
+    const text = `The delay ${JSON.stringify(delay)} is neither a duration nor a Retry-After, so the job waits 10 s.`;
+    if (!hasWarnedOfText) process?.emitWarning?.(text, "FalconQWarning");
+    hasWarnedOfText = true;
+    return NO_HEADER_MS;
+  }
+}
 
 /** A handler throws this to move its message to the dead letters. The text is stored as the reason. */
 export class RejectMessage extends Error {
@@ -34,11 +71,18 @@ export class RetryLater extends Error {
   override name = "RetryLater";
   readonly delayMs: number;
 
-  constructor(delay: Duration, options?: ErrorOptions) {
-    const delayMs = milliseconds(delay);
+  constructor(delay: Delay, options?: ErrorOptions) {
+    const delayMs = waitMs(delay);
     super(`the message will be retried in ${delayMs} ms`, options);
     this.delayMs = validDelay(delayMs);
   }
+}
+
+export interface PostponeOptions {
+  /** The other jobs of this job's key, or all jobs of its consumer, wait for as long. */
+  pause?: "key" | "consumer" | undefined;
+  /** Why; lookups show its first 200 characters. */
+  reason?: string | undefined;
 }
 
 /** A handler throws this to have its message redelivered later, without counting as a failure. */
@@ -49,10 +93,16 @@ export class Postpone extends Error {
 
   override name = "Postpone";
   readonly delayMs: number;
+  readonly pause: PostponeOptions["pause"];
+  readonly reason: string | undefined;
 
-  constructor(delay: Duration) {
-    const delayMs = milliseconds(delay);
+  constructor(delay: Delay, { pause, reason }: PostponeOptions = {}) {
+    const delayMs = waitMs(delay);
     super(`the message is postponed by ${delayMs} ms`);
+    if (![undefined, "key", "consumer"].includes(pause))
+      throw new TypeError(`pause must be "key" or "consumer", not ${pause}`);
+    this.pause = pause;
+    this.reason = reason === undefined ? undefined : validReason(String(reason).slice(0, POSTPONED_FOR_CHARS_MAX));
     this.delayMs = validDelay(delayMs);
   }
 }
@@ -103,7 +153,10 @@ const STRAY = "\nThe job was not cancelled, so this is a failure. To end a job w
 /** Returns the settlement of a lease whose handler has thrown this value. */
 export function outcomeOfError(id: string, error: unknown, isCancelled = false): Settlement {
   const chosen = chosenBy(error);
-  if (chosen === "postpone") return { postpone: [{ id, delayMs: (error as Postpone).delayMs }] };
+  if (chosen === "postpone") {
+    const { delayMs, pause, reason } = error as Postpone;
+    return { postpone: [{ id, delayMs, ...(pause && { pause }), ...(reason && { reason }) }] };
+  }
   if (isLackOfRoom(error)) return { postpone: [{ id, delayMs: NO_ROOM_MS }] };
   const traceback = tracebackOf(error);
   if (chosen === "reject") {
@@ -153,6 +206,12 @@ function chosenBy(error: unknown): unknown {
   } catch {
     return undefined; // JavaScript can throw any value, such as a revoked proxy.
   }
+}
+
+/** Returns the settlement for a cluster before 0.6.0, which only postpones, or nothing if it is the same. */
+export function withoutPauses({ postpone = [], ...others }: Settlement): Settlement | undefined {
+  if (!postpone.some((each) => each.pause || each.reason)) return undefined;
+  return { ...others, postpone: postpone.map(({ id, delayMs }) => ({ id, delayMs })) };
 }
 
 /** Returns the settlement for a node before 0.3.0, which knows neither postponements nor the errors of nacks. */

@@ -9,6 +9,7 @@ interface Process {
   on(signal: string, listener: (signal: string) => void): unknown;
   off(signal: string, listener: (signal: string) => void): unknown;
   exit(code: number): never;
+  emitWarning?(text: string, type: string): void;
 }
 
 export interface Thread {

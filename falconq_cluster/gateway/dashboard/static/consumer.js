@@ -1,5 +1,6 @@
 // The page of one consumer: its rates, backlog, settings, workers and leases, and a tab for each state of its jobs.
 
+import { pauseText } from "./job_status.js";
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { activityCharts } from "./charts.js";
@@ -17,14 +18,14 @@ const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
 const DEFAULT_EXPIRY_MS = 7 * 864e5;
-const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", retry: "Its retry" };
+const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
   no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
   stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
   falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
   paused: "The consumer is paused, so its workers receive nothing.",
-  rate_limited: "Messages arrive faster than its delivery rate allows, so more workers would not help.",
+  rate_limited: "Messages arrive faster than its delivery rates and the pauses of its keys allow, so more workers would not help.",
 };
 
 const limit = ({ messages, perMs, burst }) => `${number(messages)} in ${duration(perMs)}${burst ? `, ${number(burst)} at once` : ""}`;
@@ -72,7 +73,7 @@ export const consumerPage = {
     if (failed) return [pageTitle(consumer, { trail }), empty(failed.error)];
     const [row] = rows.consumers;
     // Above a list of jobs, "Delete consumer" would stand beside the actions on the selection.
-    const actions = [state.paused ? "resume" : "pause", ...(current ? [] : ["editRates", "seek", "deleteConsumer"])].map((name) => actionButton(name, owner));
+    const actions = [state.paused || state.pause ? "resume" : "pause", ...(current ? [] : ["editRates", "seek", "deleteConsumer"])].map((name) => actionButton(name, owner));
     const filter = { key: query.key, error: query.error };
     const counts = filter.key || filter.error ? {} : tabCounts(info, state, all.total);
     const tabs = [
@@ -167,7 +168,9 @@ function workersCard(owner, { workers, total, error }) {
   return card("Workers", note, error ? empty(error) : table(shown, workers.slice(0, WORKERS_SHOWN), { key: (row) => row.id, none }));
 }
 
-function keysCard(owner, { keys, unsorted, exact: isExact }, ordering) {
+function keysCard(owner, { keys: waiting, pauses = [], unsorted, exact: isExact }, ordering) {
+  const idle = pauses.filter((pause) => !waiting.some((row) => row.partitionKey === pause.partitionKey));
+  const keys = [...waiting, ...idle.map((pause) => ({ partitionKey: pause.partitionKey, waiting: 0, retrying: 0, inFlight: null, pause }))];
   const keyLink = ({ partitionKey: key, waiting, retrying }) =>
     key === null ? muted("No key") : link(consumerHref(owner, retrying > waiting ? "retrying" : "waiting", { key }), userText(key), { class: "name", title: key });
   const name = (row) => (ordering === "partition" ? `Partition ${row.partitionID}` : keyLink(row));
@@ -175,9 +178,11 @@ function keysCard(owner, { keys, unsorted, exact: isExact }, ordering) {
     { title: "Key", class: "first", cell: name },
     { title: "Waiting", class: "n", cell: (row) => dimZero(row.waiting) },
     { title: "Retrying", class: "n", cell: (row) => dimZero(row.retrying) },
+    ...(keys.some((row) => row.postponed) ? [{ title: "Postponed", class: "n", cell: (row) => dimZero(row.postponed ?? 0) }] : []),
     ...(keys.some((row) => row.inFlight !== null) ? [{ title: "In flight", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
-    { title: "Oldest published", class: "n", cell: (row) => dateTime(row.oldestAt) },
-    { title: "Waits for", cell: (row) => WAITS_FOR[row.waitsFor] },
+    { title: "Oldest published", class: "n", cell: (row) => (row.oldestAt ? dateTime(row.oldestAt) : muted("–")) },
+    { title: "Waits for", class: "text", cell: (row) => (row.pause ? pauseText(row.pause) : WAITS_FOR[row.waitsFor]) },
+    { title: "Actions", class: "n", cell: ({ partitionKey: key, pause }) => key !== null && actionButton(pause ? "resumeKey" : "pauseKey", { ...owner, key }) },
   ];
   const note = unsorted ? `${number(unsorted)} not sorted by key yet` : isExact ? "Largest first" : "A sample of many similar keys";
   const key = (row) => JSON.stringify([row.partitionKey, row.partitionID]);

@@ -5,13 +5,17 @@
 
 const SVG = "http://www.w3.org/2000/svg";
 
+// These characters would reorder the text behind them, so they are shown as escapes, as the commands do.
+const REORDERING = /[\u202a-\u202e\u2066-\u2069]/g;
+const visible = (child) => (typeof child === "string" ? child.replace(REORDERING, (each) => `\\u${each.charCodeAt(0).toString(16)}`) : child);
+
 function built(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value === true) element.setAttribute(name, "");
     else if (value !== false && value !== null && value !== undefined) element.setAttribute(name, value);
   }
   element.append(
-    ...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false),
+    ...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false).map(visible),
   );
   return element;
 }

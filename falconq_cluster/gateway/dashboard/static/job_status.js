@@ -10,7 +10,11 @@ const WAITS_FOR = {
   key_order: "An earlier message of its key must be settled first.",
 };
 
-function whyWaiting({ ahead, waitsFor }, consumer) {
+export const pauseText = ({ until, reason, partitionKey }) =>
+  `${partitionKey === null ? "The consumer's" : "Its key's"} pause ends ${fromNow(until)}${reason ? `: ${reason}` : "."}`;
+
+function whyWaiting({ ahead, waitsFor, pause }, consumer) {
+  if (pause) return pauseText(pause);
   if (!consumer) return "It waits for a worker.";
   const counted = ahead === 0 ? "It is next." : `${ahead === null ? "Many messages" : count(ahead, "message")} will be delivered first.`;
   const turn = ahead === null ? "It waits for its key's turn." : `Keys take turns. ${counted}`;
@@ -22,7 +26,7 @@ function whyWaiting({ ahead, waitsFor }, consumer) {
 
 // Status -> [name, tone, explanation]. The API reports `cancelling` and `abandoned` as flags of `running` and `skipped`.
 const STATUSES = {
-  delayed: ["Delayed", "warn", ({ nextTryAt }) => (nextTryAt ? `It is due ${fromNow(nextTryAt)}.` : "It is not due yet.")],
+  delayed: ["Delayed", "warn", ({ nextTryAt, postponedFor }) => (nextTryAt ? `It is due ${fromNow(nextTryAt)}.${postponedFor ? ` Its worker has postponed it: ${postponedFor}` : ""}` : "It is not due yet.")],
   waiting: ["Waiting", "warn", whyWaiting],
   running: ["Running", "info", ({ leaseExpiresAt }) => `A worker holds it.${leaseExpiresAt ? ` The lease expires ${fromNow(leaseExpiresAt)}.` : ""}`],
   cancelling: ["Cancelling", "warn", () => "Its cancellation was requested. It ends when its worker stops or its lease expires, and still succeeds if the worker finishes it first."],
@@ -30,7 +34,7 @@ const STATUSES = {
   acked: ["Succeeded", "good", ({ forwarded }) => `A worker has acknowledged it${forwarded ? `, and forwarded ${count(forwarded.ids.length, "step")}` : ""}.`],
   dead: ["Dead", "bad", (job) => `${job.leaseExpired ? "Its worker let the last lease expire, as after a crash. " : ""}It has failed for good, and is not tried again by itself.`],
   expired: ["Expired", "bad", () => "Its time to live ended before a worker finished it."],
-  cancelled: ["Cancelled", "", () => "It was cancelled before a worker finished it, and is not tried again."],
+  cancelled: ["Cancelled", "", ({ replacedBy }) => (replacedBy ? `The newer job ${replacedBy} of its unique key has replaced it.` : "It was cancelled before a worker finished it, and is not tried again.")],
   purged: ["Purged", "", () => "The topic was purged before a worker finished it."],
   dropped: ["Dropped", "bad", () => "The topic's retention removed it before a worker finished it."],
   skipped: ["Skipped", "", () => "It is not for this consumer, or lies before the consumer's position."],

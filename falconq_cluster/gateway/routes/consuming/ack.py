@@ -6,7 +6,7 @@ Each lease succeeds or fails alone. Those that fail are listed and stay unchange
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -28,6 +28,7 @@ from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.workers import WORKER_INFO, read_worker
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import Routes
+from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX
 from falconq_cluster.machine.delivery.failures import ERROR_BYTES_MAX, TRACEBACK_BYTES_MAX, shortened
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
@@ -92,6 +93,14 @@ class PostponeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
 
     id: LeaseId
     delay_ms: Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX), describe("Delay before redelivery, in ms.")]
+    pause: Annotated[
+        Literal["key", "consumer"] | None,
+        describe("Also deliver no other message of its key, or none at all, meanwhile."),
+    ] = None
+    reason: Annotated[
+        Annotated[str, msgspec.Meta(max_length=PAUSE_REASON_CHARS_MAX)] | None,
+        describe("Why; lookups show it with the job and with the pause."),
+    ] = None
 
 
 class RejectBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -206,8 +215,16 @@ class SettledAnswer(msgspec.Struct, frozen=True):
             "release them. An acknowledgement still counts as a success."
         ),
     ] = msgspec.UNSET
+    unpaused: Annotated[
+        list[str] | msgspec.UnsetType,
+        describe(
+            "The leases in `postpone` whose keys were not paused, because they have none or the consumer's keys don't "
+            "take turns; absent without any. Their jobs are postponed."
+        ),
+    ] = msgspec.UNSET
 
 
+_POSTPONEMENTS = {None: ActionKind.RELEASE, "key": ActionKind.PAUSE_KEY, "consumer": ActionKind.PAUSE_CONSUMER}
 ACK_EXAMPLE = {
     "ack": ["0.5.3f2a9c4e8b7d61500f1e2d3c4b5a6978"],
     "nack": [{"id": "0.6.3f2a9c4e8b7d61500f1e2d3c4b5a6978", "delayMs": 5000}],
@@ -260,12 +277,14 @@ class AckRoutes(Routes):
             actions=actions,
             deadline_ms=request.deadline_ms,
             has_details=has_details,
-            has_crashes=bool(body.alone or body.crash or body.stopping),
+            has_later_kinds=bool(body.alone or body.crash or body.stopping)
+            or any(each.pause or each.reason for each in body.postpone),
         )
         settled = await self._service.settle(settle)
         if settled.failed and not settled.ok_count:
             raise _nothing_settled(settled)
-        shown = SettledAnswer(settled.ok_count, failed_leases(settled), list(settled.cancelled) or msgspec.UNSET)
+        cancelled, unpaused = list(settled.cancelled) or msgspec.UNSET, list(settled.unpaused) or msgspec.UNSET
+        shown = SettledAnswer(settled.ok_count, failed_leases(settled), cancelled, unpaused)
         return Response(encode(shown), index=settled.index, settlement=(settle, settled))
 
 
@@ -315,7 +334,12 @@ def _actions(body: AckBody) -> list[LeaseAction]:
         *(LeaseAction(kind=ActionKind.EXTEND, lease_id=extend.id, ms=extend.lease_ms) for extend in body.extend),
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=name) for name in body.release),
         # A release without a delay would go before all other messages, again and again.
-        *(LeaseAction(kind=ActionKind.RELEASE, lease_id=each.id, ms=max(each.delay_ms, 1)) for each in body.postpone),
+        *(
+            LeaseAction(
+                kind=_POSTPONEMENTS[each.pause], lease_id=each.id, ms=max(each.delay_ms, 1), reason=each.reason or ""
+            )
+            for each in body.postpone
+        ),
         *(_crash_actions(body) if body.alone or body.crash or body.stopping else ()),
     ]
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.response import JSON, Response
+from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     MIN_INDEX,
@@ -39,11 +40,16 @@ from falconq_cluster.gateway.parsing.consumer_settings import (
     read_position,
     shown_later_settings,
 )
+from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.jobs import PauseAnswer, shown_pause
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, read_json, refuse_body
-from falconq_cluster.machine.commands.consumers import Start, StartKind
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, PauseFor, Start, StartKind
 from falconq_cluster.machine.delivery.failures import ERRORS_MAX
+from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
+from falconq_cluster.machine.views.pauses import PauseView
 from falconq_cluster.times import rfc3339
 
 MAX = page_size("consumers", most=1000, default=100)
@@ -56,6 +62,27 @@ class SeekBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The new position of a consumer."""
 
     to: Annotated[Word | Place, describe('New position: `"earliest"`, `"latest"`, an offset or a time.')]
+
+
+class ResumeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
+    """What to resume."""
+
+    partition_key: Annotated[
+        Annotated[str, msgspec.Meta(min_length=1, max_length=PARTITION_KEY_CHARS_MAX)] | None,
+        describe("Only this key, and not the consumer."),
+    ] = None
+
+
+class PauseBody(ResumeBody, forbid_unknown_fields=True, frozen=True, rename="camel"):
+    """What to pause, and for how long."""
+
+    for_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=RETURN_MS_MAX)] | None,
+        describe("Length of the pause, which a key or a reason needs. A pause that ends later stays."),
+    ] = None
+    reason: Annotated[
+        Annotated[str, msgspec.Meta(max_length=PAUSE_REASON_CHARS_MAX)] | None, describe("Why; lookups show it.")
+    ] = None
 
 
 class PlaceAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -92,7 +119,8 @@ class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[
         Literal["none", "key", "partition"], describe("Scope in which messages are delivered one at a time.")
     ]
     expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0 means never.")]
-    paused: Annotated[bool, describe("Whether deliveries are paused.")]
+    paused: Annotated[bool, describe("Whether deliveries are paused until they are resumed.")]
+    pause: Annotated[PauseAnswer | None, describe("A pause of the whole consumer that ends by itself.")]
     created_at: Annotated[str, describe("Time of creation.", format="date-time")]
     used_at: Annotated[str, describe("Time of last use, to the minute or an eighth of `expireAfterMs`.")]
     lag: Annotated[dict[str, int], describe("For each level, the number of undelivered messages.")]
@@ -226,19 +254,22 @@ PAUSE = HttpOperation(
     summary="Pause deliveries to a consumer",
     tag="Consumers",
     role=Role.MANAGE,
-    text="A paused consumer can still settle messages in flight.",
+    text="Without a body, the pause lasts until it is resumed. Messages in flight can still be settled.",
+    body=Body(content={JSON: PauseBody}, is_required=False, examples={JSON: {"forMs": 60000, "reason": "upkeep"}}),
     headers=(MIN_INDEX,),
     replies=(_SHOWN,),
-    problems=("request_timeout", "body_too_large", *_PROBLEMS),
+    problems=("precondition_failed", *_PROBLEMS),
 )
 RESUME = HttpOperation(
     id="resumeConsumer",
     summary="Resume deliveries to a consumer",
     tag="Consumers",
     role=Role.MANAGE,
+    text="Without a key, this ends both kinds of pause of the whole consumer, and leaves those of keys.",
+    body=Body(content={JSON: ResumeBody}, is_required=False, examples={JSON: {"partitionKey": "acme"}}),
     headers=(MIN_INDEX,),
     replies=(_SHOWN,),
-    problems=("request_timeout", "body_too_large", *_PROBLEMS),
+    problems=_PROBLEMS,
 )
 
 
@@ -251,8 +282,8 @@ class ConsumerRoutes(Routes):
             Route(READ, consumers, self.listed, LIST),
             Route((*READ, "PUT", "PATCH", "DELETE"), f"{consumers}/{{consumer}}", self.consumer, CONSUMER),
             Route(("POST",), f"{consumers}/{{consumer}}/seek", self.seek, SEEK),
-            Route(("POST",), f"{consumers}/{{consumer}}/pause", partial(self._pause, is_paused=True), PAUSE),
-            Route(("POST",), f"{consumers}/{{consumer}}/resume", partial(self._pause, is_paused=False), RESUME),
+            Route(("POST",), f"{consumers}/{{consumer}}/pause", self._pause, PAUSE),
+            Route(("POST",), f"{consumers}/{{consumer}}/resume", self._resume, RESUME),
         ]
 
     async def listed(self, request: Request) -> Response:
@@ -308,27 +339,40 @@ class ConsumerRoutes(Routes):
         asked = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=request.deadline_ms)
         return _response(request, await self._service.seek_consumer(asked))
 
-    async def _pause(self, request: Request, *, is_paused: bool) -> Response:
-        topic, consumer = request.topic, request.variable("consumer")
-        await refuse_body(request)
+    async def _pause(self, request: Request) -> Response:
+        body = await self._read_body(request, PauseBody)
+        if body.for_ms is None and (body.partition_key is not None or body.reason):
+            raise bad_field("forMs", "a pause with a key or a reason needs 'forMs', which is at most a week")
+        return await self._set_pause(request, body.partition_key, body.for_ms, body.reason or "", is_paused=True)
+
+    async def _resume(self, request: Request) -> Response:
+        key = (await self._read_body(request, ResumeBody)).partition_key
+        return await self._set_pause(request, key, None if key is None else 0, "", is_paused=False)
+
+    async def _set_pause(
+        self, request: Request, key: str | None, duration_ms: int | None, reason: str, *, is_paused: bool
+    ) -> Response:
+        topic, consumer, deadline_ms = request.topic, request.variable("consumer"), request.deadline_ms
         await self._wait_min_index(request)
-        return _response(
-            request,
-            await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=request.deadline_ms),
-        )
+        if duration_ms is None:
+            info = await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=deadline_ms)
+        else:
+            operation = PauseFor(NO_DEADLINE, topic, consumer, key, duration_ms, reason)
+            info = await self._service.pause_for(operation, deadline_ms)
+        return _response(request, info)
 
 
 def _response(request: Request, info: ConsumerInfo) -> Response:
     shown = shown_consumer(info)
     if not request.caller.may(Role.CONSUME, request.topic):  # Workers' errors often quote messages.
-        shown = replace(shown, errors=[])
+        shown = replace(shown, errors=[], pause=shown.pause and replace(shown.pause, reason=None))
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}
     return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)
 
 
 def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
     """Returns the JSON form of a consumer."""
-    view, config = info.view, info.view.config
+    view, config, pause = info.view, info.view.config, info.view.pause
     ages = [None if at_ms is None else max(0, info.log_time_ms - at_ms) for at_ms in view.oldest_ms]
     return ConsumerAnswer(
         topic=info.topic,
@@ -340,6 +384,9 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         **shown_later_settings(view.later),
         expire_after_ms=config.expire_after_ms,
         paused=view.is_paused,
+        pause=shown_pause(
+            PauseView(pause.until_ms, pause.reason, None) if pause and pause.until_ms > info.log_time_ms else None
+        ),
         created_at=rfc3339(view.created_ms),
         used_at=rfc3339(view.used_ms),
         lag=dict(zip(info.levels, view.lag, strict=True)),

@@ -19,6 +19,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.jobs import PauseAnswer, shown_pause
 from falconq_cluster.gateway.routes.base import READ, Routes
 from falconq_cluster.machine.views.keys import KEYS_SHOWN_MAX, KeyWaitsFor
 from falconq_cluster.times import rfc3339
@@ -33,14 +34,16 @@ class KeyAnswer(msgspec.Struct, frozen=True, rename="camel"):
     partition: Annotated[int, describe("Partition of its newest message.")] = msgspec.field(name="partitionID")
     waiting: Annotated[int, describe("Number of undelivered messages, including cancelled ones not yet skipped.")]
     retrying: Annotated[int, describe("Number of messages that have failed, and wait for their next try.")]
+    postponed: Annotated[int, describe("Number of messages that a worker has postponed.")]
     in_flight: Annotated[
         int | None, describe("Number of unsettled messages; null unless they are counted for a limit or an order.")
     ]
     waits_for: Annotated[
         KeyWaitsFor,
-        describe("What its next message waits for: its turn, a limit of its key, an earlier message, or its retry."),
+        describe("What its next message waits for: its turn, a limit or a pause, an earlier message, or its retry."),
     ]
     oldest_at: Annotated[str, describe("When its oldest waiting message was published.", format="date-time")]
+    pause: Annotated[PauseAnswer | None, describe("The key's pause.")]
 
 
 class KeysAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -52,6 +55,7 @@ class KeysAnswer(msgspec.Struct, frozen=True, rename="camel"):
     ]
     unsorted: Annotated[int, describe("Number of messages that are not sorted by key yet, and so are not counted.")]
     exact: Annotated[bool, describe("False if there are so many keys or retries that these are only a sample.")]
+    pauses: Annotated[list[PauseAnswer], describe("The paused keys, with or without a backlog, the longest first.")]
 
 
 MAX = page_size("keys", most=KEYS_SHOWN_MAX, default=20)
@@ -84,10 +88,13 @@ class KeyRoutes(Routes):
                 partition=each.partition,
                 waiting=each.waiting_count,
                 retrying=each.retrying_count,
+                postponed=each.postponed_count,
+                pause=shown_pause(each.pause),
                 in_flight=each.in_flight_count,
                 waits_for=each.waits_for,
                 oldest_at=rfc3339(each.oldest_ms),
             )
             for each in view.keys
         ]
-        return Response(encode(KeysAnswer(keys, view.is_keyed, view.unindexed_count, view.is_exact)))
+        pauses = list(filter(None, map(shown_pause, view.pauses)))
+        return Response(encode(KeysAnswer(keys, view.is_keyed, view.unindexed_count, view.is_exact, pauses)))

@@ -7,6 +7,7 @@ import re
 from typing import Annotated, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.message import (
@@ -40,7 +41,15 @@ from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.query import Query, read_time_ms
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.jobs import JobAddressAnswer, JobFields, for_publisher, job_fields, shown_time
+from falconq_cluster.gateway.rendering.jobs import (
+    JobAddressAnswer,
+    JobFields,
+    PauseAnswer,
+    for_publisher,
+    job_fields,
+    shown_pause,
+    shown_time,
+)
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.routes.base import Backend, Routes, check_token, next_page, refuse_body
 from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
@@ -77,10 +86,11 @@ WaitsFor = Annotated[
     str | None,
     describe(
         "Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` "
-        "for an earlier message of an ordered key, `key_rate` for `ratePerKey`, and `rate` for the consumer's `rate`. "
-        "Otherwise it is null."
+        "for an earlier message of an ordered key, `key_rate` for `ratePerKey`, `rate` for the consumer's `rate`, and "
+        "`pause` for a pause of its key or consumer. Otherwise it is null."
     ),
 ]
+Paused = Annotated[PauseAnswer | None, describe("The pause that a `ready` message waits for.")]
 
 
 class ConsumerStateAnswer(JobFields, frozen=True, rename="camel"):
@@ -99,6 +109,7 @@ class ConsumerStateAnswer(JobFields, frozen=True, rename="camel"):
         str | None, describe("When the lease expires; null unless it or its redrive is `leased`.", format="date-time")
     ]
     waits_for: WaitsFor
+    pause: Paused
 
 
 class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
@@ -128,6 +139,7 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
         int | None, describe("Number of messages before this one or its redrive; null unless `ready` and counted.")
     ]
     waits_for: WaitsFor
+    pause: Paused
     deliveries: Annotated[int | None, describe("Number of deliveries; null if settled and no longer known.")]
     due_at: Annotated[
         str | None,
@@ -189,6 +201,7 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
         state=message.delivery.state,
         ahead=message.delivery.wait.ahead,
         waits_for=message.delivery.wait.waits_for,
+        pause=shown_pause(message.delivery.wait.pause),
         deliveries=message.delivery.deliveries,
         due_at=shown_time(message.delivery.due_ms),
         expires_at=shown_time(message.expires_ms),
@@ -209,6 +222,7 @@ def _shown_consumer(job: JobReport, delivery: DeliveryState) -> ConsumerStateAns
         shown_time(delivery.due_ms),
         shown_time(delivery.lease_ends_ms),
         delivery.wait.waits_for,
+        shown_pause(delivery.wait.pause),
         **job_fields(job),
     )
 
@@ -225,7 +239,11 @@ _FOR_PUBLISHER = (
 
 def _for_publisher(message: JobLookup) -> JobLookup:
     """Ids can be guessed, so the job may be another publisher's."""
-    return JobLookup(job=for_publisher(message.job), **{name: getattr(message, name) for name in _FOR_PUBLISHER})
+    shown = JobLookup(job=for_publisher(message.job), **{name: getattr(message, name) for name in _FOR_PUBLISHER})
+    if (pause := (wait := shown.delivery.wait).pause) is None:
+        return shown
+    wait = replace(wait, pause=replace(pause, reason="", key=pause.key and ""))
+    return replace(shown, delivery=replace(shown.delivery, wait=wait))
 
 
 COUNT_MAX = 1000

@@ -183,7 +183,7 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
             "`stalled`: it has workers and a backlog, and has settled nothing for as long. "
             "`failing`: most of its recent deliveries have failed. "
             "`waiting_for_room`: a limit refuses its forwards, so more workers would not help. "
-            "`rate_limited`: its workers take all that its `rate` or `ratePerKey` allows."
+            "`rate_limited`: its workers take all that its rates and the pauses of its keys allow."
         ),
     ]
     needs_attention: Annotated[bool, describe("Whether `attention` has a reason.")]

@@ -75,6 +75,7 @@ def note_death(
         is_counted=tx.keeps_facts,
         is_cancelled=dead_topic is None,
         progress=progress if has_room_for_outcomes(tx, topic) or not tx.forgets_singly else b"",
+        successor=row.successor,
     )
     drop_notes(tx, topic, consumer.name, (message.partition, message.offset))
     _write_with_timer(tx, topic, consumer.name, dead)

@@ -30,12 +30,13 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     Mover,
 )
 from falconq_cluster.machine.operations.dead_letters.history import note_death
-from falconq_cluster.machine.operations.leases.pull_and_settle import dead_letter
+from falconq_cluster.machine.operations.leases.returning import dead_letter
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.splitting import stored_at
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import TAKEN_TURNS_VERSION
 
 GIVEN_UP = "givenUp"
 """The reason of a message that was given up without one."""
@@ -137,7 +138,7 @@ def _cancel_waiting(
     ordinal = stored.ordinal
     if ordinal < cursor.delivered_count or TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, 1):
         return _ENDED
-    if is_indexed(cursor, ordinal) and refusal_of_deletion(tx) is not None:
+    if tx.state.cluster.version < TAKEN_TURNS_VERSION and is_indexed(cursor, ordinal) and refusal_of_deletion(tx):
         return _NO_ROOM
     tx.move_count_left -= 1
     take_out_of_turn(tx, topic, consumer, partition, found.level, ordinal)

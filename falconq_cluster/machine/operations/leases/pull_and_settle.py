@@ -12,12 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import repeat
-from typing import assert_never
 
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, Ordering
 from falconq_cluster.machine.commands.deliver import (
     ZERO_LEASE,
     Leased,
@@ -46,7 +45,6 @@ from falconq_cluster.machine.delivery.consumers import (
     drop_if_trimmed,
     in_flight_max_of,
     lease_ms_of,
-    leave_run,
     put_in_flight,
     refusal_of_pulled,
     retry_of,
@@ -63,9 +61,9 @@ from falconq_cluster.machine.delivery.crashes import (
     running_alone,
     stopping,
 )
-from falconq_cluster.machine.delivery.facts import note_reported, note_try, note_worker
+from falconq_cluster.machine.delivery.facts import note_try, note_worker
 from falconq_cluster.machine.delivery.failures import count_failures, shortened, shortened_traceback
-from falconq_cluster.machine.delivery.progress import drop_progress, progress_of, put_progress
+from falconq_cluster.machine.delivery.progress import drop_progress, put_progress
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.delivery.rates import charge_total, total_allowed
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
@@ -81,9 +79,12 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     DeadLettering,
     reason_of,
 )
+from falconq_cluster.machine.operations.leases.returning import dead_letter, wait_again
+from falconq_cluster.machine.operations.pauses import pause_with_job
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import in_flight_left, refusal_of_in_flight
 from falconq_cluster.machine.operations.sqs.receives import dead_letter_exhausted, receive_again
+from falconq_cluster.machine.operations.superseding import cancel_outdated, take_outdated
 from falconq_cluster.machine.room import leases_that_fit
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
@@ -95,6 +96,7 @@ from falconq_cluster.machine.versions import (
     KEY_QUEUES_VERSION,
     LEASE_RUNS_VERSION,
     LONG_TURNS_VERSION,
+    PAUSES_VERSION,
     STARTS_VERSION,
 )
 
@@ -160,6 +162,8 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     if isinstance(taken, Refused):
         return taken
+    if topic.superseded_count:
+        leave_out_outdated(tx, topic, consumer, taken)
     if consumer.rates is not None:
         charge_total(tx, topic, consumer, sum(found.count for found in taken.ranges))
     first_number = consumer.delivery_number + 1 if operation.stream else 0
@@ -190,6 +194,16 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     )
 
 
+def leave_out_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> None:
+    """Cancels the superseded jobs among the chosen ones. A lease of their own lets them end as any running job does."""
+    if outdated := take_outdated(tx, topic, consumer, taken):
+        leasing = _Leasing(tx, topic, consumer, tx.elapsed_ms + 1, 0, taken, is_of_worker=False)
+        for each, _ in outdated:
+            leasing.deliver(each, bytes(NONCE_BYTES))
+        cancel_outdated(tx, topic, consumer, outdated)
+        tx.events.append(InFlightChanged(topic.name, consumer.name))
+
+
 def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     """Applies each item by itself, in order; the result lists those that failed."""
     topic = tx.state.topics.get(operation.topic)
@@ -208,7 +222,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     dead_lettering = DeadLettering(tx, topic, consumer)
     failed: list[tuple[int, str, str]] = []
     ack_counts = _successive_ack_counts(operation.items) if isinstance(operation, SettleWithDetails) else None
-    acked_to, cancelled = 0, []
+    acked_to, cancelled, unpaused = 0, [], []
     workers = operation.workers if isinstance(operation, SettleJobs) and topic.outcomes.message_count else None
     in_flight, leased, ack = consumer.in_flight, Phase.LEASED, SettleKind.ACK  # Members of an enum are slow to look up.
     for position, item in enumerate(operation.items):
@@ -234,8 +248,9 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
         mistake = _mistake(item, topic)
         if item.kind is SettleKind.PROGRESS and not (isinstance(operation, SettleJobs) and details[position]):
             mistake = "the progress is missing"
+        is_pause = item.kind >= SettleKind.PAUSE_KEY
         if item.kind >= SettleKind.ALONE and (
-            not isinstance(operation, SettleCrashes) or topic.is_queue(consumer.name)
+            not isinstance(operation, SettleCrashes) or (topic.is_queue(consumer.name) and not is_pause)
         ):
             mistake = "only a worker's lease can run alone or crash"
         if mistake is not None:
@@ -243,6 +258,8 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
             continue
         if held.row.is_cancelled and item.kind in (SettleKind.EXTEND, SettleKind.PROGRESS):
             cancelled.append(position)
+        if is_pause and not pause_with_job(tx, topic, consumer, held, item):
+            unpaused.append(position)
         _settle_one(tx, topic, consumer, held, item, details[position], dead_lettering)
     dead_lettering.close()
     store_idle(tx, topic, consumer)
@@ -250,7 +267,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
         tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))
     if len(failed) < len(operation.items):
         tx.events.append(InFlightChanged(topic.name, consumer.name))
-    return LeaseSettled(len(operation.items) - len(failed), failed, tuple(cancelled))
+    return LeaseSettled(len(operation.items) - len(failed), failed, tuple(cancelled), tuple(unpaused))
 
 
 def _successive_ack_counts(items: Sequence[SettleItem]) -> list[int]:
@@ -526,26 +543,22 @@ def _settle_one(
             add_in_flight(tx, topic, consumer, position, replace(row, until_ms=now_ms + item.ms))
         case SettleKind.PROGRESS:
             put_progress(tx.key_store.rows, topic, consumer, position, detail)
+            consumer.progress_count += 1
             if not row.has_progress:
                 add_in_flight(tx, topic, consumer, position, replace(row, has_progress=True))
         case SettleKind.ALONE:
             add_in_flight(tx, topic, consumer, position, running_alone(topic, row))
         case SettleKind.STOPPING:
             add_in_flight(tx, topic, consumer, position, stopping(row))
-        case SettleKind.RELEASE | SettleKind.NACK | SettleKind.REJECT | SettleKind.CRASH if row.is_cancelled:
+        case _ if row.is_cancelled:
             ended = replace(row, nonce=b"", until_ms=now_ms, failed_count=row.try_count, reason=CANCELLED, number=0)
-            if item.reason:
+            if item.reason and not _is_postponement(tx, item):
                 ended = replace(ended, error=shortened(item.reason), traceback=shortened_traceback(detail))
             dead_letter(tx, topic, consumer, position, replace(ended, stream_before=None), dead_lettering)
-        case SettleKind.RELEASE:
-            _release(
-                tx,
-                topic,
-                consumer,
-                position,
-                replace(row, crashes=after_release(row, is_postponed=item.ms > 0)),
-                item.ms,
-            )
+        case SettleKind.RELEASE | SettleKind.PAUSE_KEY | SettleKind.PAUSE_CONSUMER:
+            reason = item.reason[:PAUSE_REASON_CHARS_MAX] if tx.state.cluster.version >= PAUSES_VERSION else ""
+            released = replace(row, crashes=after_release(row, is_postponed=item.ms > 0), postponed_for=reason)
+            _release(tx, topic, consumer, position, released, item.ms)
         case SettleKind.CRASH if not (row.crashes and row.crashes.is_alone):
             _release(tx, topic, consumer, position, replace(row, crashes=after_crash(tx, topic, consumer, row)), 0)
         case SettleKind.NACK | SettleKind.CRASH:
@@ -557,8 +570,12 @@ def _settle_one(
             if not row.error:  # A traceback stays with the error that it belongs to.
                 dead = replace(dead, traceback=shortened_traceback(detail) or row.traceback)
             dead_letter(tx, topic, consumer, position, dead, dead_lettering)
-        case _:
-            assert_never(item.kind)
+
+
+def _is_postponement(tx: Transaction, item: SettleItem) -> bool:
+    """Its reason is no error."""
+    is_release = item.kind is SettleKind.RELEASE or item.kind >= SettleKind.PAUSE_KEY
+    return is_release and tx.state.cluster.version >= PAUSES_VERSION
 
 
 def _release(
@@ -576,7 +593,7 @@ def _release(
     elif tx.puts_released_first:
         released = replace(released, is_released=True)
     note_try(tx, topic, consumer.name, (*position, 1), row.failed_count, None)
-    _wait_again(tx, topic, consumer, position, released)
+    wait_again(tx, topic, consumer, position, released)
 
 
 def _fail(
@@ -609,39 +626,7 @@ def _fail(
         dead = replace(waiting, until_ms=tx.elapsed_ms, reason=reason_of(row) if is_crash else TOO_OFTEN)
         dead_letter(tx, topic, consumer, position, dead, dead_lettering)
     else:
-        _wait_again(tx, topic, consumer, position, waiting)
-
-
-def _wait_again(
-    tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int], row: InFlightRow
-) -> None:
-    add_in_flight(tx, topic, consumer, position, row)
-    if topic.outcomes.message_count and (row.error or row.traceback or row.has_progress):
-        progress = progress_of(tx.key_store.rows, topic, consumer, position, row)
-        note_reported(tx, topic, consumer.name, position, row, progress)
-
-
-def dead_letter(
-    tx: Transaction,
-    topic: TopicState,
-    consumer: ConsumerState,
-    position: tuple[int, int],
-    dead: InFlightRow,
-    dead_lettering: DeadLettering,
-    *,
-    is_first_free: bool = False,
-) -> None:
-    """Moves the message to the dead letters; if the entry has no room, marks it for a later one.
-
-    That of an ordered consumer does not overtake one that had no room, because a redrive repeats their order.
-    """
-    first = consumer.in_flight.first_dead() if tx.keeps_facts and consumer.config.ordering else None
-    is_behind = first is not None and bool(first.row.reason) and (first.partition, first.offset) != position
-    leave_run(tx, topic, consumer, position)
-    consumer.in_flight.put(*position, dead)
-    held = consumer.in_flight.get(*position)
-    if held is not None and (is_behind or not dead_lettering.take(held, is_first_free=is_first_free)):
-        _wait_again(tx, topic, consumer, position, dead)
+        wait_again(tx, topic, consumer, position, waiting)
 
 
 def _key(topic: TopicState, consumer: ConsumerState, position: tuple[int, int]) -> bytes:

@@ -18,10 +18,28 @@ import typer
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun
 from tests.unit.machine.mixed.moved import MovedRun
-from tests.unit.machine.mixed.run import OPERATIONS, ExpiringRun, FlowRun, OutcomeRun, Run, ScheduleRun, StragglerRun
+from tests.unit.machine.mixed.run import (
+    OPERATIONS,
+    ExpiringRun,
+    FlowRun,
+    OutcomeRun,
+    Run,
+    ScheduleRun,
+    StragglerRun,
+    UniqueRun,
+)
 
 SHOWN_FAILURES = 3
-RUNS = {0: MovedRun, 1: ExpiringRun, 3: LargeRun, 4: FlowRun, 5: StragglerRun, 7: ScheduleRun, 9: OutcomeRun}
+RUNS = {
+    0: MovedRun,
+    1: ExpiringRun,
+    3: LargeRun,
+    4: FlowRun,
+    8: UniqueRun,
+    5: StragglerRun,
+    7: ScheduleRun,
+    9: OutcomeRun,
+}
 """The special runs, by the last digit of the seed."""
 
 

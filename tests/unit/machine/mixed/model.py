@@ -25,6 +25,8 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from msgspec.structs import replace as replace_struct
+
 from falconq_cluster.machine.commands.access import CreateToken
 from falconq_cluster.machine.commands.append import (
     Append,
@@ -45,6 +47,8 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Expire,
     Ordering,
+    PauseConsumer,
+    PauseFor,
     Redrive,
     RedriveToFailed,
     Seek,
@@ -95,6 +99,7 @@ from falconq_cluster.machine.format.records import batch_records, iter_records, 
 from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
+from falconq_cluster.machine.operations.pauses import can_pause_keys
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.unique_rows import read_row
 from falconq_cluster.machine.room import NO_ROOM
@@ -117,11 +122,13 @@ from falconq_cluster.machine.versions import (
     RESERVE_VERSION,
     REVOKED_SECRETS_VERSION,
     SCHEDULE_HISTORY_VERSION,
+    SUPERSEDING_VERSION,
     UNGROUPED_ORDER_VERSION,
 )
 from tests.unit.machine.mixed.flows import Flows, first_of
 from tests.unit.machine.mixed.outcomes import Job, Outcomes
 from tests.unit.machine.mixed.rates import RateCheck
+from tests.unit.machine.mixed.superseding import Superseding
 from tests.unit.machine.mixed.turns import Turns
 
 NEVER_MS = 1 << 62
@@ -211,6 +218,12 @@ class Consumer:
     """The jobs that it was to receive when a seek moved it."""
     first: Consumer | None = field(default=None, repr=False)
     """What it was before its first seek."""
+    superseded: set[Job] = field(default_factory=set)
+    """The unique jobs whose replacements it has received."""
+    newest: set[Job] = field(default_factory=set)
+    """The jobs of all publishes that it has received."""
+    paused_until: dict[str | None, int] = field(default_factory=dict)
+    """The elapsed time at which the pause of each key ends, and under None that of the whole consumer."""
 
     def group(self, message):
         """Returns what the consumer treats as the message's key."""
@@ -279,7 +292,7 @@ class Model:
     def __init__(self):
         self.topics = {}
         self.outcomes = Outcomes(self.topics)
-        self.flows = Flows(self.topics)
+        self.flows, self.superseding = Flows(self.topics), Superseding(self)
         self.deliveries = []
         """(topic, ranges) of every pull since the caller last cleared the list."""
         self.delivery_count = 0
@@ -303,6 +316,7 @@ class Model:
             self._follow_refusal(operation, result)
         else:
             self._follow_result(operation, result)
+            self.superseding.follow_pull(tx, operation, self._delivered(operation, result))
         self._follow_rows(operation)
         self._follow_tokens(operation)
         for topic in self.topics.values():
@@ -448,6 +462,12 @@ class Model:
                 self._accept(operation, result)
             case AckAndAppend() if isinstance(result, Appended | AppendedMany):
                 self._forward(operation, result)
+            case PauseFor():
+                self._pause(
+                    self.topics[operation.topic].consumers[operation.consumer], operation.key, operation.duration_ms
+                )
+            case PauseConsumer(is_paused=False):
+                self._pause(self.topics[operation.topic].consumers[operation.consumer], None, 0)
             case CancelFlow():
                 job = self.topics[operation.topic].jobs[operation.log_index, operation.number]
                 assert first_of(job) in (job, job.first), f"{job.message} is a step, and was cancelled as a flow"
@@ -586,26 +606,32 @@ class Model:
     def _follow_unique(self, topic, operation, result):
         """A key has at most two waiting jobs, and new content never overtakes the one that was left to run."""
         key, left = operation.unique_key, topic.left_to_run.get(operation.unique_key)
+        is_predicted = self._version < SUPERSEDING_VERSION
         if result.uniqueness is Uniqueness.KEPT:
             self._follow_latest(topic, operation, result, has_left=False)
             return
         earlier_id = read_row(self._tx, topic.state, key).earlier[:2]
         has_left = self._is_waiting(topic, left)
-        if has_left and earlier_id != left.message.id:
+        if has_left and earlier_id != left.message.id and not is_predicted:
+            has_left = False  # The key's latest job was gone, and this one has taken its place.
+        elif has_left and earlier_id != left.message.id:
             assert _may_be_passed(topic, left), f"{operation} has forgotten {left.message}"
             has_left = False
-        is_overtaken = has_left and self._overtakes(topic, operation, left)
+        is_overtaken = is_predicted and has_left and self._overtakes(topic, operation, left)
         self._follow_latest(topic, operation, result, has_left=has_left)
         if is_overtaken:
             self._cancel(topic, CancelMessage(0, operation.topic, *left.message.id, 0, 0))
         topic.left_to_run[key] = topic.jobs.get(earlier_id)
+        if not is_predicted:
+            self.superseding.published(topic, key, topic.unique[key][0], replaces=operation.replaces)
 
     def _follow_latest(self, topic, operation, result, *, has_left):
         """The latest job takes a publish in while it waits, until it is too old to be replaced."""
         now_ms, (job, first_ms) = self._tx.log_time_ms, topic.unique.get(operation.unique_key, (None, 0))
         old, is_waiting = job and topic.with_id(job.message.id), self._is_waiting(topic, job)
         is_over = operation.replaces and self._tx.elapsed_ms >= first_ms + operation.replace_within_ms
-        is_over = is_over and is_waiting and not has_left and not self._overtakes(topic, operation, job)
+        is_over = is_over and is_waiting and not has_left
+        is_over = is_over and (self._version >= SUPERSEDING_VERSION or not self._overtakes(topic, operation, job))
         if result.uniqueness is Uniqueness.CREATED:
             may_be_second = not is_waiting or is_over or _may_be_passed(topic, job)
             assert may_be_second, f"{operation} has made a second job beside {old}"
@@ -717,6 +743,12 @@ class Model:
                 continue
             assert is_leased, f"{item} succeeded without a lease"
             detail = operation.details[number] if hasattr(operation, "details") else b""
+            if item.kind >= SettleKind.PAUSE_KEY:
+                key = message.key if item.kind is SettleKind.PAUSE_KEY else None
+                can_pause = key is not None and can_pause_keys(self._tx.state, topic.state, consumer.state)
+                if can_pause or item.kind is SettleKind.PAUSE_CONSUMER:
+                    self._pause(consumer, key, item.ms)
+                item = replace_struct(item, kind=SettleKind.RELEASE)  # noqa: PLW2901 (the rest is a postponement)
             is_released = item.kind is SettleKind.CRASH and held.alone_nonce != item.nonce
             seen = SettleItem(SettleKind.RELEASE, item.partition, item.offset, item.nonce) if is_released else item
             self.outcomes.settled(
@@ -745,6 +777,15 @@ class Model:
                     SettleKind.CRASH: 0,
                 }
                 held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
+
+    def hold_as_cancelled(self, consumer, message):
+        held = consumer.in_flight.setdefault(message, Delivery(b"", 0, consumer.is_ordered(message)))
+        held.nonce, held.until_ms, held.is_cancelled = b"", NEVER_MS, True
+
+    def _pause(self, consumer, key, duration_ms):
+        until_ms = max(consumer.paused_until.get(key, 0), self._tx.elapsed_ms + duration_ms)
+        consumer.paused_until[key] = until_ms if duration_ms else 0
+        consumer.turns.forget()
 
     def _act_on_jobs(self, operation, failed):
         topic, now_ms = self.topics[operation.topic], self._tx.elapsed_ms
@@ -1044,6 +1085,13 @@ class Model:
 
     # Deliveries.
 
+    def _delivered(self, operation, result):
+        if not isinstance(operation, Pull | LeasePull | LeaseEach):
+            return []
+        results = result.results if isinstance(operation, LeaseEach) else [result]
+        ranges = [found for each in results for found in _ranges_of(each)]
+        return self.topics[operation.topic].at(ranges) if ranges else []
+
     def _follow_deliveries(self, operation, result):
         if not isinstance(operation, Pull | LeasePull | LeaseEach):
             return
@@ -1076,6 +1124,12 @@ class Model:
         for index, message in enumerate(messages):
             self.delivery_count += 1
             topic.received.add(message)
+            self.superseding.delivered(topic, consumer, message)
+            for key in {None, message.key if can_pause_keys(self._tx.state, topic.state, consumer.state) else None}:
+                is_paused = consumer.paused_until.get(key, 0) > self._tx.elapsed_ms
+                assert not is_paused or (key and getattr(pull, "partition", -1) >= 0), (
+                    f"{message} was delivered during a pause"
+                )
             consumer.rates[0].note(None, self._tx.elapsed_ms)
             consumer.rates[1].note(consumer.group(message), self._tx.elapsed_ms)
             assert not message.is_trimmed, f"{message} was delivered after its removal"

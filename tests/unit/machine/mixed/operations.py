@@ -31,7 +31,7 @@ from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, With
 from falconq_cluster.machine.commands.consumers import Ordering, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
-from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.format.records import UNIQUE_KEY, iter_records, pack_record, write_headers
 from falconq_cluster.machine.format.rows import OutcomeTotals, encode_row
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.dedupe import digest_of
@@ -54,7 +54,7 @@ from falconq_cluster.machine.stored_settings import (
     TopicSettings,
     dead_letter_topic,
 )
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import LATEST_VERSION, SUPERSEDING_VERSION
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.mixed.flows import Leader
 from tests.unit.machine.mixed.workload import TOPICS
@@ -126,8 +126,13 @@ def publish_unique(w, kind):
     partition, records = w.records()
     part = append.Part(partition, w.level(), 1, records[0], *w.timing())
     dedupe_id = _dedupe_id(w, b"") if w.pick(True, False) else None
-    fields = *w.head(), [part], w.often("implicit topics"), (), dedupe_id, w.config.partitions
+    head, may_create = w.head(), w.often("implicit topics")
     unique = {"unique_key": w.pick("u", "u", "ü"), "replaces": w.pick(True, True, False)}
+    if w.node.machine.cluster.version >= SUPERSEDING_VERSION:  # Earlier versions read this header only for an edit.
+        record = next(iter_records(records[0]))
+        headers = write_headers({UNIQUE_KEY: unique["unique_key"]})
+        part = replace(part, records=pack_record(record.message, record.key, headers))
+    fields = *head, [part], may_create, (), dedupe_id, w.config.partitions
     return kind(*fields, keeps_ms=[w.pick(0, 0, *KEEPS_MS)], replace_within_ms=w.pick(300, 10**6, 10**6), **unique)
 
 
@@ -288,7 +293,9 @@ def settle_crashes(w, kind):
     for lease in w.take_leases(consumer):
         alone, crash = deliver.SettleItem(SettleKind.ALONE, *lease), deliver.SettleItem(SettleKind.CRASH, *lease, -1)
         stopping = deliver.SettleItem(SettleKind.STOPPING, *lease)
-        items += w.pick([alone], [crash], [alone, crash], [alone, stopping], [alone, settle_item(w, lease)])
+        kind_of_pause = w.pick(SettleKind.PAUSE_KEY, SettleKind.PAUSE_KEY, SettleKind.PAUSE_CONSUMER)
+        pausing = deliver.SettleItem(kind_of_pause, *lease, w.pick(1, 50, 300), reason=w.pick("", "429"))
+        items += w.pick([pausing], [alone], [crash], [alone, crash], [alone, stopping], [alone, settle_item(w, lease)])
     return kind(*w.head(), consumer, items, [b""] * len(items), {}) if items else None
 
 
@@ -505,6 +512,12 @@ def delete_consumer(w, kind):
 @generates(consumers.PauseConsumer, weight=0.7)
 def pause(w, kind):
     return kind(*w.head(), w.consumer(), w.pick(True, False, False))
+
+
+@generates(consumers.PauseFor, weight=1.5)
+def pause_for(w, kind):
+    key = w.pick(None, *w.keys)
+    return kind(*w.head(), w.consumer(), key, w.pick(0, 50, 300, 5000 if key else 100), w.pick("", "upkeep"))
 
 
 # SQS queues.

@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import Append, AppendMany, AppendManyKept, ReleaseDelayed
+from falconq_cluster.machine.commands.append import Append, AppendMany, AppendManyKept, AppendUnique, ReleaseDelayed
 from falconq_cluster.machine.commands.capacity import UseReserve
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, SetClockBack, Tick
 from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
@@ -579,6 +579,16 @@ class FlowRun(OutcomeRun):
                 self._apply(acks)
         if advance := self._generate(AdvanceFlows):
             self._apply(advance)
+
+
+class UniqueRun(OutcomeRun):
+    """A run in which unique jobs replace each other while the older ones wait, run, fail, die and return."""
+
+    def _set_up(self):
+        w = self.workload
+        w.topic_names = w.topic_names[:1]
+        super()._set_up()
+        self.weights |= {AppendUnique: 30, AppendManyKept: 0.3, AppendMany: 0, ReleaseDelayed: 2, ChangeMessage: 1}
 
 
 def _acknowledgement(leased):

@@ -38,7 +38,7 @@ class Turns:
             is_indexed
             and topic.fairness.policy == BY_KEY
             and not topic.fairness.in_flight_per_key_max
-            and not consumer.has_key_rate
+            and not consumer.limits_keys
             and consumer.config.ordering is Ordering.NONE
             # A receive spends a key's turn on each message that it moves to the dead-letter queue.
             and not (topic.is_queue(consumer.name) and topic.sqs.config.dead_letter_topic)

@@ -25,6 +25,7 @@ from falconq_cluster.machine.stored_settings import (
     TopicConfig,
 )
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.helpers import node_of_version, problems_of
 from tests.unit.machine.leasing import lease_pull, places
 from tests.unit.machine.scans import remove_settled_now, trim_now
@@ -37,8 +38,8 @@ def unique(message, key="k", within_ms=10**9, level=0, **timing):
     return AppendUnique(0, "t", [part], False, keeps_ms=[0], unique_key=key, replaces=True, replace_within_ms=within_ms)
 
 
-def node_with(limits=DEFAULT_LIMITS, **config):
-    node = node_of_version(limits=limits)
+def node_with(limits=DEFAULT_LIMITS, version=LATEST_VERSION, **config):
+    node = node_of_version(version, limits)
     node.add_topic("t", TopicConfig(**config))
     return node
 
@@ -91,8 +92,8 @@ def test_constant_updates_do_not_starve_a_job():
 @pytest.mark.parametrize(
     ("old", "new"), [({"delay_ms": 9000}, {"delay_ms": 10}), ({"delay_ms": 9000}, {}), ({}, {"level": 1})]
 )
-def test_a_job_of_any_age_is_replaced_if_it_would_run_after_the_new_content(old, new):
-    node = node_with()
+def test_version_11_replaces_a_job_of_any_age_if_it_would_run_after_the_new_content(old, new):
+    node = node_with(version=11)
     node.result(unique(1, within_ms=250, **old))
     node.now_ms += 300
     assert node.result(unique(2, within_ms=250, **new)).uniqueness is Uniqueness.REPLACED
@@ -192,13 +193,16 @@ def test_removing_delayed_jobs_frees_the_room_of_their_keys(is_purged):
         (STRICT, UNFAIR, {"delay_ms": 0}, Uniqueness.REPLACED),
     ],
 )
-def test_a_job_is_left_to_run_only_if_it_is_sure_to_run_first(policy, fairness, change, expected):
+@pytest.mark.parametrize("version", [11, LATEST_VERSION])
+def test_only_version_11_predicts_whether_a_job_runs_first(policy, fairness, change, expected, version):
     """The first job is due, but has not been released."""
-    node = node_with(partitions=2, scheduler=Scheduler(policy, (("low", 1), ("high", 2)) if policy == WEIGHTED else ()))
+    scheduler = Scheduler(policy, (("low", 1), ("high", 2)) if policy == WEIGHTED else ())
+    node = node_with(version=version, partitions=2, scheduler=scheduler)
     node.machine.state.topics["t"].fairness = Fairness(fairness)
     node.result(first := unique(1, within_ms=1, level=1, delay_ms=100))
     node.now_ms += 200
-    assert node.result(replace(first, parts=[replace(first.parts[0], **change)])).uniqueness is expected
+    result = node.result(replace(first, parts=[replace(first.parts[0], **change)]))
+    assert result.uniqueness is (expected if version == 11 else Uniqueness.CREATED)
 
 
 def test_keys_do_not_keep_a_topic_that_drops_messages_at_its_quota():

@@ -31,6 +31,7 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Expire,
     PauseConsumer,
+    PauseFor,
     Redrive,
     RedriveToFailed,
     Seek,
@@ -312,6 +313,7 @@ JOB_OPERATIONS = [
             "010092000099cc98cd03e8a1749198010201c4010100000000c390c0009107c209"
         ),
     ),
+    (PauseFor(1000, "t", "c", "k", 9, "r"), "97ccc6cd03e8a174a163a16b09a172"),
     (CancelFlow(1000, "t", 9, 7, 2), "96ccc4cd03e8a174090702"),
     (
         AdvanceFlows([CancelMessage(1000, "t", 7, 2, 1, 9)], [(JobRef("t", 9, 7, 2), 3)]),

@@ -1,0 +1,70 @@
+"""Pauses of a consumer or of one key, which last until a time (P34). machine/delivery/rates.py obeys them.
+
+Rules:
+- The latest end holds, and only a resumption shortens it. Jobs that are leased go on.
+- A key can be paused only if the consumer's keys take turns already. Switching that on would reorder its messages.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, Ordering, PauseFor
+from falconq_cluster.machine.commands.deliver import SettleItem, SettleKind
+from falconq_cluster.machine.delivery.key_index import is_keyed
+from falconq_cluster.machine.delivery.key_queues import key_hash
+from falconq_cluster.machine.delivery.rates import KeyRates, key_usage, set_pause
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.records import batch_records
+from falconq_cluster.machine.format.rows import DeliveryLimits, Pause
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
+from falconq_cluster.machine.transaction import Transaction
+
+
+def can_pause_keys(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
+    return is_keyed(state, topic, consumer) and consumer.config.ordering is not Ordering.PARTITION
+
+
+def pause_for(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: PauseFor) -> Refused | None:
+    """Applies an operator's request."""
+    if not 0 <= operation.duration_ms <= RETURN_MS_MAX or len(operation.reason) > PAUSE_REASON_CHARS_MAX:
+        text = f"a pause lasts at most {RETURN_MS_MAX} ms, and its reason has up to {PAUSE_REASON_CHARS_MAX} characters"
+        return Refused("bad_request", text)
+    if operation.key is not None and operation.duration_ms and not can_pause_keys(tx.state, topic, consumer):
+        text = f"the keys of consumer {consumer.name!r} don't take turns, so none can be paused alone"
+        return Refused("precondition_failed", f"{text}; give the topic the fairness 'key', or pause the whole consumer")
+    _pause(tx, topic, consumer, operation.key, operation.duration_ms, operation.reason)
+    return None
+
+
+def pause_with_job(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, item: SettleItem
+) -> bool:
+    """Pauses what a postponement asks for. Returns False if that is a key which can't be paused, or none."""
+    key = None
+    if item.kind is SettleKind.PAUSE_KEY:
+        level = topic.partitions[held.partition].levels[held.row.level]
+        if not can_pause_keys(tx.state, topic, consumer) or level.is_trimmed(held.offset):
+            return False
+        batch = level.batch_of(tx.reader, held.row.batch_offset, held.offset)
+        records = batch_records(tx.stored(keys.batch_key(level.prefix, batch)), skip=held.offset - batch.base)
+        if (key := next(records).key) is None:
+            return False
+    _pause(tx, topic, consumer, key, min(max(item.ms, 1), RETURN_MS_MAX), item.reason[:PAUSE_REASON_CHARS_MAX])
+    return True
+
+
+def _pause(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, key: str | None, duration_ms: int, reason: str
+) -> None:
+    name = b"" if key is None else key_hash(key.encode(errors="replace"))
+    before = consumer.pause if key is None else key_usage(tx.key_store.rows, topic, consumer, name).pause
+    pause = Pause(tx.elapsed_ms + duration_ms, reason, key or "") if duration_ms else None
+    if before is None if pause is None else before is not None and before.until_ms >= pause.until_ms:
+        return
+    if key is None:
+        set_pause(tx, topic, consumer, pause)
+    else:
+        consumer.rates = consumer.rates or DeliveryLimits()
+        KeyRates(tx, topic, consumer).set_pause(name, pause)

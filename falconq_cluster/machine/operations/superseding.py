@@ -1,0 +1,95 @@
+"""A consumer that has received a key's newer content never receives a job that a replacement has superseded (P28).
+
+The key's row has the newest job that each consumer has received. Every delivery is checked against that, so it does not
+matter how an older job has come back, or in which order the two are scheduled. A job that nothing has overtaken runs.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.delivery.queue import Taken
+from falconq_cluster.machine.events import LeftUndone
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, batch_records, read_batch_header, read_headers
+from falconq_cluster.machine.operations.dead_letters.dead_letters import CANCELLED, DeadLettering
+from falconq_cluster.machine.operations.leases.returning import dead_letter
+from falconq_cluster.machine.operations.unique_rows import keep_older, read_row, write_row
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+_ID = re.compile(r"([0-9]{1,19})\.([0-9]{1,9})")
+_HEADER_NAME = UNIQUE_KEY.encode()
+
+Outdated = list[tuple[Range, str]]
+"""Single messages, each with the id of its successor."""
+
+
+def note_replacement(tx: Transaction, topic: TopicState, key: str) -> None:
+    """Lets the key's latest job supersede all earlier ones."""
+    row = read_row(tx, topic, key)
+    if row is not None and row.replacing != (job_id := (row.log_index, row.number)):
+        write_row(tx, topic, key, replace(row, replacing=job_id), row.due_ms)
+        if (earlier := row.of_earlier()) is not None:
+            keep_older(tx, topic, key, earlier)
+
+
+def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> Outdated:
+    """Notes the unique jobs that a pull delivers, and takes those that it must not deliver out of its ranges."""
+    outdated: dict[tuple[int, int], str] = {}
+    for position, key, job_id in _unique_jobs(tx, topic, taken.ranges):
+        if (row := read_row(tx, topic, key)) is None or not row.older_count:
+            continue
+        newest = next((each[1:] for each in row.received if each[0] == consumer.number), (0, 0))
+        if job_id < newest and job_id < row.replacing:
+            outdated[position] = "{}.{}".format(*newest)
+        elif job_id > newest:
+            numbers = {each.number for each in topic.consumers.values() if each is not consumer} if row.received else ()
+            received = (*(each for each in row.received if each[0] in numbers), (consumer.number, *job_id))
+            write_row(tx, topic, key, replace(row, received=received), row.due_ms)
+    if not outdated:
+        return []
+    taken.split()
+    found = [(each, outdated.get((each.partition, each.offset), "")) for each in taken.ranges]
+    taken.ranges = [each for each, successor in found if not successor]
+    taken.is_cut_short = True  # Other messages may be waiting behind them.
+    return [(each, successor) for each, successor in found if successor]
+
+
+def _unique_jobs(
+    tx: Transaction, topic: TopicState, ranges: list[Range]
+) -> Iterator[tuple[tuple[int, int], str, tuple[int, int]]]:
+    """Yields the position, the unique key and the id of the publish of each unique job, in the order of delivery."""
+    plain: dict[tuple[int, int, int], int] = {}
+    """By its start, the end of each record batch that has no unique job."""
+    for each in ranges:
+        if each.offset < plain.get(start := (each.partition, each.level, each.batch_offset), 0):
+            continue
+        level = topic.partitions[each.partition].levels[each.level]
+        batch = level.batch_of(tx.reader, each.batch_offset, each.offset)
+        if _HEADER_NAME not in (value := tx.stored(keys.batch_key(level.prefix, batch))):
+            plain[start] = batch.end if batch.base == each.batch_offset else 0
+            continue
+        header, records = read_batch_header(value), batch_records(value, skip=each.offset - batch.base)
+        for offset, record in zip(range(each.offset, each.offset + each.count), records, strict=False):
+            if key := (headers := read_headers(record.headers)).get(UNIQUE_KEY):
+                own_id, named = (header.log_index, header.first_id + offset - batch.base), headers.get(JOB_ID, "")
+                match = _ID.fullmatch(named)
+                yield (each.partition, offset), key, (int(match[1]), int(match[2])) if match else own_id
+
+
+def cancel_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, outdated: Outdated) -> None:
+    """Ends these jobs, which the pull has just leased to nobody."""
+    dead_lettering = DeadLettering(tx, topic, consumer)
+    for each, successor in outdated:
+        if (held := consumer.in_flight.get(each.partition, each.offset)) is not None:
+            row = replace(held.row, nonce=b"", until_ms=tx.elapsed_ms, acquired_count=held.row.acquired_count - 1)
+            row = replace(row, reason=CANCELLED, is_cancelled=True, is_last=True, successor=successor)
+            dead_letter(tx, topic, consumer, (each.partition, each.offset), row, dead_lettering, is_first_free=True)
+    dead_lettering.close()
+    if consumer.in_flight.first_dead() is not None:
+        tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))

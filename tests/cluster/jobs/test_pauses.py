@@ -1,0 +1,253 @@
+"""Pauses and superseded unique jobs on real nodes."""
+
+import threading
+import time
+from collections import Counter
+from email.utils import formatdate
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import pytest
+
+from falconq_cluster.client import Client, NewMessage, Postpone, Postponement
+from falconq_cluster.client.errors import BadRequest, PreconditionFailed
+from tests.cluster.support.clients import Http
+from tests.cluster.support.harness import Cluster
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+
+HOUR = "1h"
+CUSTOMERS, JOBS_EACH, CONCURRENCY = 100, 5, 4
+
+
+@pytest.fixture
+def client(falconq_client):
+    falconq_client.put_topic("t", {"fairness": "key", "leaseMs": HOUR, "retry": {"minMs": HOUR, "maxMs": HOUR}})
+    falconq_client.put_consumer("t", "c")
+    return falconq_client
+
+
+def pull(client, count=10, consumer="c"):
+    return client.pull("t", consumer, count=count)
+
+
+def edit(client, text, **options):
+    return client.publish("t", text, unique_key="draft", if_waiting="replace", keep_outcome_ms=HOUR, **options).id
+
+
+# Pauses.
+
+
+@pytest.mark.rule("P34")
+def test_a_postponement_pauses_its_key_and_every_view_says_so_until_it_is_resumed(client):
+    ids = [client.publish("t", number, partition_key="acme").id for number in range(3)]
+    [first] = pull(client, 1)
+    first.postpone(HOUR, pause="key", reason="429 from the CRM")
+    client.publish("t", "other", partition_key="birch")
+    assert [job.message for job in pull(client)] == ["other"]
+    postponed, waiting = (client.job("t", each, consumer="c") for each in ids[:2])
+    assert (postponed.status, postponed.postponed_for) == ("delayed", "429 from the CRM")
+    assert (waiting.status, waiting.pause.reason, waiting.pause.partition_key) == (
+        "waiting",
+        "429 from the CRM",
+        "acme",
+    )
+    client.pause("t", key="acme", for_ms="1s", reason="shorter")
+    client.pause("t", key="idle", for_ms="1m")
+    keys = client.keys("t", "c")
+    assert [(e.partition_key, e.waiting, e.postponed, e.waits_for) for e in keys.keys] == [("acme", 2, 1, "pause")]
+    assert [(e.partition_key, e.reason) for e in keys.pauses] == [("acme", "429 from the CRM"), ("idle", None)]
+    client.resume("t", key="acme")
+    assert [job.message for job in pull(client)] == [1, 2]
+
+
+@pytest.mark.rule("P34")
+def test_the_end_of_a_pause_wakes_a_waiting_pull_and_leaves_an_operators_pause(client):
+    client.publish("t", 1, partition_key="acme")
+    client.pause("t", key="acme", for_ms="1s")
+    assert client.pause("t", for_ms="500ms", reason="upkeep").pause.reason == "upkeep"
+    [job] = client.pull("t", "c", wait_ms=20_000)
+    client.pause("t")
+    job.postpone("10ms", pause="consumer")
+    assert client.pull("t", "c", wait_ms=500) == []
+    assert client.resume("t").pause is None
+    assert len(client.pull("t", "c", wait_ms=20_000)) == 1
+
+
+@pytest.mark.parametrize("scope", ["key", "consumer"])
+def test_a_drain_does_not_wait_for_a_pause(client, scope):
+    def refuse(_job):
+        raise Postpone(HOUR, pause=scope)
+
+    client.publish_batch("t", [NewMessage(number, partition_key="acme") for number in range(50)])
+    worker = client.worker("t", "c", concurrency=1)
+    worker.handler(refuse)
+    assert worker.drain() == 0
+    assert client.consumer("t", "c").lag["low"] > 0
+
+
+def test_a_key_is_paused_only_where_keys_take_turns(client):
+    client.put_topic("t", {"fairness": "none"})
+    client.publish_batch("t", [NewMessage(number, partition_key="acme") for number in range(2)])
+    [job] = pull(client, 1)
+    assert client.settle("t", "c", postpone=[Postponement(job.lease.id, HOUR, "key")]).unpaused == [job.lease.id]
+    assert len(pull(client)) == 1
+    with pytest.raises(PreconditionFailed, match="don't take turns"):
+        client.pause("t", key="acme", for_ms=HOUR)
+    with pytest.raises(BadRequest, match="forMs"):
+        client.pause("t", key="acme")
+
+
+@pytest.mark.parametrize(
+    ("header", "delay_s"), [("30", 30), (" 0 ", 1), (None, 10), ("5, 5", 10), ("", 10), ("2m", 120), (30, 30)]
+)
+def test_retry_after_is_taken_as_it_comes(header, delay_s):
+    assert Postpone(header).delay_s == delay_s
+    assert 3500 < Postpone(formatdate(time.time() + 3600, usegmt=True)).delay_s <= 3600
+
+
+def test_a_batch_that_is_refused_in_part_is_logged_once(client, caplog):
+    for _ in range(3):
+        client.publish_batch("t", [1, NewMessage(2, priority="no-such-level")])
+    [record] = caplog.records
+    assert "1 of 2 messages" in record.getMessage()
+
+
+def test_a_key_that_its_postponed_jobs_hold_back_is_listed(client):
+    client.put_topic("t", {"maxInFlightPerKey": 3})
+    client.publish_batch("t", [NewMessage(number, partition_key="acme") for number in range(10)])
+    for job in pull(client):
+        job.postpone(HOUR)
+    [key] = client.keys("t", "c").keys
+    assert (key.partition_key, key.waiting, key.postponed, key.waits_for) == ("acme", 7, 3, "key_limit")
+
+
+class Api(BaseHTTPRequestHandler):
+    """Refuses the calls of the limited customers for an hour."""
+
+    def do_GET(self):
+        self.server.calls[customer := int(self.path[1:])] += 1
+        self.send_response(429 if customer % 2 else 204)
+        self.send_header("Retry-After", "3600")
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.mark.rule("P34")
+def test_only_leased_jobs_call_a_limited_api_during_a_pause_although_the_leader_is_killed(tmp_path):
+    nodes, api = Cluster(tmp_path, Http()), ThreadingHTTPServer(("127.0.0.1", 0), Api)
+    api.calls = Counter()
+    threading.Thread(target=api.serve_forever, daemon=True).start()
+
+    def call(job):
+        try:
+            urlopen(f"http://127.0.0.1:{api.server_port}/{job.partition_key}").close()
+        except HTTPError as error:
+            with error:
+                raise Postpone(error.headers["Retry-After"], pause="key") from None
+
+    def publish():
+        client.publish_batch("t", [NewMessage(0, partition_key=n % CUSTOMERS) for n in range(CUSTOMERS * JOBS_EACH)])
+
+    try:
+        nodes.start()
+        with Client([node.url for node in nodes.nodes.values()], timeout_s=DEADLINE_SECONDS) as client:
+            client.put_topic("t", {"fairness": "key", "leaseMs": HOUR})
+            client.put_consumer("t", "c")
+            worker = client.worker("t", "c", concurrency=CONCURRENCY)
+            worker.handler(call)
+            publish()
+            (running := threading.Thread(target=worker.run)).start()
+            try:
+                wait_for("all limited keys are paused", lambda: len(client.keys("t", "c", count=50).pauses) == 50)
+                wait_for("nothing is leased", lambda: not client.consumer("t", "c").in_flight)
+                limited = {customer: count for customer, count in api.calls.items() if customer % 2}
+                nodes[client.cluster().leader].kill()
+                publish()
+                others = range(0, CUSTOMERS, 2)
+                wait_for("the others are done", lambda: all(api.calls[each] == 2 * JOBS_EACH for each in others))
+            finally:
+                worker.stop()
+                running.join()
+        assert {customer: count for customer, count in api.calls.items() if customer % 2} == limited
+    finally:
+        api.shutdown()
+        api.server_close()
+        nodes.close()
+
+
+# The newest content wins.
+
+
+@pytest.mark.rule("P28")
+@pytest.mark.parametrize("way", ["nack", "release", "postpone", "reject"])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_an_old_job_never_comes_back_after_its_replacement(client, way, is_running):
+    old_id, [old] = edit(client, "Hel"), pull(client)
+    give_back = {"nack": old.nack, "release": old.release, "postpone": lambda: old.postpone(HOUR), "reject": old.reject}
+    if not is_running:
+        give_back[way]()
+    new_id = edit(client, "Hello", priority="high")
+    assert [job.message for job in pull(client, 1)] == ["Hello"]
+    if is_running:
+        assert not client.job("t", old_id).cancel_requested
+        give_back[way]()
+    client.retry_jobs("t", "c", [old_id])
+    assert pull(client) == []
+    job = client.job("t", old_id)
+    assert (job.status, job.replaced_by, client.dead_letters("t").dead_letters) == ("cancelled", new_id, [])
+
+
+@pytest.mark.rule("P28")
+def test_a_job_that_was_left_to_run_is_cancelled_once_it_is_overtaken(client):
+    client.put_consumer("t", "singly")
+    old_id = edit(client, "old", partition_key="a")
+    wait_for("it is left to run", lambda: edit(client, "old", partition_key="a", replace_within_ms=1) != old_id)
+    edit(client, "new", partition_key="b", priority="high", replace_within_ms=1)
+    assert [job.message for job in pull(client)] == ["new"]
+    assert [[job.message for job in pull(client, 1, "singly")] for _ in range(2)] == [["new"], []]
+    assert client.job("t", old_id).status == "cancelled"
+
+
+def test_no_number_of_older_jobs_and_no_other_consumer_brings_old_content_back(client):
+    for number in range(130):
+        edit(client, number)
+        [job] = pull(client)
+        job.ack() if number else job.reject()
+    client.redrive("t")
+    edit(client, "new", priority="high")
+    for consumer in ("c", "late"):
+        assert [job.message for job in pull(client, 1, consumer)] == ["new"]
+        wait_for(
+            "all are skipped",
+            lambda name=consumer: pull(client, 50, name) or not sum(client.consumer("t", name).lag.values()),
+        )
+        assert client.consumer("t", consumer).in_flight == 1
+
+
+def test_replaced_contents_do_not_count_as_ahead_of_a_job(client):
+    client.put_topic("t", {"fairness": "none"})
+    client.publish("t", "first")
+    *_, job_id = [edit(client, number) for number in range(50)]
+    assert client.message("t", job_id)["ahead"] <= sum(client.consumer("t", "c").lag.values()) == 2
+
+
+def test_constant_changes_from_two_keys_starve_nothing(client):
+    def change():
+        edit(client, "text", partition_key=next(keys), delay_ms=300, replace_within_ms=200)
+        return pull(client)
+
+    keys = iter("ab" * 100_000)
+    wait_for("it has run", change)
+
+
+def test_cancelling_one_job_keeps_the_turns_and_concerns_one_consumer(client):
+    ids = [each.id for each in client.publish_batch("t", [NewMessage(n, partition_key=n // 4) for n in range(40)])]
+    served = []
+    for number in range(5):
+        served += [job.partition_key for job in pull(client, 2)]
+        assert client.cancel_jobs("t", "c", [ids[4 * number + 1]]).count == 1
+    assert served == [str(key) for key in range(10)]
+    assert (len(pull(client, 100)), len(client.replay("t", count=100).messages)) == (25, 40)

@@ -1,0 +1,72 @@
+"""Requires that a consumer never receives a unique job after a newer one of its key that was published to replace it.
+
+The model does not predict how the machine ends the older jobs. It notes what a pull has cancelled, and requires that
+the consumer has received a newer job. The deliveries then show if any job was missed.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.commands.deliver import LeaseEach, LeasePull, Pull
+from falconq_cluster.machine.delivery.retries import unsettled
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import DeadRow
+from falconq_cluster.machine.format.rows import decode_row
+
+
+class Superseding:
+    def __init__(self, model):
+        self._model = model
+        self._key_of = {}
+        """By unique job, its topic and its key."""
+        self._jobs = {}
+        """By those two, the jobs in the order of their publishes."""
+        self._replacing = set()
+        self.count = 0
+        """The number of jobs that were ended for a successor."""
+
+    def published(self, topic, key, job, *, replaces):
+        if job not in self._key_of:
+            self._key_of[job] = id(topic), key
+            self._jobs.setdefault(self._key_of[job], []).append(job)
+        if replaces:
+            self._replacing.add(job)
+
+    def _older(self, job):
+        """Returns the jobs that this one replaces."""
+        jobs = self._jobs[self._key_of[job]] if job in self._replacing else [job]
+        return jobs[: jobs.index(job)]
+
+    def delivered(self, topic, consumer, message):
+        job = topic.jobs[message.id]
+        if (job.first or job).topic is not topic:
+            return  # The consumers of its dead letter get that whatever has become of the key.
+        assert (job.first or job) not in consumer.superseded, f"{message} was delivered after its replacement"
+        consumer.superseded.update(self._older(job.first or job))
+        consumer.newest.add(job.first or job)
+
+    def follow_pull(self, tx, operation, delivered):
+        """`delivered` are the messages of the operation, which the model has not taken in yet."""
+        topic = self._model.topics.get(operation.topic) if isinstance(operation, Pull | LeasePull | LeaseEach) else None
+        if topic is None or not self._key_of or (consumer := topic.consumers.get(operation.consumer)) is None:
+            return
+        received = consumer.newest | {job.first or job for job in (topic.jobs[each.id] for each in delivered)}
+        for message in [*consumer.waiting, *consumer.in_flight]:
+            if (job := topic.jobs[message.id].first or topic.jobs[message.id]) not in self._key_of:
+                continue
+            found = unsettled(tx.key_store.rows, topic.state, consumer.state, *message.position)
+            key = keys.job_key(keys.DEAD_JOB, topic.state.number, *message.id, consumer.state.name)
+            dead = decode_row(value, DeadRow) if (value := tx.key_store.rows.get(key)) else None
+            is_ended = (
+                dead and dead.successor and dead.consumer_number == consumer.state.number and not dead.is_replayed
+            )
+            if not (found.row.successor if found else is_ended):
+                continue
+            later = self._jobs[self._key_of[job]][self._jobs[self._key_of[job]].index(job) + 1 :]
+            assert {*later} & received, f"{message} was cancelled, although nothing has overtaken it"
+            assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
+            self.count += 1
+            if consumer.waiting.pop(message, False) is None:
+                consumer.received.add(message)
+                topic.received.add(message)
+            consumer.turns.forget()
+            self._model.hold_as_cancelled(consumer, message)
