@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from bench.fairness import cost, failing, scale, waiting
+from bench.fairness import cost, failing, pauses, scale, waiting
 
 
 def measure(rounds: int, seconds: int, only: str) -> Iterator[str]:
@@ -15,6 +15,8 @@ def measure(rounds: int, seconds: int, only: str) -> Iterator[str]:
         "straggler": failing.straggler(),
         "flood": scale.floods(),
         "keys": scale.many_keys(),
+        "paused keys": pauses.many_keys(),
+        "paused customers": pauses.limited_api(rounds),
         "waiting": waiting.measure(),
     }
     for name, lines in parts.items():

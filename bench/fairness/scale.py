@@ -76,7 +76,7 @@ class Node:
 
 
 @contextmanager
-def _node() -> Iterator[Node]:
+def machine_node() -> Iterator[Node]:
     with tempfile.TemporaryDirectory() as directory:
         store = LevelStore.open(directory)
         try:
@@ -94,7 +94,7 @@ def floods() -> Iterator[str]:
         "fair, switched on afterwards": ("none", "key", Ordering.NONE),
     }
     for title, (before, after, ordering) in cases.items():
-        with _node() as node:
+        with machine_node() as node:
             node.configure(before, ordering)
             node.publish("flood" for _ in range(MILLION))
             node.configure(after, ordering)
@@ -110,7 +110,7 @@ def private_mb(pid: int | str = "self") -> float:
     return int(line.split()[1]) / 1000
 
 
-def _pull_us(node: Node, count: int) -> float:
+def pull_us(node: Node, count: int) -> float:
     began = time.thread_time()
     delivered_count = sum(len(node.work(count)) for _ in range(PULLS))
     return 1e6 * (time.thread_time() - began) / delivered_count
@@ -123,7 +123,7 @@ def many_keys() -> Iterator[str]:
         nodes, heads = [], []
         for key_count in (100, 100_000, MILLION):
             before = private_mb(), sys.getallocatedblocks()
-            node = stack.enter_context(_node())
+            node = stack.enter_context(machine_node())
             node.configure("key")
             node.publish(f"tenant-{number % key_count}" for number in range(max(key_count, 200_000)))
             node.catch_up()
@@ -132,6 +132,6 @@ def many_keys() -> Iterator[str]:
             added = f"{private_mb() - before[0]:.0f} | {sys.getallocatedblocks() - before[1]:,}"
             heads.append(f"| {key_count:,} | {added} | {entry_ms} |")
             nodes.append(node)
-        turns = [[(_pull_us(node, 1), _pull_us(node, 10)) for node in nodes] for _ in range(TURNS)]
+        turns = [[(pull_us(node, 1), pull_us(node, 10)) for node in nodes] for _ in range(TURNS)]
         for head, costs in zip(heads, zip(*turns, strict=True), strict=True):
             yield head + "".join(f" {statistics.median(side):.0f} |" for side in zip(*costs, strict=True))
