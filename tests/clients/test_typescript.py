@@ -537,7 +537,7 @@ def test_a_dead_letter_has_the_last_error_and_a_postponement_counts_as_no_failur
     client.publish(topic, "job")
     text = """
     const throttled = new RetryLater(0, { cause: new RangeError("no such shelf") });
-    const errors = [new Postpone(1), new Error("no database"), new Postpone(1), new Postpone(0), throttled];
+    const errors = [new Postpone("1ms"), new Error("no database"), new Postpone("1ms"), new Postpone(0), throttled];
     const worker = client.worker(topic, "c", ({ deliveryCount }) => {
       console.log(deliveryCount);
       if (errors.length === 1) worker.stop();
@@ -842,7 +842,7 @@ def test_a_worker_handles_a_key_in_order_and_a_failure_counts_for_one_message(sc
     const worker = client.worker(topic, "c", async ({ message, partitionKey, deliveryCount }) => {
       await sleep(5 - (message % 5));
       if (message === 1 && deliveryCount === 1) throw new Error("not yet");
-      if (message === 7 && postponed.delete(partitionKey)) throw new Postpone(30);
+      if (message === 7 && postponed.delete(partitionKey)) throw new Postpone("30ms");
       done[partitionKey].push([message, deliveryCount]);
       if (done.a.length + done.b.length === 24) worker.stop();
     }, { logger, waitMs: 100 });

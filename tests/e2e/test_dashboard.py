@@ -410,12 +410,15 @@ async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_pause
     await shop.publish(scratch, 3, partitionKey="acme")
     path = f"topics/{scratch}/consumers/worker"
     [held] = (await shop.call("POST", f"{path}/pull", {"max": 1}))["deliveries"]
-    postponed = {"id": held["lease"]["id"], "delayMs": "1h", "pause": "key", "reason": "429 from <b>the CRM</b>"}
+    postponed = {"id": held["lease"]["id"], "delayMs": 10**7, "pause": "key", "reason": "429 from <b>the CRM</b>"}
     await shop.call("POST", f"{path}/ack", {"postpone": [postponed]})
     await shop.publish(scratch, 1, partitionKey="birch")
     await opened(page, shop.url, f"#/{path}")
     rows = page.get_by_role("region", name="Keys with the largest backlog").locator("tbody tr")
     await expect(rows.first).to_contain_text("429 from <b>the CRM</b>")
+    await expect(page.locator(".tabs a:has(.badge)")).to_have_text(
+        [re.compile(r"Waiting ?3"), re.compile(r"Delayed ?1")]
+    )
     await page.screenshot(path=tmp_path / "paused.png", full_page=True)
     await rows.last.get_by_role("button", name="Pause").click()
     await page.fill("dialog[open] [name=reason]", "upkeep")

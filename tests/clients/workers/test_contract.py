@@ -300,7 +300,8 @@ def test_retry_after_pauses_a_key_or_the_consumer_for_as_long_as_it_says(stage, 
         of_consumer = stage.client.consumer(stage.topic, CONSUMER).pause
         return [of_consumer] if of_consumer else stage.client.keys(stage.topic, CONSUMER).pauses
 
-    [pause] = wait_for("the pause has begun", pauses)
+    wait_for("the pause has begun", pauses)
+    [pause] = pauses()
     assert (pause.partition_key, pause.reason) == (("acme", "429") if given == "pause" else (None, None))
     assert timedelta(minutes=55) < datetime.fromisoformat(pause.until) - datetime.now(UTC) < timedelta(minutes=61)
 

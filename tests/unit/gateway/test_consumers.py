@@ -102,6 +102,12 @@ async def test_a_consumer_is_shown_paused_resumed_and_deleted(rig: Rig) -> None:
     assert (await ask(rig, "GET", ONE))[0] == 404
 
 
+async def test_the_length_of_a_pause_may_have_a_unit(rig: Rig) -> None:
+    await ask(rig, "PUT", ONE)
+    _, shown, _ = await ask(rig, "POST", f"{ONE}/pause", {"forMs": "1h"})
+    assert shown["pause"]["until"] == TIME.replace("T22", "T23")
+
+
 async def test_the_list_comes_in_pages(rig: Rig) -> None:
     for name in ("a", "b", "billing"):
         await ask(rig, "PUT", f"/v1/topics/orders/consumers/{name}")

@@ -17,6 +17,7 @@ const ERROR_FILTER_CHARS = 100;
 const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
+const COUNTED_MAX = 25;
 const DEFAULT_EXPIRY_MS = 7 * 864e5;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
 const ADVICE = {
@@ -39,13 +40,15 @@ function expiry({ workQueue }, { expireAfterMs }) {
 const listOf = (path) => (Object.hasOwn(JOB_LISTS, path[4]) ? path[4] : null);
 
 // Returns the counts that the node keeps anyway. Succeeded jobs have none, and dead ones only that of the whole topic.
-function tabCounts(info, state, consumerCount) {
+// The returned jobs are retrying, postponed or released, so a list that fits on one page has the last word.
+function tabCounts(info, state, consumerCount, [retrying, delayed]) {
+  const listed = (page, otherwise) => (page?.jobs && !page.next ? page.jobs.length : otherwise);
   const counted = (total, tone, prefix = "") => total > 0 && badge(prefix + number(total), tone);
   return {
     running: counted(state.inFlight, "info"),
-    retrying: counted(state.returned, "warn"),
+    retrying: counted(listed(retrying, state.returned), "warn"),
     waiting: counted(Object.values(state.lag).reduce((sum, lag) => sum + lag, 0)),
-    delayed: counted(info.stored.delayed),
+    delayed: counted(listed(delayed, info.stored.delayed)),
     dead: counted(info.deadLetters, "bad", consumerCount === 1 ? "" : "up to "),
   };
 }
@@ -56,16 +59,19 @@ export const consumerPage = {
     const own = (part, parameters) => get(topicPath(topic, "consumers", consumer, ...part), parameters);
     const readOverview = () =>
       Promise.all([own(["leases"]), own(["keys"], { max: KEYS_SHOWN }), own(["workers"]), get("v1/cluster/activity", { topic, consumer })]);
+    const state = own([]);
+    const readReturned = ({ returned }) => Promise.all((returned ? ["retrying", "delayed"] : []).map((status) => own(["jobs"], { status, max: COUNTED_MAX })));
     return Promise.all([
       get(topicPath(topic)),
-      own([]),
+      state,
       get("v1/cluster/consumers", { topic, consumer }),
       listOf(path) ? (previous?.[3].renew() ?? readJobs({ topic, consumer }, listOf(path), query)) : readOverview(),
       get("v1/cluster/consumers", { topic, max: 1 }),
+      state.then(readReturned),
     ]);
   },
 
-  view([info, state, rows, data, all], { path, query }) {
+  view([info, state, rows, data, all, returned], { path, query }) {
     const [, topic, , consumer] = path;
     const [owner, current] = [{ topic, consumer }, listOf(path)];
     const trail = [["Topics", href("topics")], [topic, href("topics", topic)]];
@@ -75,7 +81,7 @@ export const consumerPage = {
     // Above a list of jobs, "Delete consumer" would stand beside the actions on the selection.
     const actions = [state.paused || state.pause ? "resume" : "pause", ...(current ? [] : ["editRates", "seek", "deleteConsumer"])].map((name) => actionButton(name, owner));
     const filter = { key: query.key, error: query.error };
-    const counts = filter.key || filter.error ? {} : tabCounts(info, state, all.total);
+    const counts = filter.key || filter.error ? {} : tabCounts(info, state, all.total, returned);
     const tabs = [
       link(consumerHref(owner), "Overview", { "aria-current": !current && "page" }),
       Object.entries(JOB_LISTS).map(([status, { title }]) => link(consumerHref(owner, status, filter), [title, counts[status]], { "aria-current": status === current && "page" })),
@@ -121,7 +127,7 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
       tiles(
         tile("Backlog", number(row.backlog), `${row.deliverable ? "up to " : ""}${number(row.deliverable)} can be taken now`, { address: consumerHref(owner, 2 * state.returned > row.backlog ? "retrying" : "waiting") }),
         tile("In flight", number(row.inFlight), `of at most ${number(maxInFlight)}`, { address: consumerHref(owner, "running") }),
-        tile("Returned", number(state.returned), "waiting for a retry", { address: consumerHref(owner, "retrying") }),
+        tile("Returned", number(state.returned), "retrying or postponed", { address: consumerHref(owner, "retrying") }),
         tile("Failures", `${rate(row.failureRate)}/s`, state.failed ? `over 30 s; ${number(state.failed)} in all` : "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),
         tile("Last pull", lastPull(row), "on any node"),
         tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the rates of the last 30 s"),

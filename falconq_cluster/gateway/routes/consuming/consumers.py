@@ -254,7 +254,7 @@ PAUSE = HttpOperation(
     summary="Pause deliveries to a consumer",
     tag="Consumers",
     role=Role.MANAGE,
-    text="Without a body, the pause lasts until it is resumed. Messages in flight can still be settled.",
+    text=f"Without a body, the pause lasts until it is resumed. Messages in flight can still be settled. {UNITS_TEXT}",
     body=Body(content={JSON: PauseBody}, is_required=False, examples={JSON: {"forMs": 60000, "reason": "upkeep"}}),
     headers=(MIN_INDEX,),
     replies=(_SHOWN,),
@@ -340,7 +340,7 @@ class ConsumerRoutes(Routes):
         return _response(request, await self._service.seek_consumer(asked))
 
     async def _pause(self, request: Request) -> Response:
-        body = await self._read_body(request, PauseBody)
+        body = await read_json(request, PauseBody, self._limits.json_depth_max, has_units=True)
         if body.for_ms is None and (body.partition_key is not None or body.reason):
             raise bad_field("forMs", "a pause with a key or a reason needs 'forMs', which is at most a week")
         return await self._set_pause(request, body.partition_key, body.for_ms, body.reason or "", is_paused=True)
