@@ -16,7 +16,8 @@ from typing import Any
 import uvloop
 
 import falconq_cluster.sqs.endpoint  # noqa: F401 (a node would import it later)
-from bench.cost.paths import PATHS, Connection, Ports, RefusedError
+from bench.cost.loads import Connection, Ports, RefusedError
+from bench.cost.paths import PATHS
 from bench.cost.world import HOST, clock, give_turns
 from bench.servers import MEMBERS
 from falconq_cluster.app import _Process
@@ -30,7 +31,9 @@ START_STEP_NS, STEP_NS = 2_000_000, 50_000
 """The time that one iteration takes while the nodes start, and afterwards."""
 SETTLE_S = 0.012
 """After this time without requests, only periodic timers are left."""
-START_S_MAX, PATH_S_MAX, COUNTED_S_MAX = 30, 2, 0.1
+UPKEEP_S, UPKEEP_STEP_NS = 4, 5_000_000
+"""The leader forgets a path's jobs within this time."""
+START_S_MAX, PATH_S_MAX, COUNTED_S_MAX = 30, 2 + 3 * UPKEEP_S, 0.2
 
 
 class Loop(uvloop.Loop):
@@ -126,6 +129,14 @@ async def start_cluster(directory: Path) -> Ports:
         return Ports(HTTP_PORT + leader, SQS_PORT + leader)
 
 
+async def count_upkeep(loop: Loop, reports: Path) -> int:
+    """Lets time pass quickly, and returns the instructions that the nodes have executed meanwhile."""
+    before, loop.step_ns = instruction_count(reports), UPKEEP_STEP_NS
+    await asyncio.sleep(UPKEEP_S)
+    loop.step_ns = STEP_NS
+    return instruction_count(reports) - before
+
+
 async def measure_path(loop: Loop, reports: Path, ports: Ports, name: str) -> float:
     """Returns the instructions for one message on this path."""
     path = PATHS[name]
@@ -133,6 +144,8 @@ async def measure_path(loop: Loop, reports: Path, ports: Ports, name: str) -> fl
     await load.open()
     await load.prepare(path.warm_up_count)
     await load.run(path.warm_up_count)
+    if load.leaves_upkeep:
+        await count_upkeep(loop, reports)
     await load.prepare(path.count)
     await asyncio.sleep(SETTLE_S)
     with loop.without_periodic_work():
@@ -140,6 +153,8 @@ async def measure_path(loop: Loop, reports: Path, ports: Ports, name: str) -> fl
             before = instruction_count(reports)
             await load.run(path.count)
             count = instruction_count(reports) - before
+    if load.leaves_upkeep:  # The second period has only the work of an idle cluster.
+        count += await count_upkeep(loop, reports) - await count_upkeep(loop, reports)
     await load.close(path.warm_up_count + path.count)
     return count / path.count
 
