@@ -33,8 +33,9 @@ PATHS = {
     "worker": MainPath("the Python worker, with threads", Worker, 1, 1_500, 4_000),
     "kept-batch": MainPath("batches of 500 with kept outcomes", KeptBatches, BATCH_CONNECTIONS, 2_000, 4_000),
     "fair-hundred": MainPath("a fair pull of 100 from 100 keys", partial(FairPulls, size=TAKEN), 4, 400, 2_000),
-    "unique-new": MainPath("batches of 500 new unique keys", partial(UniqueBatches, replaces=False), 1, 500, 500),
-    "unique-replace": MainPath("batches of 500 replacements", partial(UniqueBatches, replaces=True), 1, 500, 500),
     "real-job": MainPath("a real job, until it is forgotten", RealJobs, 1, 128, 512),
     "flow": MainPath("a step of a flow of 100, until it is forgotten", Flows, 1, 100, 200),
+    # The timers of unique keys would fall into the periods in which those two are forgotten.
+    "unique-new": MainPath("batches of 500 new unique keys", partial(UniqueBatches, replaces=False), 1, 500, 500),
+    "unique-replace": MainPath("batches of 500 replacements", partial(UniqueBatches, replaces=True), 1, 500, 500),
 }

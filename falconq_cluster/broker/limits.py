@@ -221,18 +221,23 @@ class BrokerMetrics:
     ) -> None:
         """Counts the messages of an answered pull of (topic, consumer); the topic has these settings."""
         of_topic = self.topics.of(consumer[0])
+        counts: dict[int, int] = {}
         for found in ranges:
-            priority = name_of(config, found.level)
-            add_to(self.delivered_counts, priority, found.count)
-            add_to(of_topic.delivered, priority, found.count)
+            counts[found.level] = counts.get(found.level, 0) + found.count
+        for level, count in counts.items():
+            priority = name_of(config, level)
+            add_to(self.delivered_counts, priority, count)
+            add_to(of_topic.delivered, priority, count)
         if isinstance(result, Leased):
             self.lease_expired_count += result.expired_count
-            of_consumer = self.topics.redelivered_to(consumer)
+            of_consumer, again = self.topics.redelivered_to(consumer), dict[int, int]()
             for each in result.ranges:
                 # A row begins at 0: `rate` would miss the first redelivery otherwise.
-                count = each.messages.count if each.acquired_count > 1 else 0
+                level = each.messages.level
+                again[level] = again.get(level, 0) + (each.messages.count if each.acquired_count > 1 else 0)
+            for level, count in again.items():
                 of_topic.redelivered += count
-                add_to(of_consumer, name_of(config, each.messages.level), count)
+                add_to(of_consumer, name_of(config, level), count)
 
     def count_acked(self, topic: str, count: int) -> None:
         self.acked_count += count

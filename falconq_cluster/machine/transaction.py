@@ -126,6 +126,7 @@ class Transaction:
         "sorts_left",
         "state",
         "timer_counts",
+        "unlinked_from",
     )
 
     def __init__(
@@ -164,6 +165,8 @@ class Transaction:
         """By number, the topics that have grown enough to be indexed at the end of the entry."""
         self.timer_counts: dict[str, int] = {}
         """By topic, the number of timers for outcomes that the entry has set."""
+        self.unlinked_from: tuple[str, ...] = ()
+        """The topics of the consumers that the entry has moved or deleted."""
         self._erased: list[tuple[bytes, int]] | None = None
         """The key and the size of each value whose space is to be reclaimed."""
         self._job_pages: JobPages | None = None

@@ -30,6 +30,8 @@ from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, JOB_FACTS_
 _OFFSET = "(0|[1-9][0-9]{0,18})"
 _LEASE_ID = re.compile(rf"(0|[1-9][0-9]{{0,9}})\.{_OFFSET}(?:-{_OFFSET})?\.([0-9a-f]{{{2 * NONCE_BYTES}}})", re.ASCII)
 _KINDS = {kind: SettleKind(kind) for kind in ActionKind}
+_ACK, _POSITION, _ORDER = ActionKind.ACK, attrgetter("partition", "offset"), itemgetter(0)
+_SPAN = attrgetter("partition", "offset", "count")
 COUNT_MAX = MachineLimits().lease_count_max
 Lease = tuple[int, int, bytes]
 """(partition, offset, nonce)."""
@@ -43,8 +45,14 @@ def range_id(leases: LeaseRange) -> str:
 
 def joint_lease_ids(ranges: Iterable[Range], nonce: bytes) -> list[str]:
     """Returns as few ids as possible for all leases of one pull."""
-    ordered = sorted((each.partition, each.offset, each.count) for each in ranges)
-    return [range_id(leases) for leases in _joined(LeaseRange(*each, nonce) for each in ordered)]
+    joined: list[list[int]] = []
+    last = [-1, 0, 0]
+    for partition, offset, count in sorted(map(_SPAN, ranges)):
+        if partition == last[0] and offset == last[1] + last[2] and last[2] + count <= COUNT_MAX:
+            last[2] += count
+        else:
+            joined.append(last := [partition, offset, count])
+    return [range_id(LeaseRange(partition, offset, count, nonce)) for partition, offset, count in joined]
 
 
 def _joined(ranges: Iterable[LeaseRange]) -> list[LeaseRange]:
@@ -138,6 +146,10 @@ class Settlement:
                 self._action_indexes.append(position)
             # A valid request names a lease at most twice: singly, and in a range.
             _check_count(max(len(self.items), named_count - COUNT_MAX))
+        if len(self.items) > 1 and all(action.kind is _ACK for action in request.actions):
+            # Jobs end in any order, but the machine acknowledges neighbours at the cost of one.
+            ordered = sorted(zip(map(_POSITION, self.items), self._action_indexes, self.items, strict=True), key=_ORDER)
+            self._action_indexes, self.items = [each[1] for each in ordered], [each[2] for each in ordered]
 
     @property
     def actions(self) -> list[LeaseAction]:

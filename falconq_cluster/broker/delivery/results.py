@@ -5,7 +5,7 @@ Messages, cursors and the log index are read in one loop iteration, so that they
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import groupby
 
 from msgspec.structs import astuple, replace
@@ -100,17 +100,21 @@ def _with_crashes(delivered: DeliveredSlice, consumer: ConsumerState) -> Deliver
 
 def _marked(
     delivered: DeliveredSlice, kept: Collection[int], progress: Mapping[tuple[int, int], bytes]
-) -> Iterator[DeliveredSlice]:
+) -> list[DeliveredSlice]:
     """Marks the messages at these offsets as kept, and adds their progress. A record batch can have several kinds."""
-    stored, first, start = delivered.stored, 0, 0
+    stored, first, start, parts = delivered.stored, 0, 0, []
+    if stored.count == 1:
+        own = progress.get((stored.partition, stored.offset), b"")
+        return [replace(delivered, keeps_outcome=stored.offset in kept, progress=own)]
     offsets = range(stored.offset, stored.offset + stored.count)
     for (is_kept, own), same in groupby(offsets, lambda at: (at in kept, progress.get((stored.partition, at), b""))):
         count = len(list(same))
         end = len(stored.records) if first + count == stored.count else skip_records(stored.records, start, count)
         offset, first_id, records = stored.offset + first, stored.first_id + first, stored.records[start:end]
         part = replace(stored, offset=offset, count=count, first_id=first_id, records=records)
-        yield replace(delivered, stored=part, keeps_outcome=is_kept, progress=own)
+        parts.append(replace(delivered, stored=part, keeps_outcome=is_kept, progress=own))
         first, start = first + count, end
+    return parts
 
 
 def joined(results: Sequence[Leased]) -> Leased:

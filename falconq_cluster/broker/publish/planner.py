@@ -168,12 +168,13 @@ class Plan:
         has_one_partition = config.partitions == 1
         is_plain = batch.idempotency_key is None and not self.topic.later.keep_outcome_ms
         usual = self._planner.plain if is_plain else self._shape(NO_OPTIONS)
-        if has_one_partition and not all_options and priorities.count(priorities[0]) == len(indexes) == len(priorities):
+        is_alike = not all_options or _are_alike(all_options, len(indexes))
+        if has_one_partition and is_alike and priorities.count(priorities[0]) == len(indexes) == len(priorities):
             # Fast path: most batches are one run.
             try:
                 priority, default = priorities[0], self.topic.default_priority
                 first = 0 if priority is None and not default else level_of(priority, config.levels, default)
-                return [_Run(0, first, usual, list(indexes))]
+                return [_Run(0, first, self._shape(all_options[0]) if all_options else usual, list(indexes))]
             except FalconQError as error:
                 self.errors = dict.fromkeys(indexes, detached(error))
                 return []
@@ -364,6 +365,14 @@ class Plan:
 
 def _keeping(append: AppendMany, keeps_ms: list[int]) -> AppendManyKept:
     return AppendManyKept(*astuple(append), keeps_ms=keeps_ms)
+
+
+def _are_alike(all_options: dict[int, Options], count: int) -> bool:
+    """Whether all these messages have the same options, and none that concern a message by itself."""
+    first = all_options.get(0)
+    if first is None or first.partition is not None or first.idempotency_key or first.producer or first.unique:
+        return False
+    return list(all_options.values()).count(first) == count
 
 
 def _names_partitions(batch: PublishBatch) -> bool:

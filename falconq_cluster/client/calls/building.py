@@ -11,6 +11,7 @@ from collections import UserString
 from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Protocol, TypeVar
 from urllib.parse import quote, urlencode
@@ -39,12 +40,16 @@ class Ask(Protocol):
 
 def path(*parts: str, **query: object) -> str:
     """Returns `/a/b?c=d`. Raises: BadRequest for a name that a proxy would turn into another route."""
+    given = query and {name: _word(value) for name, value in query.items() if value is not None}
+    return f"{_target(*parts)}?{urlencode(given)}" if given else _target(*parts)
+
+
+@lru_cache(maxsize=256)
+def _target(*parts: str) -> str:
     for part in parts:
         if part in ("", ".", "..") or "/" in part:
             raise BadRequest(f"{quoted(part)} is not a valid name; use letters, digits, '.', '_' and '-'")
-    given = {name: _word(value) for name, value in query.items() if value is not None}
-    target = "/" + "/".join(quote(part, safe=":") for part in parts)
-    return f"{target}?{urlencode(given)}" if given else target
+    return "/" + "/".join(quote(part, safe=":") for part in parts)
 
 
 def _word(value: object) -> str:

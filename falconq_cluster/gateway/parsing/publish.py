@@ -203,8 +203,13 @@ def read_message(
     if headers == b"null":
         headers = None
     if body.unique_key is not None:
-        headers = write_headers(read_headers(headers) | {UNIQUE_KEY: body.unique_key})
+        headers = with_unique_key(headers, body.unique_key)
     batch.add(bytes(body.message), body.priority, body.partition_key, headers, options)
+
+
+def with_unique_key(headers: bytes | None, key: str | None) -> bytes | None:
+    """Returns the headers as they are stored for a message with this `uniqueKey`, or without one."""
+    return headers if key is None else write_headers(read_headers(headers) | {UNIQUE_KEY: key})
 
 
 def read_options(

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import struct
 from binascii import hexlify
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import lru_cache
 from itertools import count, repeat
 from typing import Any
 
 import msgspec
+from msgspec.structs import astuple
 
 from falconq_cluster.broker.api.deliveries import DeliveredSlice, Deliveries
-from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY, as_json, iter_records
+from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY, Record, RecordError, as_json
 from falconq_cluster.times import rfc3339
 
 _MESSAGE = (
@@ -54,11 +55,14 @@ def json_array(messages: list[bytes]) -> list[Any]:
     return [msgspec.Raw(b",".join(messages))] if messages else []
 
 
-def _json_objects(delivered: DeliveredSlice, names: bytes, *, shows_leases: bool) -> Iterator[bytes]:
+def _json_objects(delivered: DeliveredSlice, names: bytes, *, shows_leases: bool) -> Iterable[bytes]:
     stored, expires_ms = delivered.stored, delivered.expires_ms
     common = stored.log_index, delivered.priority, stored.level, stored.partition, stored.timestamp_ms
     template = _template(*common, delivered.delivery_count, expires_ms, names, shows_leases)
     messages, metadata = _json_parts(stored.records)
+    if stored.count == 1:  # Turns give most messages a slice of their own.
+        own = (stored.offset, hexlify(delivered.nonce)) if expires_ms else ()
+        return (template % (stored.first_id, messages[0], stored.offset, metadata[0], *own),)
     offsets = range(stored.offset, stored.offset + stored.count)
     lease = (offsets, repeat(hexlify(delivered.nonce))) if expires_ms else ()
     return map(template.__mod__, zip(count(stored.first_id), messages, offsets, metadata, *lease))
@@ -87,18 +91,27 @@ def _template(
 def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
     """Returns two columns: the body of each record, and its headers followed by its key."""
     messages: list[bytes] = []
+    metadata: list[bytes] = []
     unpack, size, position, end = LENGTHS.unpack_from, LENGTHS.size, 0, len(records)
-    while position < end:  # Fast path: JSON messages without a key or headers take a third of the time.
-        length, key_length, headers_length = unpack(records, position)
-        start = position + size
-        if key_length != NO_KEY or headers_length != NO_HEADERS or not records[start]:
-            break
-        position = start + length
-        messages.append(records[start:position])
-    metadata = [_BARE] * len(messages)
-    for record in map(as_json, iter_records(records[position:])) if position < end else ():
-        messages.append(record.message)
-        metadata.append((record.headers or b"null") + _KEY + _encoder.encode(record.key))
+    try:
+        while position < end:
+            length, key_length, headers_length = unpack(records, position)
+            start = position + size
+            position = start + length
+            message, key, headers = records[start:position], None, None
+            if key_length != NO_KEY:
+                key, position = records[position : position + key_length].decode(), position + key_length
+            if headers_length != NO_HEADERS:
+                headers, position = records[position : position + headers_length], position + headers_length
+            if not message[0]:
+                message, key, headers = astuple(as_json(Record(message, key, headers)))
+            messages.append(message)
+            is_bare = key is None and headers is None
+            metadata.append(_BARE if is_bare else (headers or b"null") + _KEY + _encoder.encode(key))
+    except (struct.error, IndexError, UnicodeDecodeError) as error:
+        raise RecordError(f"record {len(messages)} is damaged: {error}") from error
+    if position > end:
+        raise RecordError(f"a record ends at {position}, after the last byte {end}")
     return messages, metadata
 
 

@@ -49,9 +49,9 @@ def note_published(
     for page, first, count in pages_of(run.number, run.count):
         facts = _facts(tx, topic, run.log_index, page)
         facts.published_ms = max(tx.log_time_ms, 1)
-        for number, key in enumerate(message_keys[first - run.number :][:count], first):
-            if key is not None:
-                facts.keys.append((number % PAGE_SIZE, key))
+        own = message_keys[first - run.number : first - run.number + count]
+        if own.count(None) < len(own):
+            facts.keys += [(member, key) for member, key in enumerate(own, first % PAGE_SIZE) if key is not None]
         if job_id:
             facts.job_ids.append((first % PAGE_SIZE, job_id))
 
@@ -67,8 +67,9 @@ def note_content(
 
 def has_been_tried(tx: Transaction, topic: TopicState, log_index: int, number: int) -> bool:
     """Whether an earlier entry has delivered this kept job to any consumer."""
-    pages = keys.job_range(keys.JOB_TRIES, topic.number, log_index, number >> PAGE_BITS)
-    found = tx.reader.scan_keys(*pages) if topic.outcomes.message_count else ()
+    if not topic.outcomes.message_count:
+        return False
+    found = tx.reader.scan_keys(*keys.job_range(keys.JOB_TRIES, topic.number, log_index, number >> PAGE_BITS))
     return any(tx.job_pages.read(key, TriesRow).of(number) for key in found)
 
 
@@ -172,17 +173,20 @@ def kept_at(tx: Transaction, topic: TopicState, messages: Messages) -> Iterator[
             yield run.part(index, 1)
 
 
-def _runs(tx: Transaction, topic: TopicState, messages: Messages) -> Iterator[tuple[JobRun, int, int]]:
-    for run, skipped, count in runs_at(tx, topic, *messages) if tx.keeps_facts else ():
-        if not topic.partitions[run.partition].levels[run.level].is_trimmed(run.offset + skipped):
-            yield run, skipped, count
+def _runs(tx: Transaction, topic: TopicState, messages: Messages) -> list[tuple[JobRun, int, int]]:
+    runs = runs_at(tx, topic, *messages) if tx.keeps_facts else []
+    levels = topic.partitions[messages[0]].levels if runs else ()
+    return [each for each in runs if each[0].offset + each[1] >= levels[each[0].level].trimmed_to]
 
 
-def _pages(tx: Transaction, topic: TopicState, consumer: str, messages: Messages) -> Iterator[tuple[bytes, int]]:
-    """Yields the key of each `TriesRow` that these messages have, with their members in it."""
+def _pages(tx: Transaction, topic: TopicState, consumer: str, messages: Messages) -> list[tuple[bytes, int]]:
+    """Returns the key of each `TriesRow` that these messages have, with their members in it."""
+    pages = []
     for run, skipped, count in _runs(tx, topic, messages):
         for page, first, own_count in pages_of(run.number + skipped, count):
-            yield keys.job_key(keys.JOB_TRIES, topic.number, run.log_index, page, consumer), _members(first, own_count)
+            key = keys.job_key(keys.JOB_TRIES, topic.number, run.log_index, page, consumer)
+            pages.append((key, (1 << own_count) - 1 << first % PAGE_SIZE))
+    return pages
 
 
 def _members(first: int, count: int) -> int:

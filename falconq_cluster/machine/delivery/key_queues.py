@@ -30,6 +30,7 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 
 NO_KEY = b"\xff" * KEY_HASH_BYTES
 """Stands for the key of all messages that have none."""
+_RUN_BYTES, _COUNT = RUN.size, 3
 PAGE_BYTES = 16 * RUN.size
 UNLIMITED = 1 << 62
 
@@ -119,7 +120,7 @@ class KeyQueues:
         """Removes the first retry of the queue, and the queue with its last one."""
         self._consumer.retries[retries.level - RETRY_LEVELS].queued_count -= 1
         self._consumer.forget_empty_retries()
-        self._remove_first(entry, retries, 1)
+        self.remove_first(entry, retries, 1, RUN.unpack_from(retries.head)[_COUNT])
         if not retries.count:
             entry.retries.remove(retries)
 
@@ -141,17 +142,15 @@ class KeyQueues:
             queue.end_page += 1
         queue.tail = runs[full_count * PAGE_BYTES :]
 
-    def remove_first(self, entry: KeyEntry, queue: KeyQueue, count: int) -> None:
-        """Removes this many messages of the queue's first run."""
-        self.index.count -= count
-        self._remove_first(entry, queue, count)
-
-    def _remove_first(self, entry: KeyEntry, queue: KeyQueue, count: int) -> None:
+    def remove_first(self, entry: KeyEntry, queue: KeyQueue, count: int, run_count: int) -> None:
+        """Removes this many of the `run_count` messages in the queue's first run."""
         entry.is_changed = True
         queue.count -= count
-        partition, offset, ordinal, run_count, *batch = RUN.unpack_from(queue.head)
-        queue.head = queue.head[RUN.size :]
+        if queue.level < RETRY_LEVELS:
+            self.index.count -= count
+        head, queue.head = queue.head, queue.head[_RUN_BYTES:]
         if count < run_count:
+            partition, offset, ordinal, _, *batch = RUN.unpack_from(head)
             queue.head = RUN.pack(partition, offset + count, ordinal + count, run_count - count, *batch) + queue.head
         elif not queue.head and queue.first_page < queue.end_page:
             name = self._page_key(entry, queue, queue.first_page)

@@ -47,6 +47,7 @@ TURNS_PER_PULL = 10
 """A large pull has about this many turns, because each reads and writes rows of its own, whatever it delivers."""
 AGES_MAX = 32
 """The policy `aged` looks at the first message of this many keys of a level, those whose turns come next."""
+_NO_BATCH = RecordBatch(-1, 0, 0, 0)
 _STAMP = 6
 """The position of the log time in a `RUN`."""
 
@@ -300,69 +301,110 @@ class KeyTurns:
         return [] if retries is None else [RUN.unpack_from(retries.head)[_STAMP] + self._tx.ahead_ms]
 
     def _take_from(self, entry: KeyEntry, queue: KeyQueue, count_max: int) -> int:
-        """Takes up to `count_max` messages from the front of the queue, and skips those that are gone."""
-        tx, topic, room, taken_count = self._tx, self._topic, self._room, 0
+        """Takes up to `count_max` messages from the front of the queue, and skips those that are gone.
+
+        Most runs have one message, so this loop leaves whatever it can until a run has another partition or batch.
+        """
+        topic, consumer, room, queues, number = self._topic, self._consumer, self._room, self._queues, queue.level
         if self.rates is not None:
             count_max = min(count_max, self.rates.allowed_count(entry.key))
-        while queue.count and taken_count < count_max and room.fresh_left > 0 and not room.is_full:
-            partition, offset, ordinal, count, base, size, stamp_ms, expires_ms = RUN.unpack_from(queue.head)
-            if taken_count and self._turn_end_ms is not None and stamp_ms >= self._turn_end_ms:
+        is_held = self._is_leased and bool(queues.is_ordered(entry.key) or queues.index.in_flight_max)
+        left = wanted_count = min(count_max, room.fresh_left)
+        at, first_left, batch, marks = -1, 0, _NO_BATCH, list[tuple[int, int]]()
+        while left > 0 and queue.count and not room.is_full:
+            run = partition, offset, ordinal, run_count, base, size, stamp_ms, expires_ms = RUN.unpack_from(queue.head)
+            if self._turn_end_ms is not None and left < wanted_count and stamp_ms >= self._turn_end_ms:
                 break
-            level = topic.partitions[partition].levels[queue.level]
-            cursor = self._consumer.cursors[partition][queue.level]
-            gone_count = min(max(cursor.delivered_count, level.trimmed_count) - ordinal, count)
-            if gone_count < 1 and self._consumer.has_taken_in_turn:
-                count = TakenBits(tx.key_store, self._consumer, level, cursor).untaken_count(ordinal, count)
-                gone_count = int(not count)
-            if gone_count < 1:
-                if stamp_ms <= topic.edited_ms:
-                    # The batch may have been split since, and this message cancelled or removed.
-                    part = level.batch_of_queued(tx.reader, base, offset, ordinal)
-                    base, expires_ms, count = part.base, part.expires_ms, min(count, part.end - offset)
-                    size = 0 if part.is_gap else size
-                batch = RecordBatch(base, 1, size, stamp_ms, expires_ms)
-                if not batch.is_expired(tx.log_time_ms):
-                    count = room.take(min(count, count_max - taken_count, room.fresh_left), size)
-                    if count:
-                        self._deliver(entry.key, Range(partition, queue.level, base, offset, count), batch)
-                        self._mark(partition, queue.level, ordinal, count)
-                        self._queues.remove_first(entry, queue, count)
-                        room.fresh_left -= count
-                        taken_count += count
+            if partition != at:
+                self._mark(at, number, marks)
+                at, level = partition, topic.partitions[partition].levels[number]
+                first_left, batch = max(consumer.cursors[at][number].delivered_count, level.trimmed_count), _NO_BATCH
+            count = run_count
+            if ordinal < first_left or expires_ms or stamp_ms <= topic.edited_ms or consumer.has_taken_in_turn:
+                self._mark(at, number, marks)
+                count, batch = self._deliverable(run, number, first_left)
+                if batch is _NO_BATCH:
+                    queues.remove_first(entry, queue, count, run_count)
+                    self._skips.steps_left -= 1
+                    if self._skips.steps_left <= self._steps_end:
+                        break
                     continue
-                gone_count = count
-                self._mark(partition, queue.level, ordinal, count)
-                note_expired(tx, topic, cursor, Range(partition, queue.level, base, offset, count), batch)
-            self._queues.remove_first(entry, queue, gone_count)
-            self._skips.steps_left -= 1
-            if self._skips.steps_left <= self._steps_end:
-                break
+                base, size = batch.base, batch.size
+            elif base != batch.base or stamp_ms != batch.stamp_ms or size != batch.size or batch.expires_ms:
+                batch = RecordBatch(base, 1, size, stamp_ms)
+            if count := room.take(count if count < left else left, size):  # noqa: FURB136 (`min` is slow)
+                found = Range(partition, number, base, offset, count)
+                if is_held:
+                    self._hold(entry.key, found, batch)
+                else:
+                    self._deliver(found, batch)
+                marks.append((ordinal, count))
+                queues.remove_first(entry, queue, count, run_count)
+                left -= count
+        self._mark(at, number, marks)
+        taken_count = wanted_count - left
+        room.fresh_left -= taken_count
         if self.rates is not None and taken_count:
             self.rates.charge(entry.key, taken_count)
         return taken_count
 
-    def _mark(self, partition: int, number: int, ordinal: int, count: int) -> None:
+    def _deliverable(self, run: tuple[int, ...], number: int, first_left: int) -> tuple[int, RecordBatch]:
+        """Returns how many messages at the run's front are alike, with their batch, or `_NO_BATCH` if they are gone."""
+        tx, topic, consumer = self._tx, self._topic, self._consumer
+        partition, offset, ordinal, count, base, size, stamp_ms, expires_ms = run
+        level, cursor = topic.partitions[partition].levels[number], consumer.cursors[partition][number]
+        if ordinal < first_left:
+            return min(first_left - ordinal, count), _NO_BATCH
+        if consumer.has_taken_in_turn:
+            count = TakenBits(tx.key_store, consumer, level, cursor).untaken_count(ordinal, count)
+            if not count:
+                return 1, _NO_BATCH
+        if stamp_ms <= topic.edited_ms:
+            # The batch may have been split since, and this message cancelled or removed.
+            part = level.batch_of_queued(tx.reader, base, offset, ordinal)
+            base, expires_ms, count = part.base, part.expires_ms, min(count, part.end - offset)
+            size = 0 if part.is_gap else size
+        batch = RecordBatch(base, 1, size, stamp_ms, expires_ms)
+        if not batch.is_expired(tx.log_time_ms):
+            return count, batch
+        self._mark(partition, number, [(ordinal, count)])
+        note_expired(tx, topic, cursor, Range(partition, number, base, offset, count), batch)
+        return count, _NO_BATCH
+
+    def _mark(self, partition: int, number: int, spans: list[tuple[int, int]]) -> None:
+        """Marks the messages of each ordinal and count as taken, and empties the list."""
+        if not spans:
+            return
         bits = self._bits.get((partition, number))
         if bits is None:
             level, cursor = self._topic.partitions[partition].levels[number], self._consumer.cursors[partition][number]
             bits = self._bits[partition, number] = TakenBits(self._tx.key_store, self._consumer, level, cursor)
-        bits.change(ordinal, count, is_taken=True)
+        bits.change_all(spans, is_taken=True)
+        spans.clear()
 
-    def _deliver(self, key: bytes, found: Range, batch: RecordBatch) -> None:
-        taken, last, partition = self._taken, self._last, found.partition
-        if self._is_leased and (self._queues.is_ordered(key) or self._queues.index.in_flight_max):
-            for offset in range(found.offset, found.offset + found.count):
-                taken.ranges.append(Range(partition, found.level, found.batch_offset, offset, 1))
-                taken.batches[partition, offset] = batch
-                order_key = taken.order_keys[partition, offset] = self._order_key(key)
-                self._consumer.in_flight.claim(order_key, (partition, offset))
-        elif last is not None and last is taken.ranges[-1] and continues(last, found):
+    def _hold(self, key: bytes, found: Range, batch: RecordBatch) -> None:
+        """Delivers messages that count for their key while they are in flight."""
+        taken, partition = self._taken, found.partition
+        for offset in range(found.offset, found.offset + found.count):
+            taken.ranges.append(Range(partition, found.level, found.batch_offset, offset, 1))
+            taken.batches[partition, offset] = batch
+            order_key = taken.order_keys[partition, offset] = self._order_key(key)
+            self._consumer.in_flight.claim(order_key, (partition, offset))
+
+    def _deliver(self, found: Range, batch: RecordBatch) -> None:
+        taken, last, offset = self._taken, self._last, found.offset
+        if (
+            last is not None
+            and last.offset + last.count == offset
+            and last is taken.ranges[-1]
+            and continues(last, found)
+        ):
             count = last.count + found.count
-            self._last = taken.ranges[-1] = Range(partition, last.level, last.batch_offset, last.offset, count)
+            self._last = taken.ranges[-1] = Range(found.partition, last.level, last.batch_offset, last.offset, count)
         else:
             self._last = found
             taken.ranges.append(found)
-            taken.batches[partition, found.offset] = batch
+            taken.batches[found.partition, offset] = batch
 
     def _order_key(self, key: bytes) -> bytes:
         if not self._queues.is_ordered(key):

@@ -125,7 +125,7 @@ def note_batch_removed(
     elif batch.is_expired(at_ms):
         removal, at_ms = Removal.EXPIRED, batch.expires_ms
     offsets = range(batch.base, batch.end) if part is None else part
-    for run, skipped, count in list(runs_at(tx, topic, partition, offsets.start, len(offsets))):
+    for run, skipped, count in runs_at(tx, topic, partition, offsets.start, len(offsets)):
         note_removed(tx, topic, (run.log_index, run.number + skipped, count), removal, at_ms)
     return len(tx.job_pages) - pages_before
 
@@ -158,14 +158,15 @@ def count_dead(tx: Transaction, topic: TopicState, log_index: int, number: int, 
 
 def runs_at(
     tx: Transaction, topic: TopicState, partition: int, offset: int, count: int
-) -> Iterator[tuple[JobRun, int, int]]:
-    """Yields each run that has some of these offsets, with the number of its messages before them and among them."""
-    end = offset + count
+) -> list[tuple[JobRun, int, int]]:
+    """Returns each run that has some of these offsets, with the number of its messages before them and among them."""
+    found, end = [], offset + count
     for page in range(offset >> PAGE_BITS, (end - 1 >> PAGE_BITS) + 1) if topic.outcomes.message_count else ():
         for run in tx.job_pages.read(keys.job_positions_key(topic.number, partition, page), PositionsRow).runs:
-            if run.offset < end and offset < run.offset + run.count:
-                first = max(offset, run.offset)
-                yield run, first - run.offset, min(end, run.offset + run.count) - first
+            if (skipped := offset - run.offset) < run.count and run.offset < end:
+                first = skipped if skipped > 0 else 0  # noqa: FURB136 (`max` takes three times as long)
+                found.append((run, first, min(skipped + count, run.count) - first))
+    return found
 
 
 def set_timer(tx: Transaction, topic: TopicState, kept: Kept, value: bytes = b"") -> None:
@@ -249,14 +250,15 @@ def _jobs_page(tx: Transaction, topic: TopicState, log_index: int, page: int) ->
     return tx.job_pages.change(keys.job_key(keys.JOBS, topic.number, log_index, page), JobsRow)
 
 
-def pages_of(first: int, count: int) -> Iterator[tuple[int, int, int]]:
-    """Cuts successive ids or offsets at the borders of pages, and yields each page with its first one and count."""
-    end = first + count
-    while first < end:
-        page = first >> PAGE_BITS
-        stop = min(end, page + 1 << PAGE_BITS)
-        yield page, first, stop - first
-        first = stop
+def pages_of(first: int, count: int) -> list[tuple[int, int, int]]:
+    """Cuts successive ids or offsets at the borders of pages, and returns each page with its first one and count."""
+    pages = []
+    while count > (room := PAGE_SIZE - first % PAGE_SIZE):
+        pages.append((first >> PAGE_BITS, first, room))
+        first, count = first + room, count - room
+    if count > 0:
+        pages.append((first >> PAGE_BITS, first, count))
+    return pages
 
 
 def _by_page(run: JobRun, start: int) -> Iterator[tuple[int, JobRun]]:

@@ -12,7 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from operator import attrgetter
+from itertools import starmap
+from operator import itemgetter
+
+from msgspec.structs import astuple
 
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.consumers import note_expired
@@ -27,6 +30,8 @@ from falconq_cluster.machine.transaction import Transaction
 
 PASSES_MAX = 1000
 """Expired batches that a pull skips before cluster version 10."""
+_POSITION = itemgetter(0, 3)
+"""The partition and the offset among the fields of a `Range`."""
 
 
 @dataclass(slots=True)
@@ -60,15 +65,18 @@ class Taken:
 
     def joined_fresh(self) -> list[Range]:
         """Returns the new messages in stored order, in as few ranges as their record batches allow."""
-        joined: list[Range] = []
-        for found in sorted(self.ranges, key=attrgetter("partition", "offset")):
-            if (found.partition, found.offset) in self.returned:
+        if len(self.ranges) == 1 and not self.returned:
+            return self.ranges.copy()
+        joined: list[list[int]] = []
+        last, returned = [-1, 0, 0, 0, 0], self.returned
+        for partition, level, base, offset, count in sorted(map(astuple, self.ranges), key=_POSITION):
+            if returned and (partition, offset) in returned:
                 continue
-            if joined and continues(last := joined[-1], found):
-                joined[-1] = Range(last.partition, last.level, last.batch_offset, last.offset, last.count + found.count)
+            if offset == last[3] + last[4] and base == last[2] and partition == last[0]:
+                last[4] += count
             else:
-                joined.append(found)
-        return joined
+                joined.append(last := [partition, level, base, offset, count])
+        return list(starmap(Range, joined))
 
 
 def continues(last: Range, found: Range) -> bool:
@@ -109,14 +117,15 @@ class Room:
 
     def take(self, count: int, message_bytes: int) -> int:
         """Reserve room for up to `count` messages; returns how many fit. The first one fits whatever its size."""
-        fitting = max(self.bytes_left // message_bytes, 1 if self.is_empty else 0)
-        count = min(count, self.count_left, fitting)
+        if count > self.count_left or count * message_bytes > self.bytes_left:
+            count = min(count, self.count_left, max(self.bytes_left // message_bytes, 1 if self.is_empty else 0))
+            self.bytes_left = max(self.bytes_left, count * message_bytes)
         if count < 1:
             self.is_full = True
             return 0
         self.is_empty = False
         self.count_left -= count
-        self.bytes_left = max(self.bytes_left - count * message_bytes, 0)
+        self.bytes_left -= count * message_bytes
         self.is_full = self.count_left == 0
         return count
 

@@ -35,8 +35,10 @@ def note_replayed(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
 
 def note_edited(tx: Transaction, topic: TopicState, log_index: int, number: int) -> None:
     """An edit gives a message a later offset, at which no pull would check it. All consumers have yet to receive it."""
+    if not topic.history_count:
+        return
     start, end = keys.job_range(keys.DEAD_JOB, topic.number, log_index, number)
-    while topic.history_count and (key := _next(tx, topic, start, end)):
+    while key := _next(tx, topic, start, end):
         _mark(tx, key)
         start = key + b"\0"
 

@@ -12,6 +12,8 @@ Rules:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import TAKEN_PAGE_BITS, RecordBatch
 from falconq_cluster.machine.state.key_store import KeyStore
@@ -49,15 +51,26 @@ class TakenBits:
 
     def change(self, ordinal: int, count: int, *, is_taken: bool) -> int:
         """Sets or clears the bits of these messages; returns how many of them changed."""
-        changed_count, cursor = 0, self._cursor
-        while count:
+        return self.change_all(((ordinal, count),), is_taken=is_taken)
+
+    def change_all(self, spans: Iterable[tuple[int, int]], *, is_taken: bool) -> int:
+        """Does the same for each ordinal and count, and touches each page once."""
+        masks: dict[int, int] = {}
+        for ordinal, count in spans:
             page, bit = divmod(ordinal, TAKEN_PAGE_BITS)
-            length, name = min(count, TAKEN_PAGE_BITS - bit), keys.taken_key(self._prefix, page)
-            before, mask = self._store.bits(name, may_be_stored=cursor.taken_count > 0), (1 << length) - 1 << bit
+            end = bit + count
+            while end > TAKEN_PAGE_BITS:
+                masks[page] = masks.get(page, 0) | (1 << TAKEN_PAGE_BITS) - (1 << bit)
+                page, bit, end = page + 1, 0, end - TAKEN_PAGE_BITS
+            if end > bit:
+                masks[page] = masks.get(page, 0) | (1 << end - bit) - 1 << bit
+        changed_count, cursor = 0, self._cursor
+        for page, mask in masks.items():
+            name = keys.taken_key(self._prefix, page)
+            before = self._store.bits(name, may_be_stored=cursor.taken_count > 0)
             changed = mask & ~before if is_taken else mask & before
             self._store.set_bits(name, before ^ changed)
-            changed_count += (changed >> bit).bit_count()
-            ordinal, count = ordinal + length, count - length
+            changed_count += changed.bit_count()
         cursor.taken_count += changed_count if is_taken else -changed_count
         return changed_count
 

@@ -597,7 +597,7 @@ def job_positions_key(topic: int, partition: int, page: int) -> bytes:
 
 
 def unique_key(topic: int, key: str) -> bytes:
-    return topic_range(UNIQUE, topic)[0] + key.encode()
+    return UNIQUE + topic.to_bytes(8, "big") + key.encode()
 
 
 def kept_key(topic: int, kept: Kept) -> bytes:
@@ -721,11 +721,9 @@ def batches_from(prefix: bytes, base: int) -> bytes:
 
 def read_batch_key(key: bytes) -> RecordBatch:
     """The batch that a key describes; its length shows which optional fields it has."""
-    batch = RecordBatch(*_BATCH_TAIL.unpack_from(key, _LEVEL.size))
-    if len(key) == _BATCH_KEY_BYTES:
-        return batch
-    batch = batch._replace(expires_ms=_OFFSET.unpack_from(key, _BATCH_KEY_BYTES)[0])
-    if len(key) == _BATCH_ID_FROM:
-        return batch
-    only_for = int.from_bytes(key[_ONLY_FOR_FROM:], "big")
-    return RecordBatch._make((*batch[:5], *_BATCH_ID.unpack_from(key, _BATCH_ID_FROM), only_for))
+    fields = _BATCH_TAIL.unpack_from(key, _LEVEL.size)
+    if len(key) > _BATCH_KEY_BYTES:
+        fields += _OFFSET.unpack_from(key, _BATCH_KEY_BYTES)
+    if len(key) > _BATCH_ID_FROM:
+        fields += (*_BATCH_ID.unpack_from(key, _BATCH_ID_FROM), int.from_bytes(key[_ONLY_FOR_FROM:], "big"))
+    return RecordBatch(*fields)

@@ -161,14 +161,18 @@ def record_keys(value: bytes, position: int = _BATCH.size) -> list[bytes | None]
     """The keys of a stored batch's records, or of those that begin at `position`. Raises: RecordError."""
     found: list[bytes | None] = []
     unpack, end = LENGTHS.unpack_from, len(value)
-    while position < end:
-        if position + RECORD_BYTES_MIN > end:
-            raise RecordError(f"record {len(found)} at byte {position} is cut off in its lengths")
-        message_length, key_length, headers_length = unpack(value, position)
-        key_from = position + RECORD_BYTES_MIN + message_length
-        key_to = key_from + (0 if key_length == NO_KEY else key_length)
-        found.append(None if key_length == NO_KEY else value[key_from:key_to])
-        position = key_to + (0 if headers_length == NO_HEADERS else headers_length)
+    try:
+        while position < end:
+            message_length, key_length, headers_length = unpack(value, position)
+            position += RECORD_BYTES_MIN + message_length
+            if key_length == NO_KEY:
+                found.append(None)
+            else:
+                found.append(value[position : (position := position + key_length)])
+            if headers_length != NO_HEADERS:
+                position += headers_length
+    except struct.error as cause:
+        raise RecordError(f"record {len(found)} at byte {position} is cut off in its lengths") from cause
     return found
 
 

@@ -161,7 +161,7 @@ def _store_records(
         part = _of_records(operation, [records[number] for number in group])
         refusal = refusal_of(part) if is_limited else None
         if refusal is None:
-            positions.append(_add(tx, topic, part, keep_ms))
+            positions.append(add_part(tx, topic, part, keep_ms))
         else:
             refused |= dict.fromkeys(group, refusal)
     if not positions:
@@ -201,7 +201,7 @@ def store_many(tx: Transaction, operation: AppendMany) -> Appended | AppendedMan
     if topic is None:
         topic = create_topic(tx, operation.topic, new_config(tx))
     first_id = tx.message_count
-    positions = [_add(tx, topic, part, keep_ms) for part, keep_ms in zip(operation.parts, keeps_ms, strict=True)]
+    positions = [add_part(tx, topic, part, keep_ms) for part, keep_ms in zip(operation.parts, keeps_ms, strict=True)]
     appended: Appended | AppendedMany
     if len(positions) == 1:
         appended = _appended(tx, topic, positions[0], first_id)
@@ -242,7 +242,7 @@ def _first_result(
     return None if is_new and is_known else first
 
 
-def _add(tx: Transaction, topic: TopicState, part: Part, keep_ms: int) -> BatchPosition:
+def add_part(tx: Transaction, topic: TopicState, part: Part, keep_ms: int) -> BatchPosition:
     """Stores or delays the part's new messages."""
     first_id = tx.message_count
     position = delay(tx, topic, part) if due_ms_of(tx, part) else store(tx, topic, part)

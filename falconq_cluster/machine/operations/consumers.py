@@ -257,6 +257,7 @@ def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
     if topic.config.retention.acked:
         topic.forget_settlements()
     tx.events.append(ConsumerUnlinked(topic.name, consumer.name))
+    tx.unlinked_from += (topic.name,)
 
 
 def refusal_of_deletion(tx: Transaction) -> Refused | None:

@@ -52,8 +52,16 @@ from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION, READ_LETTERS_VERSION, SINGLE_REDRIVE_VERSION
+from falconq_cluster.machine.versions import (
+    OUTCOME_ROOM_VERSION,
+    READ_LETTERS_VERSION,
+    SINGLE_REDRIVE_VERSION,
+    SUPERSEDING_VERSION,
+)
 
+_DELIVERED = Refused(
+    "already_delivered", "a consumer has received or passed the message, so it can no longer be changed"
+)
 _HOLDER_KEYS = 3
 """Taking a dead letter from a consumer that holds it writes about this many keys (P12)."""
 
@@ -111,13 +119,11 @@ def take_from_level(
     """
     level, level_id, record = partition.levels[number], (partition.number, number), b""
     value, position = tx.stored(keys.batch_key(level.prefix, batch)), offset - batch.base
-    pieces = take_apart(tx, topic, level_id, batch, value, [position, position + 1])
-    for index, piece in enumerate(pieces):
-        if piece.batch.base == offset:
-            record, pieces[index] = (
-                piece.records,
-                Piece(piece.batch._replace(expires_ms=CANCELLED_MS), piece.header, piece.records if is_read else b""),
-            )
+    pieces = take_apart(tx, topic, level_id, batch, value, (position, position + 1) if batch.record_count > 1 else ())
+    for index, (own, header, records) in enumerate(pieces):
+        if own.base == offset:
+            tombstone = RecordBatch(*own[:4], CANCELLED_MS, *own[5:])
+            record, pieces[index] = records, Piece(tombstone, header, records if is_read else b"")
         store_piece(tx, topic, level_id, pieces[index])
     level.replace([batch], [piece.batch for piece in pieces])
     note_edit(tx, topic, batch)
@@ -127,7 +133,10 @@ def take_from_level(
     if tx.state.cluster.version >= (SINGLE_REDRIVE_VERSION if topic.is_dead_letters else OUTCOME_ROOM_VERSION):
         topic.tombstone_count += 1
         tx.state.watch(topic)
-        tx.put(keys.topic_key(topic.name), topic.row())
+        if tx.state.cluster.version >= SUPERSEDING_VERSION:
+            tx.topic_changed(topic)
+        else:
+            tx.put(keys.topic_key(topic.name), topic.row())
     tx.partition_changed(topic, partition)
     return record
 
@@ -300,15 +309,17 @@ def take_stored(
 
 def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) -> list[ConsumerState] | Refused:
     """Returns the consumers that hold the message back for its order, or a refusal if one may have received it."""
-    position = found.partition.number, found.level, found.offset
+    partition, blocked = found.partition.number, []
     # The others skip a message for one consumer at once, which must not keep it from being cancelled.
     receivers = [each for each in topic.consumers.values() if not found.batch.is_skipped_by(each.name, tx.log_time_ms)]
-    blocked = [consumer for consumer in receivers if _has_passed(consumer, *position)]
-    held_ones = (consumer.in_flight.get(position[0], position[2]) for consumer in blocked)
-    if any(held is None or not held.row.is_blocked for held in held_ones) or _is_taken(tx, receivers, found):
-        text = "a consumer has received or passed the message, so it can no longer be changed"
-        return Refused("already_delivered", text)
-    if any(isinstance(event, ConsumerUnlinked) and event.topic == topic.name for event in tx.events):
+    for consumer in receivers:
+        if _has_passed(consumer, partition, found.level, found.offset):
+            if (held := consumer.in_flight.get(partition, found.offset)) is None or not held.row.is_blocked:
+                return _DELIVERED
+            blocked.append(consumer)
+    if receivers and _is_taken(tx, receivers, found):
+        return _DELIVERED
+    if topic.name in tx.unlinked_from:
         # A message that this entry delivered to it is read only after the entry is applied.
         return Refused("overloaded", "a consumer of the topic was just moved or deleted; retry")
     return blocked

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
@@ -64,14 +63,15 @@ def take_apart(
         cuts = [level.trimmed_to - batch.base, *cuts]
         level.trimmed_base, level.head_bytes = level.trimmed_to, 0
         tx.state.watch(topic)  # The trimmed part of the batch can be erased now.
-    pieces = [
-        Piece(_part(batch, first, end), _header(header, first, end), part)
-        for first, end, part in zip([0, *cuts], [*cuts, batch.record_count], cut_records(records, cuts), strict=True)
-        if first < end
-    ]
-    if tx.state.cluster.version >= EXACT_SIZES_VERSION and not batch.is_cancelled:
-        pieces = [piece._replace(batch=piece.batch._replace(size=len(piece.records))) for piece in pieces]
-        retained_bytes = sum(piece.batch.size for piece in pieces if not level.is_trimmed(piece.batch.base))
+    is_exact = tx.state.cluster.version >= EXACT_SIZES_VERSION and not batch.is_cancelled
+    pieces, first, retained_bytes = [], 0, 0
+    for end, part in zip((*cuts, batch.record_count), cut_records(records, cuts), strict=True):
+        if first < end:
+            size = len(part) if is_exact else batch.size_of(first, end)
+            pieces.append(Piece(_part(batch, first, end, size), _header(header, first, end), part))
+            retained_bytes += 0 if level.is_trimmed(batch.base + first) else size
+        first = end
+    if is_exact and retained_bytes != counted_bytes:
         _correct_size(topic, level, retained_bytes - counted_bytes)
     return pieces
 
@@ -107,11 +107,12 @@ def find_placed(last_key: LastKey, topic: int, log_index: int, number: int) -> b
     return key if number < placed.first_id + placed.record_count else None
 
 
-def _part(batch: RecordBatch, first: int, end: int) -> RecordBatch:
-    part = batch._replace(base=batch.base + first, record_count=end - first, size=batch.size_of(first, end))
-    return part._replace(first_id=batch.first_id + first) if batch.log_index else part
+def _part(batch: RecordBatch, first: int, end: int, size: int) -> RecordBatch:
+    base, _, _, stamp_ms, expires_ms, log_index, first_id, *rest = batch
+    first_id += first if log_index else 0
+    return RecordBatch(base + first, end - first, size, stamp_ms, expires_ms, log_index, first_id, *rest)
 
 
 def _header(header: BatchHeader, first: int, end: int) -> BatchHeader:
     first_id, before_count = header.first_id + first, header.before_count + first
-    return replace(header, count=end - first, first_id=first_id, before_count=before_count)
+    return BatchHeader(end - first, header.log_index, first_id, header.timestamp_ms, before_count)

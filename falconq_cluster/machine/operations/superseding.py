@@ -18,7 +18,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, batch_records, read_batch_header, read_headers
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CANCELLED, DeadLettering
 from falconq_cluster.machine.operations.leases.returning import dead_letter
-from falconq_cluster.machine.operations.unique_rows import keep_older, read_row, write_row
+from falconq_cluster.machine.operations.unique_rows import read_row, write_row
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
@@ -27,15 +27,6 @@ _HEADER_NAME = UNIQUE_KEY.encode()
 
 Outdated = list[tuple[Range, str]]
 """Single messages, each with the id of its successor."""
-
-
-def note_replacement(tx: Transaction, topic: TopicState, key: str) -> None:
-    """Lets the key's latest job supersede all earlier ones."""
-    row = read_row(tx, topic, key)
-    if row is not None and row.replacing != (job_id := (row.log_index, row.number)):
-        write_row(tx, topic, key, replace(row, replacing=job_id), row.due_ms)
-        if (earlier := row.of_earlier()) is not None:
-            keep_older(tx, topic, key, earlier)
 
 
 def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> Outdated:
@@ -50,7 +41,7 @@ def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
         elif job_id > newest:
             numbers = {each.number for each in topic.consumers.values() if each is not consumer} if row.received else ()
             received = (*(each for each in row.received if each[0] in numbers), (consumer.number, *job_id))
-            write_row(tx, topic, key, replace(row, received=received), row.due_ms)
+            write_row(tx, topic, key, replace(row, received=received))
     if not outdated:
         return []
     taken.split()

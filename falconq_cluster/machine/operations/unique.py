@@ -13,11 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.append import (
     UNIQUE_KEY_CHARS_MAX,
-    Appended,
     AppendedUnique,
     AppendUnique,
     BatchPosition,
@@ -35,7 +34,7 @@ from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import RecordError, record_keys
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.operations.admission import above_mark, refusal_of_full
-from falconq_cluster.machine.operations.append import append_many, refusal_of_many, store
+from falconq_cluster.machine.operations.append import add_part, refusal_of_many, refusal_of_room, store
 from falconq_cluster.machine.operations.clock import SHIFTING
 from falconq_cluster.machine.operations.dedupe import remember
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, take_out
@@ -43,13 +42,22 @@ from falconq_cluster.machine.operations.edit import blocked_consumers, no_room_t
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.operations.retention import SLACK_BYTES, SLACK_COUNT, is_near_dropping
 from falconq_cluster.machine.operations.splitting import StoredMessage
-from falconq_cluster.machine.operations.superseding import note_replacement
-from falconq_cluster.machine.operations.unique_rows import OLDER_NAME, locate, read_row, record_of, write_row
+from falconq_cluster.machine.operations.topics import create_topic, new_config
+from falconq_cluster.machine.operations.unique_rows import (
+    OLDER_NAME,
+    add_row,
+    keep_older,
+    locate,
+    read_row,
+    record_of,
+    write_row,
+)
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import RESERVE_VERSION
 
 Place = Callable[[Transaction, AppendUnique, Refused | None], AppendedUnique | Refused]
+_CREATED = Uniqueness.CREATED
 _BEHIND = Refused("overloaded", "the topic is still freeing the room of earlier jobs; retry a little later")
 
 
@@ -69,19 +77,24 @@ def append_unique(tx: Transaction, operation: AppendUnique, place: Place) -> App
 def place(tx: Transaction, operation: AppendUnique, too_many: Refused | None) -> AppendedUnique | Refused:
     """`too_many` is the refusal of one more delayed message."""
     topic, key = tx.state.topics.get(operation.topic), operation.unique_key
-    if OLDER_NAME.match(key):
+    if "\0" in key and OLDER_NAME.match(key):
         return Refused("bad_request", "a unique key can't begin with an id and the character NUL")
-    row = None if topic is None else read_row(tx, topic, key)
-    if isinstance(found := None if topic is None or row is None else waiting_job(tx, topic, row), Refused):
+    if topic is None or (row := read_row(tx, topic, key)) is None:
+        return too_many or create(tx, operation, None, (), supersedes=operation.replaces and topic is not None)
+    if isinstance(found := waiting_job(tx, topic, row), Refused):
         return found
-    if topic is None or row is None or found is None or _is_left_to_run(tx, topic, operation, row):
-        result = too_many or create(tx, operation, topic, () if row is None else row.as_earlier(), row)
+    older, job_id = None, (row.log_index, row.number)
+    if found is None or _is_left_to_run(tx, topic, operation, row):
+        older = replace(row, earlier=row.as_earlier()).of_earlier()
+        result = too_many or create(tx, operation, row, row.as_earlier(), supersedes=operation.replaces)
     elif too_many is not None and operation.replaces and isinstance(found, StoredMessage):
         return too_many
     else:
+        if operation.replaces and row.replacing != job_id:
+            older, row = row.of_earlier(), replace(row, replacing=job_id)
         result = merge(tx, operation, topic, row, found)
-    if topic is not None and operation.replaces and not isinstance(result, Refused):
-        note_replacement(tx, topic, key)
+    if older is not None and operation.replaces and not isinstance(result, Refused):
+        keep_older(tx, topic, key, older)
     return result
 
 
@@ -94,7 +107,7 @@ def _refusal(operation: AppendUnique, topic: TopicState | None) -> Refused | Non
     if topic is not None and (topic.is_dead_letters or topic.sqs is not None):
         kind = "holds dead letters" if topic.is_dead_letters else "is an SQS queue"
         return Refused("bad_request", f"topic {topic.name!r} {kind}, so its messages can't have a 'uniqueKey'")
-    is_single = [part.count for part in operation.parts] == [1] and not operation.expected
+    is_single = len(operation.parts) == 1 == operation.parts[0].count and not operation.expected
     if not is_single or not 1 <= len(operation.unique_key) <= UNIQUE_KEY_CHARS_MAX:
         return Refused("bad_request", f"a unique job is one message with a key of 1 to {UNIQUE_KEY_CHARS_MAX} letters")
     try:
@@ -118,23 +131,33 @@ def waiting_job(tx: Transaction, topic: TopicState, row: UniqueRow) -> Waiting |
 def create(
     tx: Transaction,
     operation: AppendUnique,
-    topic: TopicState | None,
+    old: UniqueRow | None,
     earlier: tuple[int, ...],
-    before: UniqueRow | None = None,
+    *,
+    supersedes: bool = False,
 ) -> AppendedUnique | Refused:
-    # A row leaves only after its message, so a topic that drops messages would never get out of refusing for rows.
-    size = len(operation.parts[0].records) + UNIQUE_BYTES
-    refusal = None if topic is None else refusal_of_stored(topic, size, tx.claim, above_mark(tx.state, topic)[1])
-    result = refusal or append_many(tx, replace(operation, dedupe_id=None))
-    if isinstance(result, Refused):
-        return result
-    assert isinstance(result, Appended)
-    position, delay_ms = (result.partition, result.base_offset), max(result.due_ms - tx.log_time_ms, 0)
-    row = UniqueRow(tx.id_index, result.first_id, *position, tx.log_time_ms, tx.elapsed_ms + delay_ms, earlier=earlier)
-    if before is not None:
-        row = replace(row, replacing=before.replacing, older_count=before.older_count, received=before.received)
-    write_row(tx, tx.state.topics[operation.topic], operation.unique_key, row, result.due_ms)
-    return AppendedUnique(*astuple(result), uniqueness=Uniqueness.CREATED, id_index=tx.id_index)
+    """Adds a job whose row takes the place of the `old` one. All but its room has been checked."""
+    (part,), (keep_ms,), number = operation.parts, operation.keeps_ms, tx.message_count
+    if (topic := tx.state.topics.get(operation.topic)) is None:
+        topic = create_topic(tx, operation.topic, new_config(tx))
+    elif refusal := _refusal_of_row(tx, topic, part) or refusal_of_room(tx, operation, topic):
+        return refusal
+    at, job_id = add_part(tx, topic, part, keep_ms), (tx.id_index, number)
+    first_ms = tx.elapsed_ms + max(at.due_ms - tx.log_time_ms, 0)
+    replacing = job_id if supersedes else () if old is None else old.replacing
+    row = UniqueRow(*job_id, at.partition, at.base_offset, tx.log_time_ms, first_ms, 0, at.due_ms, earlier, replacing)
+    if old is not None:
+        row = replace(row, older_count=old.older_count, received=old.received)
+    add_row(tx, topic, operation.unique_key, row, old)
+    where = at.partition, at.level, at.base_offset, 1, number
+    return AppendedUnique(topic.name, *where, tx.log_time_ms, at.due_ms, uniqueness=_CREATED, id_index=tx.id_index)
+
+
+def _refusal_of_row(tx: Transaction, topic: TopicState, part: Part) -> Refused | None:
+    """A row leaves only after its message, so a topic that drops messages would never get out of refusing for rows."""
+    if not topic.quotas.stored_bytes:
+        return None
+    return refusal_of_stored(topic, len(part.records) + UNIQUE_BYTES, tx.claim, above_mark(tx.state, topic)[1])
 
 
 def merge(
@@ -148,14 +171,14 @@ def merge(
             return refusal
         position, record = _put(tx, topic, part, job_id), part.records
         first_ms = min(row.first_ms, tx.elapsed_ms + max(position.due_ms - tx.log_time_ms, 0))
-        moved = replace(row, partition=position.partition, offset=position.base_offset, first_ms=first_ms)
-        write_row(tx, topic, operation.unique_key, moved, position.due_ms)
+        moved = replace(row, partition=position.partition, offset=position.base_offset, due_ms=position.due_ms)
+        write_row(tx, topic, operation.unique_key, replace(moved, first_ms=first_ms))
     else:
         if keep_ms and (refusal := refusal_of_full(tx, topic, [], 1) or no_room_to_edit(tx, len(part.records))):
             return refusal
         position, record = position_of(tx, found), record_of(tx, found)
     run = JobRun(*job_id, 1, keep_ms, position.partition, position.level, position.base_offset)
-    if keep_longer(tx, topic, run):
+    if (keep_ms or topic.outcomes.message_count) and keep_longer(tx, topic, run):
         note_content(tx, topic, job_id, row.published_ms, record_keys(record, 0)[0])
     where = position.partition, position.level, position.base_offset, 1, row.number
     return AppendedUnique(

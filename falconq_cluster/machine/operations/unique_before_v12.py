@@ -38,9 +38,9 @@ def place_by_prediction(tx: Transaction, operation: AppendUnique, too_many: Refu
     is_overtaken = left is not None and _overtakes(tx, operation, left)
     earlier_fields = () if earlier is None or left is None else earlier.as_earlier()
     if topic is None or row is None or found is None:
-        result = too_many or create(tx, operation, topic, earlier_fields)
+        result = too_many or create(tx, operation, row, earlier_fields)
     elif left is None and _is_left_to_run(tx, operation, row, found):
-        result = too_many or create(tx, operation, topic, row.as_earlier())
+        result = too_many or create(tx, operation, row, row.as_earlier())
     elif too_many is not None and operation.replaces and isinstance(found, StoredMessage):
         return too_many
     else:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.delivery.outcomes import set_timer
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobsRow, UniqueRow
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobsRow, UniqueRow, unique_size
 from falconq_cluster.machine.format.keys import Kept, KeptKind, Waiting
 from falconq_cluster.machine.format.records import BATCH_HEADER_BYTES, skip_records
 from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row, encode_row
@@ -38,30 +38,37 @@ def read_row(tx: Transaction, topic: TopicState, key: str) -> UniqueRow | None:
     return None if value is None else decode_row(value, UniqueRow)
 
 
-def write_row(tx: Transaction, topic: TopicState, key: str, row: UniqueRow, due_ms: int) -> None:
-    """Stores the row of a new or replaced job. A new one gets its first check soon after it is due."""
-    row = replace(row, due_ms=due_ms)
-    if not row.check_ms:
-        if (old := read_row(tx, topic, key)) is not None:
-            tx.key_store.rows.delete(keys.kept_key(topic.number, _timer(key, old)))
-        topic.unique_count += old is None
-        wait_ms = min(CHECK_MS_MIN + max(due_ms - tx.log_time_ms, 0), CHECK_MS_MAX)
-        row = replace(row, check_ms=tx.elapsed_ms + wait_ms)
-        set_timer(tx, topic, _timer(key, row))
-    tx.put_outcome(topic, keys.unique_key(topic.number, key), encode_row(row))
+def add_row(tx: Transaction, topic: TopicState, key: str, row: UniqueRow, old: UniqueRow | None = None) -> None:
+    """Stores the row of a new job in place of the `old` one. It gets its first check soon after the job is due."""
+    rows, name = tx.key_store.rows, keys.unique_key(topic.number, key)
+    if old is None:
+        tx.count_outcomes(topic, 0, size := unique_size(name, b""))
+        topic.unique_count += 1
+        topic.unique_bytes += size
+    else:
+        rows.delete(keys.kept_key(topic.number, _timer(key, old)))
+    wait_ms = min(CHECK_MS_MIN + max(row.due_ms - tx.log_time_ms, 0), CHECK_MS_MAX)
+    row = replace(row, check_ms=tx.elapsed_ms + wait_ms)
+    set_timer(tx, topic, _timer(key, row))
+    rows.put(name, encode_row(row))
+
+
+def write_row(tx: Transaction, topic: TopicState, key: str, row: UniqueRow) -> None:
+    """Changes a row that exists. Its counted size depends only on its key."""
+    tx.key_store.rows.put(keys.unique_key(topic.number, key), encode_row(row))
 
 
 def keep_older(tx: Transaction, topic: TopicState, key: str, older: UniqueRow) -> None:
     """Gives a superseded job a row of its own, unless it can never run again."""
     name = f"{older.log_index}.{older.number}\0{key}"
     if read_row(tx, topic, name) is None and (locate(tx, topic, older, tx.last_key) or has_history(tx, topic, older)):
-        write_row(tx, topic, name, replace(older, first_ms=tx.elapsed_ms), older.due_ms)
+        add_row(tx, topic, name, replace(older, first_ms=tx.elapsed_ms))
         _count_older(tx, topic, key, 1)
 
 
 def _count_older(tx: Transaction, topic: TopicState, key: str, change: int) -> None:
     if (row := read_row(tx, topic, key)) is not None and (count := row.older_count + change) >= 0:
-        write_row(tx, topic, key, replace(row, older_count=count, received=row.received if count else ()), row.due_ms)
+        write_row(tx, topic, key, replace(row, older_count=count, received=row.received if count else ()))
         topic.superseded_count += change
         tx.topic_changed(topic)
 
@@ -104,7 +111,7 @@ def check_row(tx: Transaction, topic: TopicState, timer: Kept) -> None:
             wait_ms = min(wait_ms, gone_ms)
         row = replace(row, check_ms=tx.elapsed_ms + wait_ms)
         set_timer(tx, topic, _timer(timer.consumer, row))
-        write_row(tx, topic, timer.consumer, row, row.due_ms)
+        write_row(tx, topic, timer.consumer, row)
 
 
 def drop_needless_row(tx: Transaction, topic: TopicState, key: str) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
 from itertools import groupby, islice
+from operator import attrgetter
 from typing import Any, Literal
 
 import msgspec
@@ -27,6 +28,7 @@ from falconq_cluster.machine.format.records import (
     BATCH_HEADER_BYTES,
     LENGTHS,
     NO_HEADERS,
+    BatchHeader,
     Record,
     as_json,
     batch_records,
@@ -83,6 +85,10 @@ class DeliveredMessage(msgspec.Struct, frozen=True, gc=False):
     key: str | None
 
 
+_NO_POSITION, _NO_HEADER = (_NO_OFFSET, 0), BatchHeader(0, 0, 0, 0, 0)
+_STORE_ORDER = attrgetter("batch_offset", "offset")
+
+
 class RecordSlice(msgspec.Struct, frozen=True, gc=False):
     """Successive messages of one record batch, as they are stored."""
 
@@ -124,7 +130,7 @@ class Reading:
         self._batches: Iterator[tuple[bytes, bytes]] = iter(())
         self._batch = _NO_BATCH
         """The current batch."""
-        self._value = b""
+        self._value, self._header = b"", _NO_HEADER
         self._positions = positions
         """(prefix, base offset) of a partly read batch -> (offset, first byte) of the record after the last one read.
 
@@ -137,23 +143,29 @@ class Reading:
         found: list[RecordSlice] = []
         offset, end = wanted.offset, wanted.offset + wanted.count
         while offset < end:
-            # The range's batch may have been split since.
-            self._seek(wanted.batch_offset, offset)
-            batch, value = self._batch, self._value
-            if offset < batch.base or len(value) == BATCH_HEADER_BYTES:
+            batch = self._batch
+            base, batch_end = batch.base, batch.base + batch.record_count
+            if not base <= offset < batch_end:
+                self._seek(wanted.batch_offset, offset)  # The range's batch may have been split since.
+                base, batch_end = self._batch.base, self._batch.end
+            value, header, name = self._value, self._header, (self._prefix, base)
+            if offset < base or len(value) == BATCH_HEADER_BYTES:
                 raise CorruptionError(f"offset {offset} of {wanted} is not in the store, in level {self._prefix.hex()}")
-            known, position = self._positions.pop((self._prefix, batch.base), (_NO_OFFSET, 0))
+            known, start = self._positions.pop(name, _NO_POSITION)
             if known > offset:
-                known, position = batch.base, BATCH_HEADER_BYTES
-            part = Range(wanted.partition, wanted.level, batch.base, offset, min(end, batch.end) - offset)
-            start = skip_records(value, position, offset - known)
-            stop = len(value) if batch.end <= end else skip_records(value, start, part.count)
-            found.append(_slice_of(value, part, value[start:stop]))
-            offset += part.count
-            if offset < batch.end:
+                known, start = base, BATCH_HEADER_BYTES
+            if known < offset:
+                start = skip_records(value, start, offset - known)
+            count, stop = batch_end - offset, len(value)
+            if end < batch_end:
+                count, stop = end - offset, skip_records(value, start, end - offset)
                 if len(self._positions) >= POSITIONS_MAX:
                     self._positions.clear()
-                self._positions[self._prefix, batch.base] = offset, stop
+                self._positions[name] = end, stop
+            ids = header.log_index, header.first_id + offset - base
+            records = value[start:stop]
+            found.append(RecordSlice(wanted.partition, wanted.level, offset, count, *ids, header.timestamp_ms, records))
+            offset += count
         return found
 
     def _seek(self, base: int, offset: int) -> None:
@@ -164,6 +176,7 @@ class Reading:
         while self._batch.end <= offset:
             key, self._value = next(self._batches, (b"", b""))
             self._batch = keys.read_batch_key(key) if key else _NO_BATCH
+        self._header = read_batch_header(self._value) if self._value else _NO_HEADER
 
 
 def read_messages(value: bytes, wanted: Range) -> Iterator[DeliveredMessage]:
@@ -208,9 +221,7 @@ class StoredMessages:
         found: list[list[RecordSlice]] = [[]] * len(ranges)
         readings = {} if self.readings is None else self.readings
         # Redeliveries come in any order; reading in store order avoids reading a whole batch for each message.
-        for position in sorted(
-            range(len(ranges)), key=lambda position: (ranges[position].batch_offset, ranges[position].offset)
-        ):
+        for _, position in sorted(zip(map(_STORE_ORDER, ranges), range(len(ranges)), strict=True)):
             wanted = ranges[position]
             prefix = topic.partitions[wanted.partition].levels[wanted.level].prefix
             reading = readings.get(prefix)

@@ -34,7 +34,10 @@ LastKey = Callable[[bytes, bytes], bytes | None]
 
 def refusal_of_delays(tx: Transaction, parts: Sequence[Part], topic: TopicState | None) -> Refused | None:
     """Refuses parts with invalid times, or with more delayed messages than the limits allow."""
+    count = 0
     for part in parts:
+        if not (part.delay_ms or part.ttl_ms or part.due_ms or part.expires_ms):
+            continue
         if not 0 <= part.delay_ms <= DELAY_MS_MAX:
             return Refused("bad_request", f"a delay must be 0 to {DELAY_MS_MAX} ms, not {part.delay_ms}")
         if not 0 <= part.ttl_ms <= DELAY_MS_MAX:
@@ -46,7 +49,7 @@ def refusal_of_delays(tx: Transaction, parts: Sequence[Part], topic: TopicState 
             return Refused("bad_request", "a message must be due within a year, and expire within two")
         if part.expires_ms and part.expires_ms <= max(tx.log_time_ms, due_ms_of(tx, part)):
             return Refused("bad_request", f"the message expires at {part.expires_ms}, before it can be delivered")
-    count = sum(part.count for part in parts if due_ms_of(tx, part))
+        count += part.count if due_ms_of(tx, part) else 0
     return refusal_of_more(tx, topic, count) if count else None
 
 

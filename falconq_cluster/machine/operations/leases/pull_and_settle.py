@@ -173,7 +173,8 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     leasing = _Leasing(tx, topic, consumer, until_ms, first_number, taken, is_of_worker=type(operation) is WorkerPull)
     ranges = list(map(leasing.deliver, taken.ranges, nonces)) if nonces else leasing.deliver_all(operation.nonce)
     if topic.outcomes.message_count and until_ms:
-        for each, nonce in zip(ranges, nonces or repeat(operation.nonce), strict=False):
+        tried = ranges if nonces or taken.returned else [LeasedRange(each, 1, 1) for each in taken.joined_fresh()]
+        for each, nonce in zip(tried, nonces or repeat(operation.nonce), strict=False):
             messages = each.messages.partition, each.messages.offset, each.messages.count
             note_try(tx, topic, consumer.name, messages, each.delivery_count, nonce)
     # A leased pull goes on without its attempt if the table is full, because its messages can't be lost.
@@ -227,10 +228,10 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     in_flight, leased, ack = consumer.in_flight, Phase.LEASED, SettleKind.ACK  # Members of an enum are slow to look up.
     for position, item in enumerate(operation.items):
         if ack_counts and position >= acked_to and (count := ack_counts[position]) > 1:
-            leases, results = LeaseRange(item.partition, item.offset, count, item.nonce), details[position:]
+            leases = LeaseRange(item.partition, item.offset, count, item.nonce)
             if workers:
                 note_worker(tx, topic, consumer.name, (item.partition, item.offset, count), item.nonce, workers)
-            acked_to = position + acknowledge_members(tx, topic, consumer, leases, results)
+            acked_to = position + acknowledge_members(tx, topic, consumer, leases, details[position : position + count])
         if position < acked_to:
             continue
         held = in_flight.get(item.partition, item.offset)
