@@ -16,7 +16,9 @@ BROKER = os.environ["BENCH_BROKER"]
 DEADLINE_S = 120
 
 app = Celery("bench", broker=BROKER)
-app.conf.update(task_acks_late=True, worker_prefetch_multiplier=1, task_ignore_result=True)
+app.conf.update(task_ignore_result=True)
+if not os.environ.get("BENCH_DEFAULTS"):
+    app.conf.update(task_acks_late=True, worker_prefetch_multiplier=1)
 if BROKER.startswith("amqp"):
     app.conf.update(
         task_queues=[Queue("celery", queue_arguments={"x-queue-type": "quorum"})],

@@ -23,6 +23,7 @@ from typing import TypeVar
 
 from bench.servers import (
     BATCHES,
+    CELERY_DEFAULTS,
     CELERY_SEND,
     CELERY_WORK,
     FAILOVER,
@@ -45,7 +46,9 @@ FAILED: list[Figures] = [{}]
 WARM_UP_S = 1.0
 ROUNDS, TURN_S = 30, 0.3
 RESAMPLES = 1000
-FEWER_ROUNDS = dict.fromkeys((CELERY_SEND, CELERY_WORK), 5) | dict.fromkeys((BATCHES, TIMED_BATCHES, TRACED_BATCHES), 7)
+FEWER_ROUNDS = dict.fromkeys((CELERY_SEND, CELERY_WORK, CELERY_DEFAULTS), 5) | dict.fromkeys(
+    (BATCHES, TIMED_BATCHES, TRACED_BATCHES), 7
+)
 """These works get this many times fewer turns, which are as much longer. Celery's start a program for each turn.
 In a short turn of batches, a server can leave work for the pause after it, so that rate would not be sustained."""
 WORKERS_FEWER = 5
@@ -82,7 +85,7 @@ def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds
                         continue
                     with noting_failure(results, name, title):
                         servers.prepare(title, seconds * fewer)
-                        if title == CELERY_WORK:
+                        if title in (CELERY_WORK, CELERY_DEFAULTS):
                             # The worker of the last turn may have run more than its share.
                             works[CELERY_SEND](seconds * fewer)
                         figures = servers.measure(works[title], seconds * fewer)

@@ -11,12 +11,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-from bench.servers import CELERY_SEND, CELERY_WORK, Load
+from bench.servers import CELERY_DEFAULTS, CELERY_SEND, CELERY_WORK, Load
 from bench.wires import Wire
 
 HERE = Path(__file__).parent
@@ -77,12 +78,17 @@ def wrk(url: str, seconds: float, script: str, *arguments: str, connections: int
 
 
 def celery_works(broker: str, tree: Path) -> dict[str, Callable[[float], Load]]:
-    """Returns two measurements with the transport of `tree`: the second runs the tasks that the first has sent."""
+    """Returns measurements with the transport of `tree`. The later ones run tasks that the first has sent."""
 
-    def run(action: str, seconds: float) -> Load:
+    def run(action: str, seconds: float, *, is_early: bool = False) -> Load:
         count = int(TASKS_PER_SECOND * seconds)
         command = [sys.executable, str(HERE / "celery_app.py"), action, str(count)]
-        output = subprocess.check_output(command, env=os.environ | {"BENCH_BROKER": broker, "PYTHONPATH": str(tree)})
+        variables = {"BENCH_BROKER": broker, "BENCH_DEFAULTS": "1" * is_early, "PYTHONPATH": str(tree)}
+        output = subprocess.check_output(command, env=os.environ | variables)
         return Load(count, float(output.splitlines()[-1]), 0, 0)
 
-    return {CELERY_SEND: lambda seconds: run("send", seconds), CELERY_WORK: lambda seconds: run("work", seconds)}
+    return {
+        CELERY_SEND: partial(run, "send"),
+        CELERY_WORK: partial(run, "work"),
+        CELERY_DEFAULTS: partial(run, "work", is_early=True),
+    }

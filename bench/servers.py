@@ -22,6 +22,7 @@ PUBLISH, SEQUENTIAL = "single publishes, 64 connections", "one publish after the
 BATCHES, PULL = "batches of 500", "pull 100 and acknowledge"
 TIMED_BATCHES, TRACED_BATCHES = "the same with one `ttlMs`", "the same with `traceparent`"
 CELERY_SEND, CELERY_WORK = "Celery `delay()`", "Celery tasks at prefetch 1"
+CELERY_DEFAULTS = "Celery tasks with its defaults"
 FAILOVER = "from a killed leader to the next publish"
 CONNECTIONS, WORKERS, BATCH_CONNECTIONS = 64, 32, 4
 MESSAGE_BYTES, BATCH, TAKEN = 256, 500, 100
