@@ -10,36 +10,38 @@ import os
 import socket
 import threading
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any
 
+Ended = Callable[[int], None]
+
 
 class Background:
-    """Runs at most one request for each key. Its methods must be called in the loop's thread."""
+    """Runs each request in a thread. Its methods must be called in the loop's thread."""
 
-    def __init__(self, hub: Any, *, on_tick: Callable[[], None], on_ended: Callable[[], None]) -> None:
-        """`hub` is kombu's loop. It calls `on_tick` before it waits, and `on_ended` when requests have ended."""
-        self._hub = hub
-        self._on_tick, self._on_ended = on_tick, on_ended
+    def __init__(self, hub: Any, *, on_tick: Callable[[], None]) -> None:
+        """`hub` is kombu's loop. It calls `on_tick` before it waits."""
+        self._hub, self._on_tick = hub, on_tick
         self._pid = os.getpid()
         self._reader, self._writer = socket.socketpair()
         self._threads: list[threading.Thread] = []
-        self._requests: SimpleQueue[tuple[Hashable, Callable[[], None]] | None] = SimpleQueue()
-        self._running: set[Hashable] = set()
-        self._ended: deque[tuple[Hashable, Exception | None]] = deque()
+        self._requests: SimpleQueue[tuple[Callable[[], int], Ended] | None] = SimpleQueue()
+        self._running_count = 0
+        self._ended: deque[tuple[Ended, int | Exception]] = deque()
         hub.add_reader(self._reader, self._report)
         hub.on_tick.add(on_tick)
 
-    def __contains__(self, key: Hashable) -> bool:
-        return key in self._running
+    def tick_after(self, delay_s: float) -> None:
+        """Makes the loop tick at this time. A tick itself can't ask for that, since the loop has read its timers."""
+        self._hub.call_later(delay_s, lambda: None)
 
-    def start(self, key: Hashable, request: Callable[[], None]) -> None:
-        assert key not in self
-        self._running.add(key)
-        self._requests.put((key, request))
-        if len(self._threads) < len(self._running):
+    def start(self, request: Callable[[], int], on_ended: Ended) -> None:
+        """The loop calls `on_ended` with the request's result, or with 0 before it raises the request's error."""
+        self._running_count += 1
+        self._requests.put((request, on_ended))
+        if len(self._threads) < self._running_count:
             self._threads.append(threading.Thread(target=self._run, name="falconq-pull", daemon=True))
             self._threads[-1].start()
 
@@ -59,20 +61,18 @@ class Background:
             thread.join(timeout_s)
 
     def _run(self) -> None:
-        for key, request in iter(self._requests.get, None):
-            error = None
+        for request, on_ended in iter(self._requests.get, None):
             try:
-                request()
-            except Exception as raised:  # noqa: BLE001 (the loop raises it)
-                error = raised
-            self._ended.append((key, error))
+                self._ended.append((on_ended, request()))
+            except Exception as error:  # noqa: BLE001 (the loop raises it)
+                self._ended.append((on_ended, error))
             with suppress(OSError):  # `leave_loop` has closed the socket.
                 self._writer.send(b"!")
 
     def _report(self) -> None:
         self._reader.recv(1)
-        key, error = self._ended.popleft()
-        self._running.remove(key)
-        if error is not None:
-            raise error
-        self._on_ended()
+        on_ended, outcome = self._ended.popleft()
+        self._running_count -= 1
+        on_ended(0 if isinstance(outcome, Exception) else outcome)
+        if isinstance(outcome, Exception):
+            raise outcome

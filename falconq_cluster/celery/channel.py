@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import json
+import time
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -23,6 +24,7 @@ from kombu.utils import json as kombu_json
 
 from falconq_cluster.celery.names import CONSUMER, name_of
 from falconq_cluster.celery.outages import Step, Unavailable, briefly, patiently
+from falconq_cluster.celery.pacing import Pacing
 from falconq_cluster.celery.runs import SCHEDULE_OPTION, headers_of_run
 from falconq_cluster.celery.session import ConnectionLost, Session
 from falconq_cluster.client import Client, Message, ProblemError
@@ -61,6 +63,8 @@ FAILURE = "falconq_failure"
 """The attribute of a kombu message that tells why and where it failed."""
 KEPT = "falconq_is_kept"
 """The attribute of a kombu message that a worker will settle even if its connection is lost."""
+RECEIVED_AT = "falconq_received_at"
+"""This attribute of a message has the monotonic time at which its channel got it."""
 
 
 def keep_through_outages(message: Any) -> None:
@@ -75,6 +79,10 @@ def note_failure(message: Any, error: BaseException, traceback: str | None = Non
 
 class QoS(virtual.QoS):
     """Tracks the messages that a channel holds, and settles them."""
+
+    def append(self, message: Any, delivery_tag: str) -> None:
+        setattr(message, RECEIVED_AT, time.monotonic())
+        super().append(message, delivery_tag)
 
     def ack(self, delivery_tag: str) -> None:
         self.settle(delivery_tag, None)
@@ -96,6 +104,8 @@ class QoS(virtual.QoS):
         session = self.channel.session
         # The outcome comes first, so that the pull which finds room can carry it.
         session.leases.finish(delivery_tag, error)
+        if (received_at := getattr(self._delivered.get(delivery_tag), RECEIVED_AT, None)) is not None:
+            self.channel.pacing.settled(time.monotonic() - received_at)
         super().ack(delivery_tag)
         session.has_room.set()
 
@@ -112,6 +122,7 @@ class TopicChannel(virtual.Channel):
         # Messages are acknowledged even after their channel is closed and has no connection.
         self.session: Session = connection.session
         self.is_stopping = False
+        self.pacing = Pacing()
         super().__init__(connection, **kwargs)
 
     @property

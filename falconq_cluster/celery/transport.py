@@ -1,6 +1,6 @@
 """The kombu transport: a connection, and the pulls with which its channels wait for messages.
 
-- A control message never waits behind a task. In an event loop each channel has its own long poll, and without one a
+- A control message never waits behind a task. In an event loop each channel has its own pulls, and without one a
   single long poll serves all queues.
 - A channel pulls only as many messages as its prefetch limit allows, so the most urgent waiting message is next.
 """
@@ -24,6 +24,7 @@ from falconq_cluster.celery.background import Background
 from falconq_cluster.celery.channel import TopicChannel, payload_of
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, briefly
+from falconq_cluster.celery.pacing import Pacing
 from falconq_cluster.celery.secrets import masked
 from falconq_cluster.celery.session import OF_WORKER, ConnectionLost, KombuClient, Session
 from falconq_cluster.client import Message, ProblemError, RejectMessage
@@ -203,15 +204,25 @@ class Transport(virtual.Transport):
         del connection
         if self._background is not None:
             self._background.leave_loop()
-        self._background = Background(loop, on_tick=self._start_pulls, on_ended=self._deliver_all)
+        self._background = Background(loop, on_tick=self._start_pulls)
+        for channel in self.channels:
+            channel.pacing = Pacing()  # The pulls of an earlier loop never report their ends.
 
     def _start_pulls(self) -> None:
         assert self._background is not None
         for channel in self.channels:
-            if channel not in self._background and (receivers := receivers_of(channel)):
-                self._background.start(channel, partial(self._lease, receivers, room_of(receivers), BACKGROUND_WAIT_S))
+            receivers, pacing, now = receivers_of(channel), channel.pacing, time.monotonic()
+            if receivers and (count := pacing.count_for(room_of(receivers), now)):
+                pacing.began(count)
+                pull = partial(self._lease, receivers, count, BACKGROUND_WAIT_S)
+                self._background.start(pull, partial(self._deliver_all, pacing, receivers, count, now))
 
-    def _deliver_all(self) -> None:
+    def _deliver_all(
+        self, pacing: Pacing, receivers: Receivers, count: int, began_at: float, received_count: int
+    ) -> None:
+        assert self._background is not None
+        if wait_s := pacing.ended(count, received_count, room_of(receivers), (began_at, time.monotonic())):
+            self._background.tick_after(wait_s)
         while self._deliver_next():
             pass
 
@@ -272,8 +283,8 @@ class Transport(virtual.Transport):
         if not self._pulled and (is_full or not receivers):
             self.session.has_room.wait(min(wait_s, CONTROL_S))
 
-    def _lease(self, receivers: Receivers, count: int, wait_s: float) -> None:
-        """Sends one pull. Any thread may call this."""
+    def _lease(self, receivers: Receivers, count: int, wait_s: float) -> int:
+        """Sends one pull, and returns the number of its messages. Any thread may call this."""
         session = self.session
         try:
             with briefly(PULL_S) if self.is_of_worker else nullcontext():
@@ -282,12 +293,12 @@ class Transport(virtual.Transport):
                 )
         except ProblemError as error:
             if not all(channel.is_consuming(queue) for channel, queue in receivers.values()):
-                return  # A queue was cancelled meanwhile, and perhaps deleted. The next pull covers the others.
+                return 0  # A queue was cancelled meanwhile, and perhaps deleted. The next pull covers the others.
             if isinstance(error, Unavailable):
                 self.check()
                 for channel, queue in receivers.values():
                     channel.leave_out_if_unavailable(queue)
-                return
+                return 0
             if isinstance(error, TopicNotFound | ConsumerNotFound):
                 # A new connection declares the queue again.
                 raise ConnectionLost(error.message, code=error.code) from error
@@ -295,6 +306,7 @@ class Transport(virtual.Transport):
         with self._pulled_lock:
             for source, message in pulled:
                 self._keep(message, *receivers[source])
+        return len(pulled)
 
     def get(self, channel: TopicChannel, queue: str) -> dict[str, Any] | None:
         """Returns the next message of one queue, if there is one now."""

@@ -37,7 +37,7 @@ LEASE_MS = 60_000
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 43_200_000
 """These are the limits of the cluster."""
 LINGER_S = 0.02
-"""How long an ack waits for a pull that can carry it. That pull begins only after the one in progress has ended."""
+"""How long an ack waits for a pull that can carry it."""
 POLL_S = 0.002
 
 
@@ -73,8 +73,8 @@ class LeaseKeeper:
         self._header = worker_header()
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
-        self._unanswered: dict[Source | tuple[Source, ...], str] = {}
-        """The id of a pull that may have leased messages, although no response has arrived. The next one repeats it."""
+        self._unanswered: dict[Source | tuple[Source, ...], list[str]] = {}
+        """The ids of pulls that may have leased messages, although no response has arrived. Later ones repeat them."""
 
     def pull(
         self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True
@@ -158,7 +158,7 @@ class LeaseKeeper:
 
     def _ack_and_pull(self, client: Client, source: Source, count: int, wait_s: float) -> list[Message]:
         """A pull that carries acks does not wait, because only its response tells whether they worked."""
-        lane, earlier_id = self._lanes.get(source), self._unanswered.pop(source, None)
+        lane, earlier_id = self._lanes.get(source), self._take_unanswered(source)
         pull_id, is_retry = earlier_id or new_key(), earlier_id is not None
         failed = acks = [] if lane is None or is_retry else lane.leases.take_acks(source)
         wait_ms = 0 if acks else int(wait_s * 1000)
@@ -175,7 +175,7 @@ class LeaseKeeper:
             batch = client.ask(with_header(call, self._header))
             failed = [each.id for each in batch.failed]
         except Exception:  # Each library has errors of its own, which don't tell whether the request was sent.
-            self._unanswered[source] = pull_id
+            self._unanswered.setdefault(source, []).append(pull_id)
             raise
         finally:
             if lane is not None:
@@ -191,14 +191,20 @@ class LeaseKeeper:
         call = pull_topics(
             names, sources[0].consumer, count=count, wait_ms=wait_ms, lease_ms=self.lease_ms, fair=is_fair
         )
-        if (earlier_id := self._unanswered.pop(sources, None)) is not None:
+        if (earlier_id := self._take_unanswered(sources)) is not None:
             call = replace(call, headers=pull_headers(earlier_id, is_retry=True))
         try:
             messages = client.ask(with_header(call, self._header))
         except Exception:
-            self._unanswered[sources] = call.headers["Pull-Id"]
+            self._unanswered.setdefault(sources, []).append(call.headers["Pull-Id"])
             raise
         return [(Source(each.topic or "", each.consumer or ""), each) for each in messages]
+
+    def _take_unanswered(self, key: Source | tuple[Source, ...]) -> str | None:
+        try:
+            return self._unanswered[key].pop()
+        except LookupError:
+            return None
 
     def _renew(self, client: Client, source: Source, message: Message) -> bool:
         return not client.settle(*source, extend=[Extend(lease_of(message), self.lease_ms)]).failed
