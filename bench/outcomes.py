@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import statistics
@@ -10,16 +11,18 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from bench.compare import running
 from bench.falconq import MESSAGES, FalconQ
 from bench.load import post
 from bench.servers import BATCH, BATCH_CONNECTIONS, CONNECTIONS, TAKEN, Load, texts
-from falconq_cluster.client import Client, NewMessage
+from falconq_cluster.client import AsyncClient, Client, Job, NewMessage
 
 KEPT = {"keepOutcomeMs": 86_400_000}
 WORKERS = "workers"
 JOB_BATCHES = 10
+KEY_COUNT, ROUND_COUNT = 100, 2000
 MEMORY_STEPS, MEMORY_STEP_COUNT = 5, 200_000
 Fields = Mapping[str, int]
 
@@ -49,6 +52,47 @@ def _jobs(nodes: FalconQ, fields: Fields, seconds: float) -> Load:
                 client.publish_batch("jobs", batch)
             count += worker.drain()
     return Load(count=count, seconds=time.monotonic() - began, p50_ms=0, p99_ms=0)
+
+
+async def _end_to_end(nodes: FalconQ, seconds: float, *, is_real: bool) -> Load:
+    """Many requests of an application publish one message each, and a worker then handles them.
+
+    A real job has a customer's key on a fair work queue, and a kept result. The client gives each publish an
+    idempotency key.
+    """
+
+    async def publish(numbers: Iterator[int]) -> None:
+        for number in numbers:
+            options: dict[str, Any] = {"partition_key": f"tenant-{number % KEY_COUNT}"} if is_real else {}
+            await client.publish(topic, text, **options)
+
+    async def handle(job: Job) -> str | None:
+        return f"https://files.example/{job.id}.csv" if is_real else None
+
+    topic, [text], count = "real" if is_real else "plain", texts(1), 0
+    async with AsyncClient(nodes.url) as client:
+        await client.put_topic(topic, {"workQueue": True} | ({"fairness": "key", **KEPT} if is_real else {}))
+        worker = client.worker(topic, WORKERS, concurrency=CONNECTIONS)
+        worker.handler(handle)
+        began = time.monotonic()
+        while time.monotonic() - began < seconds:
+            numbers = iter(range(ROUND_COUNT))
+            await asyncio.gather(*(publish(numbers) for _ in range(CONNECTIONS)))
+            count += await worker.drain()
+    return Load(count=count, seconds=time.monotonic() - began, p50_ms=0, p99_ms=0)
+
+
+def _real_jobs(rounds: int, seconds: float) -> Iterator[str]:
+    def work(seconds: float, *, is_real: bool) -> Load:
+        return asyncio.run(_end_to_end(nodes, seconds, is_real=is_real))
+
+    yield "| published singly, and handled | per second | CPU of three nodes for each, µs |\n|---|---:|---:|"
+    with running(FalconQ) as nodes:
+        works = partial(work, is_real=False), partial(work, is_real=True)
+        turns = [[nodes.measure(each, seconds) for each in works] for _ in range(rounds)]
+    for title, side in zip(("plain messages", "real jobs"), zip(*turns, strict=True), strict=True):
+        rate, cost = (statistics.median(turn[name] for turn in side) for name in ("rate", "cost"))
+        yield f"| {title} | {rate:,.0f} | {cost:.0f} |"
 
 
 WORKS: dict[str, Callable[[FalconQ, Fields, float], Load]] = {
@@ -93,6 +137,8 @@ def anonymous_mib(pid: int) -> float:
 
 
 def measure(rounds: int, seconds: float) -> Iterator[str]:
+    yield from _real_jobs(rounds, seconds)
+    yield ""
     yield from _costs(rounds, seconds)
     yield ""
     yield from _memory()

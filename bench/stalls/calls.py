@@ -293,6 +293,7 @@ OF_TOPICS = (
     _unique("createMessages", "unique", body=lambda c: [JOB | {"uniqueKey": f"{c.number}-{at}"} for at in range(100)]),
     _unique("createMessages", "replacing", body=[JOB | {"uniqueKey": "one", "ifWaiting": "replace"}] * 100),
     _unique("getUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
+    _unique("lookUpUniqueKeys", body=lambda c: {"keys": [c.item] * 100, "waitMs": 300}, prepare=_unique_keys),
     _unique("deleteUniqueJob", query=lambda c: f"key={c.item}", prepare=_unique_keys),
     Call("listDeadLetters", query="max=1000", prepare=_dead_letters),
     Call("redriveDeadLetter", variables=_message, prepare=_dead_letters),

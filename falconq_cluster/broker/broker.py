@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from itertools import islice
+from operator import attrgetter
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -19,7 +20,14 @@ from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, 
 from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
 from falconq_cluster.broker.api.deliveries import IN_FLIGHT_FULL, Deliveries
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
+from falconq_cluster.broker.api.message import (
+    ChangeRequest,
+    JobLookup,
+    KeyMessage,
+    KeysRequest,
+    LookupRequest,
+    MessageId,
+)
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
@@ -84,7 +92,6 @@ from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
-from falconq_cluster.raft.ports import Unfit
 
 T = TypeVar("T")
 Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
@@ -276,6 +283,10 @@ class Broker:
         """Returns the latest job that any node has acknowledged for this key, and then one that may wait before it."""
         await self.confirm_read(deadline_ms)
         return self._messages.latest_of(topic, unique_key)
+
+    async def look_up_keys(self, request: KeysRequest) -> list[KeyMessage | None]:
+        """Returns the messages of unique keys, and may first wait for a publish with one of them."""
+        return await self._lookups.look_up_keys(request)
 
     async def change_message(self, request: ChangeRequest) -> JobLookup:
         """Updates a message that was never delivered; returns it as it is when the update is applied."""
@@ -469,10 +480,8 @@ class Broker:
         """Reads one page of the topic's delayed messages on this node."""
         return self._messages.delayed(topic, after, limit)
 
-    @property
-    def unfit(self) -> Unfit | None:
-        """Why clients should use another node, or None if this one is fit (P30)."""
-        return self._raft.unfit
+    unfit = property(attrgetter("_raft.unfit"))
+    """Why clients should use another node, or None if this one is fit (P30). Each request reads it twice."""
 
     async def confirm_absence(self, topic: str) -> None:
         """Catches up with the leader if the topic is missing here. Raises: not_ready, no_leader, overloaded."""

@@ -1,7 +1,8 @@
 """Decides when a channel of a worker pulls, and for how many messages.
 
 - The pulls in flight and the messages that the channel holds never exceed its prefetch limit together.
-- Behind a backlog, a process that becomes free does not wait for the pull of another one.
+- Behind a backlog, a process that becomes free does not wait for the pull of another one. Two pulls may end in
+  either order, so they overlap only if the worker has no buffer of prefetched tasks, whose order that would change.
 - Quick tasks share one pull instead, because each pull costs every node a commit, which would take longer than they do.
 """
 
@@ -19,7 +20,8 @@ WEIGHT = 1 / 8
 class Pacing:
     """The pulls of one channel. All times are monotonic, and in seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, may_overlap: bool = False) -> None:
+        self.may_overlap = may_overlap
         self._counts: list[int] = []
         """The number of messages that each pull in flight has asked for."""
         self._has_backlog = False
@@ -32,7 +34,7 @@ class Pacing:
         """Returns for how many messages a new pull should ask, which is 0 if none should begin."""
         if room < self._full_room and now < self._gather_until:
             return 0
-        most = PULLS_MAX if self._has_backlog and not self._are_quick else 1
+        most = PULLS_MAX if self.may_overlap and self._has_backlog and not self._are_quick else 1
         return max(room - sum(self._counts), 0) if len(self._counts) < most else 0
 
     def began(self, count: int) -> None:

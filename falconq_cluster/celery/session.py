@@ -23,6 +23,8 @@ T = TypeVar("T")
 
 OF_WORKER = "falconq_is_of_worker"
 """The attribute that marks a `kombu.Connection` through which a worker consumes."""
+WITHOUT_BUFFER = "falconq_is_without_buffer"
+"""The attribute that says that this worker prefetches only one task for each of its processes."""
 
 
 class ConnectionLost(ProblemError):

@@ -26,7 +26,7 @@ from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.celery.pacing import Pacing
 from falconq_cluster.celery.secrets import masked
-from falconq_cluster.celery.session import OF_WORKER, ConnectionLost, KombuClient, Session
+from falconq_cluster.celery.session import OF_WORKER, WITHOUT_BUFFER, ConnectionLost, KombuClient, Session
 from falconq_cluster.client import Message, ProblemError, RejectMessage
 from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
 from falconq_cluster.client.workers.leases import Source, lease_of
@@ -205,8 +205,9 @@ class Transport(virtual.Transport):
         if self._background is not None:
             self._background.leave_loop()
         self._background = Background(loop, on_tick=self._start_pulls)
-        for channel in self.channels:
-            channel.pacing = Pacing()  # The pulls of an earlier loop never report their ends.
+        may_overlap = getattr(self.client, WITHOUT_BUFFER, False)
+        for channel in self.channels:  # The pulls of an earlier loop never report their ends.
+            channel.pacing = Pacing(may_overlap=may_overlap)
 
     def _start_pulls(self) -> None:
         assert self._background is not None

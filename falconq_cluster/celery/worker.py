@@ -27,7 +27,7 @@ from falconq_cluster.celery.pools import adapt_pool, is_terminating
 from falconq_cluster.celery.records import RecordingRequest, recorder, uses_cluster
 from falconq_cluster.celery.results import orphans
 from falconq_cluster.celery.secrets import without_tokens
-from falconq_cluster.celery.session import OF_WORKER
+from falconq_cluster.celery.session import OF_WORKER, WITHOUT_BUFFER
 from falconq_cluster.client.reserve import use_reserve
 from falconq_cluster.tasks.leases import close_detached_keepers
 
@@ -109,7 +109,7 @@ class OutliveOutages(bootsteps.Step):
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
         settle_at_once(consumer)
-        consumer.connection_for_read = partial(_connect_for_worker, consumer.connection_for_read)
+        consumer.connection_for_read = partial(_connect_for_worker, consumer, consumer.connection_for_read)
 
     def create(self, consumer: Any) -> None:
         for step in consumer.steps:
@@ -117,9 +117,10 @@ class OutliveOutages(bootsteps.Step):
                 step.sync = partial(_mingle_briefly, step.sync)
 
 
-def _connect_for_worker(connect: Any, *args: Any, **kwargs: Any) -> Any:
+def _connect_for_worker(consumer: Any, connect: Any, *args: Any, **kwargs: Any) -> Any:
     connection = connect(*args, **kwargs)
     setattr(connection, OF_WORKER, True)
+    setattr(connection, WITHOUT_BUFFER, consumer.prefetch_multiplier == 1)
     return connection
 
 

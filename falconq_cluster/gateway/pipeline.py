@@ -68,11 +68,9 @@ class Pipeline:
         self.is_draining = False
         self.busy: set[ClientConnection] = set()
         """The connections with a request in progress. Each has at most one."""
+        self.enter = self.busy.add
+        """Counts a connection's request as in progress, until `leave`."""
         self._has_become_idle = asyncio.Event()
-
-    def enter(self, connection: ClientConnection) -> None:
-        """Counts the connection's request as in progress, until `leave`."""
-        self.busy.add(connection)
 
     def leave(self, connection: ClientConnection) -> None:
         self.busy.discard(connection)

@@ -99,6 +99,13 @@ class JobsChanged(msgspec.Struct, frozen=True, gc=False):
     """This is the number in their ids, divided by `job_rows.PAGE_SIZE`."""
 
 
+class UniqueKeysChanged(msgspec.Struct, frozen=True, gc=False):
+    """An entry has created or replaced the jobs of these unique keys."""
+
+    keys: list[tuple[str, str]]
+    """Each has its topic first."""
+
+
 class FlowTaskAdded(msgspec.Struct, frozen=True, gc=False):
     """A final job waits for its steps, or a flow was cancelled."""
 
@@ -223,6 +230,7 @@ Event = (
     | KeysExpired
     | DeadLettered
     | JobsChanged
+    | UniqueKeysChanged
     | FlowTaskAdded
     | FlowsAdvanced
     | ResultsLeftOut

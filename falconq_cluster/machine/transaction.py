@@ -15,7 +15,7 @@ from itertools import groupby
 import msgspec
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.events import Event, ValuesErased
+from falconq_cluster.machine.events import Event, UniqueKeysChanged, ValuesErased
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.room import NEW_WORK
@@ -126,6 +126,7 @@ class Transaction:
         "sorts_left",
         "state",
         "timer_counts",
+        "unique_keys",
         "unlinked_from",
     )
 
@@ -165,6 +166,8 @@ class Transaction:
         """By number, the topics that have grown enough to be indexed at the end of the entry."""
         self.timer_counts: dict[str, int] = {}
         """By topic, the number of timers for outcomes that the entry has set."""
+        self.unique_keys: UniqueKeysChanged | None = None
+        """The one event in which the entry collects the unique keys of its publishes."""
         self.unlinked_from: tuple[str, ...] = ()
         """The topics of the consumers that the entry has moved or deleted."""
         self._erased: list[tuple[bytes, int]] | None = None

@@ -423,4 +423,5 @@ class SqsExchange(Exchange):
             headers["Cache-Control"] = "no-store"
         content_type = query_protocol.CONTENT_TYPE if self._target is None else json_protocol.CONTENT_TYPE
         about, self.about = self.about, None  # The stored messages must not outlast the response in memory.
-        return Response(body, status, content_type, self.index, headers, about=about, settlement=self.settlement)
+        settlements = () if self.settlement is None else (self.settlement,)
+        return Response(body, status, content_type, self.index, headers, about=about, settlements=settlements)

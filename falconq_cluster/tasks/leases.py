@@ -24,7 +24,8 @@ from functools import cache, partial
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.queues import next_batch, pull_headers, pull_topics
+from falconq_cluster.client.calls.queues import LEASES_MAX, ack_and_pull_topics, next_batch, pull_headers
+from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
 from falconq_cluster.client.workers.leases import Leases, Source, lease_of
@@ -38,6 +39,8 @@ LEASE_MS_MIN, LEASE_MS_MAX = 100, 43_200_000
 """These are the limits of the cluster."""
 LINGER_S = 0.02
 """How long an ack waits for a pull that can carry it."""
+APART_S = 60.0
+"""After a node has refused acks in a pull of several topics, they get requests of their own for this long."""
 POLL_S = 0.002
 
 
@@ -62,6 +65,7 @@ class LeaseKeeper:
         self.lease_ms = _valid_lease_ms(lease_ms)
         self._new_client = new_client
         self.is_detached = False
+        self._carries_from = 0.0
         self._batching: set[Source] = set()
         """The ordered consumers that have delivered several messages of a key in one pull."""
         self.reset()
@@ -73,7 +77,7 @@ class LeaseKeeper:
         self._header = worker_header()
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
-        self._unanswered: dict[Source | tuple[Source, ...], list[str]] = {}
+        self._unanswered: dict[tuple[Source, ...], list[str]] = {}
         """The ids of pulls that may have leased messages, although no response has arrived. Later ones repeat them."""
 
     def pull(
@@ -86,10 +90,7 @@ class LeaseKeeper:
         started_at = time.monotonic()
         if not self._batching.isdisjoint(sources):
             count = 1
-        if len(sources) == 1:
-            pulled = [(sources[0], each) for each in self._ack_and_pull(client, sources[0], count, wait_s)]
-        else:
-            pulled = self._pull_topics(client, tuple(sources), count, wait_s, is_fair=is_fair)
+        pulled = self._ack_and_pull(client, tuple(sources), count, wait_s, is_fair=is_fair)
         if time.monotonic() - started_at > self.lease_ms / 2000:
             # The response may have been waiting while a task blocked this greenlet, and its leases may have expired.
             pulled = [(source, each) for source, each in pulled if self._renew(client, source, each)]
@@ -156,51 +157,54 @@ class LeaseKeeper:
         self.abandon()
         _flush_and_wait(lanes, lambda: not self._lanes, timeout_s)
 
-    def _ack_and_pull(self, client: Client, source: Source, count: int, wait_s: float) -> list[Message]:
-        """A pull that carries acks does not wait, because only its response tells whether they worked."""
-        lane, earlier_id = self._lanes.get(source), self._take_unanswered(source)
-        pull_id, is_retry = earlier_id or new_key(), earlier_id is not None
-        failed = acks = [] if lane is None or is_retry else lane.leases.take_acks(source)
-        wait_ms = 0 if acks else int(wait_s * 1000)
-        try:
-            call = next_batch(
-                *source,
-                ack=acks,
-                count=count,
-                wait_ms=wait_ms,
-                lease_ms=self.lease_ms,
-                pull_id=pull_id,
-                is_retry=is_retry,
-            )
-            batch = client.ask(with_header(call, self._header))
-            failed = [each.id for each in batch.failed]
-        except Exception:  # Each library has errors of its own, which don't tell whether the request was sent.
-            self._unanswered.setdefault(source, []).append(pull_id)
-            raise
-        finally:
-            if lane is not None:
-                lane.leases.acks_sent(source, acks, failed=failed)
-                if failed or (acks and not lane.idle_ends_at):
-                    lane.wakeups.put(None)
-        return batch.deliveries
-
-    def _pull_topics(
+    def _ack_and_pull(
         self, client: Client, sources: tuple[Source, ...], count: int, wait_s: float, *, is_fair: bool
     ) -> list[tuple[Source, Message]]:
-        names, wait_ms = [f"{source.topic}/{source.consumer}" for source in sources], int(wait_s * 1000)
-        call = pull_topics(
-            names, sources[0].consumer, count=count, wait_ms=wait_ms, lease_ms=self.lease_ms, fair=is_fair
-        )
-        if (earlier_id := self._take_unanswered(sources)) is not None:
-            call = replace(call, headers=pull_headers(earlier_id, is_retry=True))
+        """A pull that carries acks does not wait, because only its response tells whether they worked."""
+        earlier_id, is_single = self._take_unanswered(sources), len(sources) == 1
+        pull_id, is_retry = earlier_id or new_key(), earlier_id is not None
+        may_carry = not is_retry and (is_single or time.monotonic() >= self._carries_from)
+        carried = self._take_acks(sources) if may_carry else {}
+        failed = {each for _, acks in carried.values() for each in acks}
+        wait_ms, lease_ms = 0 if carried else int(wait_s * 1000), self.lease_ms
+        if is_single:
+            acks = carried[sources[0]][1] if carried else []
+            call = next_batch(*sources[0], ack=acks, count=count, wait_ms=wait_ms, lease_ms=lease_ms)
+        else:
+            by_name = {"/".join(source): acks for source, (_, acks) in carried.items()}
+            names = list(map("/".join, sources))
+            call = ack_and_pull_topics(names, by_name, count=count, wait_ms=wait_ms, lease_ms=lease_ms, fair=is_fair)
         try:
-            messages = client.ask(with_header(call, self._header))
-        except Exception:
-            self._unanswered.setdefault(sources, []).append(call.headers["Pull-Id"])
+            batch = client.ask(
+                with_header(replace(call, headers=pull_headers(pull_id, is_retry=is_retry)), self._header)
+            )
+            failed = {each.id for each in batch.failed}
+            if any(each.code == "wrong_shard" for each in batch.failed):
+                self._carries_from = time.monotonic() + APART_S
+        except Exception as error:  # Each library has errors of its own, which don't tell whether the request was sent.
+            if isinstance(error, UnknownField) and carried:
+                self._carries_from = time.monotonic() + APART_S
+                return []
+            self._unanswered.setdefault(sources, []).append(pull_id)
             raise
-        return [(Source(each.topic or "", each.consumer or ""), each) for each in messages]
+        finally:
+            for source, (lane, acks) in carried.items():
+                lane.leases.acks_sent(source, acks, failed=[each for each in acks if each in failed])
+                if failed or not lane.idle_ends_at:
+                    lane.wakeups.put(None)
+        if is_single:
+            return [(sources[0], each) for each in batch.deliveries]
+        return [(Source(each.topic or "", each.consumer or ""), each) for each in batch.deliveries]
 
-    def _take_unanswered(self, key: Source | tuple[Source, ...]) -> str | None:
+    def _take_acks(self, sources: Sequence[Source]) -> dict[Source, tuple[_Lane, list[str]]]:
+        """Takes the waiting acks of each source, as far as they fit into one request."""
+        carried, room = {}, LEASES_MAX
+        for source in sources:
+            if (lane := self._lanes.get(source)) is not None and (acks := lane.leases.take_acks(source, most=room)):
+                carried[source], room = (lane, acks), room - len(acks)
+        return carried
+
+    def _take_unanswered(self, key: tuple[Source, ...]) -> str | None:
         try:
             return self._unanswered[key].pop()
         except LookupError:

@@ -26,6 +26,7 @@ WAITS = (
     Sample("a consume", "GET", f"/topic/orders_idle/consume?consumerID=d&waitMs={LONG}"),
     Sample("a pull of topics", "POST", "/v1/pull", {"topics": ["orders_idle"], "consumer": "c", "waitMs": LONG}),
     Sample("a wait for a job", "GET", f"{ORDERS}/messages/<delayed>?consumer=billing&waitMs={LONG}"),
+    Sample("a wait for unique keys", "POST", f"{ORDERS}/unique/lookup", {"keys": ["none"], "waitMs": LONG}),
     Sample("a receive", "POST", "ReceiveMessage", {"QueueUrl": "orders_dead", "WaitTimeSeconds": 20}, is_sqs=True),
 )
 OF_SHARDS = Sample("", "POST", "/v1/pull", {"topics": ["urgent", "orders_idle"], "consumer": "c", "waitMs": LONG})

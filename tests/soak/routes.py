@@ -22,6 +22,7 @@ SCRIPT_ROUTES = {
     "DELETE /v1/topics/{topic}/messages/{id}",
     "GET /v1/topics/{topic}/unique",
     "DELETE /v1/topics/{topic}/unique",
+    "POST /v1/topics/{topic}/unique/lookup",
     "GET /v1/topics/{topic}/messages/{id}/steps",
     "GET /v1/topics/{topic}/messages/{id}/steps/progress",
     "POST /v1/topics/{topic}/messages/{id}/steps/cancel",

@@ -44,6 +44,7 @@ GUIDES = {
     "getFlowProgress": "../guides/flows.md",
     "cancelFlow": "../guides/cancel.md",
     "getUniqueJob": "../guides/unique-jobs.md",
+    "lookUpUniqueKeys": "../guides/unique-jobs.md",
     "putTopic": "../guides/topics.md",
     "putSqsQueue": "../clients/sqs.md",
     "purgeTopic": "../guides/retention.md",

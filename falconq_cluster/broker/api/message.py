@@ -12,6 +12,7 @@ from falconq_cluster.broker.api.workers import WorkerInfo
 from falconq_cluster.machine.commands.deliver import WorkerName
 from falconq_cluster.machine.views.jobs import JobState
 from falconq_cluster.machine.views.message_states import DeliveryState
+from falconq_cluster.machine.views.reading import DeliveredMessage
 
 JOB_STATUS = "jobStatus"
 """This member of a `message_not_found` error says what is known of the job."""
@@ -55,6 +56,27 @@ class LookupRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether a message whose outcome is not kept counts as missing."""
     partition_key: str | None = None
     """If this is given, a job with another key counts as missing."""
+
+
+class KeysRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A request for the messages of several unique keys. The other fields are as in `LookupRequest`."""
+
+    topic: str
+    keys: Sequence[str]
+    seen: frozenset[str]
+    """The wait lasts until a key has a message whose version is not among these."""
+    deadline_ms: int
+    wait_ms: int = 0
+    wait: Wait | None = None
+    token_quota: TokenQuota | None = None
+
+
+class KeyMessage(msgspec.Struct, frozen=True, gc=False):
+    """The message of a unique key's latest job."""
+
+    message: DeliveredMessage
+    version: str
+    """A digest of its id and content."""
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from types import MappingProxyType
 
 import msgspec
@@ -39,5 +39,5 @@ class Response(msgspec.Struct, frozen=True, gc=False):
     """These parts are sent in place of `body`. The connection closes after the last one."""
     about: Subject | None = None
     """What the request did, for traces. It is not sent."""
-    settlement: Settlement | None = None
+    settlements: Sequence[Settlement] = ()
     """The leases that an ack or a pull settled, for traces. It is not sent."""

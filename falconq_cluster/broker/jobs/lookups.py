@@ -1,6 +1,7 @@
-"""Looks a job up by its id, and waits for its end. A lookup writes nothing to the log.
+"""Looks a job up by its id and waits for its end, or unique keys and waits for a publish.
 
 Rules (P25):
+- A lookup writes nothing to the log.
 - An acknowledgement is reported from this node's state. Any other end, and that nothing is known, is reported only
   after a majority has confirmed that state (P17): a node that is cut off may miss a redrive or the publish itself.
 - A quiet cluster writes no entry when a message expires. So the time before that confirmation counts as passed, except
@@ -13,12 +14,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from functools import partial
+from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.message import JobLookup, LookupRequest
+from falconq_cluster.broker.api.message import JobLookup, KeyMessage, KeysRequest, LookupRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.async_engine import AsyncEngine
+from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.reports import has_consumer, report
 from falconq_cluster.broker.jobs.search import Search
@@ -28,9 +31,11 @@ from falconq_cluster.machine.format.job_rows import PAGE_BITS
 from falconq_cluster.machine.operations.homes import FAMILY_MOVING, misplaced
 from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobView, JobViews
+from falconq_cluster.machine.views.reading import DeliveredMessage
 
 EXPIRY_MARGIN_MS = 1000
 """A lookup reports an expiry that no entry has recorded only this long after its time."""
+VERSION_BYTES = 8
 
 
 class Lookups:
@@ -83,10 +88,64 @@ class Lookups:
         while job is not None:
             log_index, _, number = job.together.id.partition(".")  # After a redrive, this is another id.
             page, is_silent = (int(log_index), int(number) >> PAGE_BITS), not job.keep_ms or job.expires_ms > 0
-            await self._service.result_of(partial(self._waits.sleep, wait, page, is_silent=is_silent))
+            await self._service.result_of(partial(self._waits.sleep, wait, (page,), is_silent=is_silent))
             job = self._follow(request, position, self._passed_ms())
             if not self._is_pending(request, job) or not self._may_wait(request, wait):
                 return
+
+    async def look_up_keys(self, request: KeysRequest) -> list[KeyMessage | None]:
+        """Returns the keys' messages once one is new to the caller, or else when the wait is over.
+
+        It leaves out the last keys if their messages don't fit into a response. Raises: FalconQError.
+        """
+        clock = self._engine.clock
+        timeout_ms = request.deadline_ms - clock.monotonic_ms()
+        wait_ms = request.wait_ms if request.wait is None else request.wait.left_ms(request.wait_ms)
+        until_ms, wait = clock.monotonic_ms() + wait_ms, None
+        await self._confirm_read(request.deadline_ms)
+        with ExitStack() as stack:
+            while not _has_news(request, found := self._of_keys(request)) and self._may_wait(request, wait):
+                if wait is None and not self._waits.has_spare_room(request):
+                    break
+                wait = wait or stack.enter_context(self._waits.waiting(request, until_ms))
+                del found  # The messages must not stay in memory during the wait.
+                await self._service.result_of(partial(self._waits.sleep, wait, {*request.keys}, is_silent=None))
+        if wait is not None and not _has_news(request, found) and not self.is_cut_short(request):
+            del found
+            await self._confirm_read(clock.monotonic_ms() + timeout_ms)
+            found = self._of_keys(request)
+        self._responses.check()
+        return found
+
+    def _of_keys(self, request: KeysRequest) -> list[KeyMessage | None]:
+        """Raises: wrong_shard, topic_not_found."""
+        views, bytes_left = self._engine.views(), self._engine.limits.pull_bytes_max
+        if (refused := misplaced(views.state, request.topic)) is not None:
+            raise FalconQError(refused.code, refused.detail)
+        known_topic(views, request.topic)
+        topic, now_ms = views.state.topics[request.topic], self.views().passed_ms
+        found: list[KeyMessage | None] = []
+        for key in request.keys:
+            if bytes_left <= 0:
+                break
+            view = views.messages.of_key(topic, key, now_ms)
+            message = view.message if view else self._moved(request.topic, key) if topic.history_count else None
+            if message is None:
+                found.append(None)
+                continue
+            content = b"\n".join((message.id.encode(), message.headers or b"", message.message))
+            found.append(KeyMessage(message, blake2b(content, digest_size=VERSION_BYTES).hexdigest()))
+            bytes_left -= len(content)
+        return found
+
+    def _moved(self, topic: str, key: str) -> DeliveredMessage | None:
+        """Returns the dead letter or the redrive of a key's job whose first message has left the topic."""
+        jobs = self.views()
+        for latest in self._engine.views().messages.latest_of(topic, key)[:1]:
+            job = jobs.follow(topic, *latest, None, None)
+            if job is not None and (job.together.status == "dead" or job.together.status not in ENDED):
+                return jobs.body(topic, *latest, None)
+        return None
 
     def follow(self, request: LookupRequest) -> JobView | None:
         """Returns a job that needs no search, as this node has it now. Raises: wrong_shard."""
@@ -99,11 +158,11 @@ class Lookups:
     def _passed_ms(self) -> int:
         return self._engine.raft.log_time_ms() - EXPIRY_MARGIN_MS
 
-    def _may_wait(self, request: LookupRequest, wait: JobWait | None) -> bool:
+    def _may_wait(self, request: LookupRequest | KeysRequest, wait: JobWait | None) -> bool:
         is_over = self._engine.raft.unfit is not None or (wait is not None and wait.is_over)
         return request.wait_ms > 0 and not self.is_cut_short(request) and not is_over
 
-    def is_cut_short(self, request: LookupRequest) -> bool:
+    def is_cut_short(self, request: LookupRequest | KeysRequest) -> bool:
         """Whether this node is stopping, or the one that relays the request."""
         return self._waits.is_ending or (request.wait is not None and request.wait.is_cut_short)
 
@@ -168,3 +227,8 @@ class Lookups:
             raise FalconQError(refused.code, refused.detail)
         self._responses.check()
         return report(self._engine, request, job)
+
+
+def _has_news(request: KeysRequest, found: list[KeyMessage | None]) -> bool:
+    """Whether the response is due. If keys were left out, their messages may be new."""
+    return len(found) < len(request.keys) or any(each and each.version not in request.seen for each in found)

@@ -3,6 +3,8 @@
 The machine announces the ends of kept jobs by their page of ids, and purges, deletions and seeks by their topic. It
 announces neither an expiry nor the acknowledgement of a job that is not kept, so lookups also take turns to be woken.
 
+A lookup of unique keys waits here too, for a publish with one of them.
+
 Rules:
 - One loop iteration wakes a bounded number of lookups, and each then passes the work budget like any request.
 - The turns cost the same however many lookups wait. They only come around less often.
@@ -11,11 +13,11 @@ Rules:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 
-from falconq_cluster.broker.api.message import LookupRequest
+from falconq_cluster.broker.api.message import KeysRequest, LookupRequest
 from falconq_cluster.broker.delivery.dispatcher import LONG_POLLS
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Deadlines
@@ -29,6 +31,7 @@ from falconq_cluster.machine.events import (
     JobsChanged,
     TopicDeleted,
     TopicPurged,
+    UniqueKeysChanged,
 )
 from falconq_cluster.machine.operations.homes import misplaced
 
@@ -38,25 +41,25 @@ SILENT_PER_TURN, ANNOUNCED_PER_TURN = 25, 2
 """Each turn wakes this many lookups of jobs that can end silently, and this many others. Each takes about 0.1 ms."""
 
 _OF_TOPICS = TopicPurged, TopicDeleted, ConsumerUnlinked, ConsumerExpired
-HEARD: frozenset[type[Event]] = frozenset((*_OF_TOPICS, JobsChanged, DirectoryChanged))
+HEARD: frozenset[type[Event]] = frozenset((*_OF_TOPICS, JobsChanged, UniqueKeysChanged, DirectoryChanged))
 
-Page = tuple[int, int]
-"""The log index and the page number of some ids."""
+Subject = tuple[int, int] | str
+"""The log index and the page number of some ids, or a unique key."""
 
 
 class JobWait:
     """One lookup, from its first sleep to its response."""
 
-    __slots__ = ("is_over", "page", "topic", "until_ms", "wake")
+    __slots__ = ("is_over", "subjects", "topic", "until_ms", "wake")
 
     def __init__(self, topic: str, until_ms: int) -> None:
         self.topic = topic
         self.until_ms = until_ms
         self.is_over = False
         """Whether the lookup must respond now."""
-        self.page: Page | None = None
+        self.subjects: Collection[Subject] = ()
         self.wake: Callable[[None], None] | None = None
-        """This and the page are set while the lookup sleeps."""
+        """This and the subjects are set while the lookup sleeps."""
 
 
 class JobWaits:
@@ -67,7 +70,7 @@ class JobWaits:
         self.count = 0
         self.is_ending = False
         """Whether the node is stopping, so that no lookup may wait."""
-        self._by_topic: dict[str, dict[Page, dict[JobWait, None]]] = {}
+        self._by_topic: dict[str, dict[Subject, dict[JobWait, None]]] = {}
         self._silent: OrderedDict[JobWait, None] = OrderedDict()
         self._announced: OrderedDict[JobWait, None] = OrderedDict()
         """A sleeping lookup is in one of these two queues for its turn."""
@@ -75,8 +78,14 @@ class JobWaits:
         self._deadlines: Deadlines[JobWait] = Deadlines(engine.clock, self._end)
         self._is_waking = self._has_turns = False
 
+    def has_spare_room(self, request: KeysRequest) -> bool:
+        """Whether less than half of each limit is used. Lookups of keys leave the other half to pulls and jobs."""
+        quota = request.token_quota
+        is_quota_tight = quota is not None and 0 < quota.limits.polls_max < 2 * (quota.polls_count + 1)
+        return not is_quota_tight and 2 * (self.count + 1) <= self._engine.limits.job_waits_max
+
     @contextmanager
-    def waiting(self, request: LookupRequest, until_ms: int) -> Iterator[JobWait]:
+    def waiting(self, request: LookupRequest | KeysRequest, until_ms: int) -> Iterator[JobWait]:
         """Counts a lookup as waiting during the block. Raises: overloaded, quota_exceeded."""
         quota, advice = request.token_quota, "use another node, omit waitMs"
         if self.count >= self._engine.limits.job_waits_max:
@@ -98,10 +107,18 @@ class JobWaits:
             self._forget(wait)
             self._count(request, -1)
 
-    def sleep(self, wait: JobWait, page: Page, wake: Callable[[None], None], *, is_silent: bool) -> None:
-        """Calls `wake` once the job may have ended. `is_silent` says that no event need announce that."""
-        wait.page, wait.wake = page, wake
-        self._by_topic.setdefault(wait.topic, {}).setdefault(page, {})[wait] = None
+    def sleep(
+        self, wait: JobWait, subjects: Collection[Subject], wake: Callable[[None], None], *, is_silent: bool | None
+    ) -> None:
+        """Calls `wake` once one of these distinct subjects may have changed.
+
+        `is_silent` says that no event need announce that. With None, one always does, so the lookup takes no turns.
+        """
+        wait.subjects, wait.wake = subjects, wake
+        for subject in subjects:
+            self._by_topic.setdefault(wait.topic, {}).setdefault(subject, {})[wait] = None
+        if is_silent is None:
+            return
         (self._silent if is_silent else self._announced)[wait] = None
         if not self._has_turns:
             self._has_turns = True
@@ -111,7 +128,7 @@ class JobWaits:
         self.is_ending = True
         self._sweep(self._by_topic)
 
-    def _count(self, request: LookupRequest, change: int) -> None:
+    def _count(self, request: LookupRequest | KeysRequest, change: int) -> None:
         self.count += change
         if request.token_quota is not None:
             request.token_quota.polls_count += change
@@ -123,14 +140,14 @@ class JobWaits:
     def _forget(self, wait: JobWait) -> None:
         for queue in (self._silent, self._announced, self._due):
             queue.pop(wait, None)
-        if (page := wait.page) is not None:
-            pages = self._by_topic[wait.topic]
-            del pages[page][wait]
-            if not pages[page]:
-                del pages[page]
-            if not pages:
+        for subject in wait.subjects:
+            of_topic = self._by_topic[wait.topic]
+            del of_topic[subject][wait]
+            if not of_topic[subject]:
+                del of_topic[subject]
+            if not of_topic:
                 del self._by_topic[wait.topic]
-        wait.page, wait.wake = None, None
+        wait.subjects, wait.wake = (), None
 
     def _end(self, wait: JobWait) -> None:
         wait.is_over = True
@@ -143,6 +160,9 @@ class JobWaits:
         for event in events:
             if isinstance(event, JobsChanged):
                 self._make_due(self._by_topic.get(event.topic, {}).get((event.log_index, event.page), ()))
+            elif isinstance(event, UniqueKeysChanged):
+                for topic, key in event.keys:
+                    self._make_due(self._by_topic.get(topic, {}).get(key, ()))
             elif isinstance(event, _OF_TOPICS) and event.topic in self._by_topic:
                 topics[event.topic] = None
             elif isinstance(event, DirectoryChanged):

@@ -99,6 +99,8 @@ class Upkeep:
     def applied(self, events: Sequence[Event]) -> None:
         """Passes an entry's events on, and counts removed messages and consumers."""
         for event in events:
+            if type(event) not in UPKEEP_EVENTS:
+                continue  # Most are of other kinds, and would be tried against every case.
             match event:
                 case JobsChanged():
                     if self._flows.watched:

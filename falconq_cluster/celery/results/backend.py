@@ -17,13 +17,14 @@ from celery import exceptions, signals, states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
+from kombu.utils.functional import LRUCache
 
 from falconq_cluster.celery.differences import chord_expires, end_replacements_with_one_task, failure_expires
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, accepted_task, briefly
 from falconq_cluster.celery.results import orphans
 from falconq_cluster.celery.results.chords import RENEWAL_S_MAX, Chord, Meta, Metas, Place, members_among
-from falconq_cluster.celery.results.store import READERS, WRITE_S, Store
+from falconq_cluster.celery.results.store import KEYS_MAX, READERS, WRITE_S, Store
 from falconq_cluster.celery.secrets import masked
 from falconq_cluster.celery.transport import client_of
 from falconq_cluster.client import ProblemError
@@ -37,7 +38,7 @@ TOPIC = "celery.results"
 INTERVAL_S = 0.5
 PAUSE_S_MIN = 0.005
 PAUSE_SHARE = 0.2
-"""A wait pauses for this share of the time that it has lasted, up to its `interval`."""
+"""The requests of a wait begin at least this share of its time so far apart, up to its `interval`."""
 NOTIFY_SHARE = 0.05
 """`on_interval` may take this share of a wait. Celery's own reads all earlier tasks of a chain or chord, one by one."""
 POLL_S_MIN, POLL_S_MAX = 2.0, 30.0
@@ -49,10 +50,15 @@ COPY, COPY_S = ".success", 300.0
 its success for this long, and whoever has stored RETRY puts that back."""
 RANKS = dict.fromkeys(states.READY_STATES, 1) | {states.SUCCESS: 2}
 
+UNFINISHED_MAX = 1000
+WAIT_S_MAX = 10.0
+"""One request waits at most this long for a new state."""
 PROGRESS_S = 0.1
 """The longest pause between the polls for `on_message`."""
 
 Check = Callable[[Any], bool]
+Watch = tuple[dict[str, str], float]
+"""The versions of the states that a wait has seen, and how long its next request may wait for another."""
 
 
 class _EveryState:
@@ -85,6 +91,8 @@ class ResultBackend(KeyValueStoreBackend):
         address = _joined(self.url)
         self.client = client_of(address, app.conf.result_backend_transport_options or {})
         topic = TopicNames(self.client, unquote(urlsplit(address).path).strip("/")).topic_of(TOPIC)
+        self._unfinished = LRUCache(UNFINISHED_MAX)
+        """The keys of the tasks for which this process has stored a state that is not their last."""
         self.known_members: dict[str, frozenset[str]] = {}
         self.store = Store(self.client, topic, _longest(self.expires, self._failure_keep_s, self.chord_keep_s))
         orphans.watch_tasks()
@@ -140,7 +148,13 @@ class ResultBackend(KeyValueStoreBackend):
         key = self.get_key_for_task(task_id)
         if state == states.SUCCESS and getattr(request, "retries", 0):
             self._write_meta(key + COPY, meta, min(keep_s or COPY_S, COPY_S), None)
-        self._write_state(key, meta, keep_s)
+        is_later = getattr(request, "retries", 0) or key in self._unfinished
+        if state in states.READY_STATES:
+            self._unfinished.pop(key, None)
+        else:
+            self._unfinished[key] = None
+        if is_later or not self._write_first(key, meta, keep_s):
+            self._write_state(key, meta, keep_s)
         if state == states.RETRY and (success := self.get(key + COPY)) is not None:
             self._write(key, success, self.expires, None)
         return result
@@ -150,20 +164,27 @@ class ResultBackend(KeyValueStoreBackend):
             self.delete(copy)
         super()._forget(task_id)
 
+    def _write_first(self, key: str, meta: Meta, keep_s: float | None) -> bool:
+        """Stores a task's first state with one request. Returns False if there is another, or if it is too large."""
+        value, rank = message_of(ensure_bytes(self.encode(meta))), RANKS.get(meta["status"], 0)
+        try:
+            return self.store.set_first(key, value, keep_s, unless=lambda stored: self._rank_of(stored) >= rank)
+        except BodyTooLarge:
+            return False
+
     def _write_state(self, key: str, meta: Meta, keep_s: float | None) -> None:
         """As in Celery's other backends, a success is final, so that a repeated task can't undo it.
 
         While the write waits, a retry or a redelivery of the task may store a state. That one stays, unless this one
         says more: a success says the most, and any other end says more than a task in progress.
         """
-
-        def rank_of(value: Any) -> int:
-            payload = _payload_of(value)
-            return 0 if payload is None else RANKS.get(self._decode_part(payload)["status"], 0)
-
         before, rank = self.store.get(key, WRITE_S), RANKS.get(meta["status"], 0)
-        if rank_of(before) < RANKS[states.SUCCESS]:
-            self._write_meta(key, meta, keep_s, lambda stored: stored != before and rank_of(stored) >= rank)
+        if self._rank_of(before) < RANKS[states.SUCCESS]:
+            self._write_meta(key, meta, keep_s, lambda stored: stored != before and self._rank_of(stored) >= rank)
+
+    def _rank_of(self, value: Any) -> int:
+        payload = _payload_of(value)
+        return 0 if payload is None else RANKS.get(self._decode_part(payload)["status"], 0)
 
     def _write_meta(self, key: str, meta: Meta, keep_s: float | None, unless: Check | None) -> None:
         try:
@@ -184,11 +205,17 @@ class ResultBackend(KeyValueStoreBackend):
             self._write(key, self.encode(brief), keep_s, unless)
 
     def read_ready(
-        self, task_ids: Sequence[str], timeout_s: float, ready: Container[str] = states.READY_STATES
+        self,
+        task_ids: Sequence[str],
+        timeout_s: float,
+        ready: Container[str] = states.READY_STATES,
+        watch: Watch | None = None,
     ) -> Metas:
-        """Returns the results of those tasks that have ended."""
+        """Returns the results of those tasks that have ended. With a `watch`, it first waits for a new state."""
+        keys = [self.get_key_for_task(each) for each in task_ids]
         with briefly(timeout_s):  # A wait keeps its timeout inside a task too.
-            values = self.store.get_many([self.get_key_for_task(each) for each in task_ids])
+            values = self.store.watch(keys, *watch) if watch and 0 < len(keys) <= KEYS_MAX else []
+            values += self.store.get_many(keys[len(values) :])
         return dict(self._filter_ready(zip(task_ids, map(_payload_of, values), strict=True), ready))
 
     def write_part(self, key: str, state: str, result: Any) -> None:
@@ -259,20 +286,23 @@ class ResultBackend(KeyValueStoreBackend):
     ) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yields the results as the tasks end, also through outages. Raises Celery's `TimeoutError`.
 
-        A poll reads only a few tasks, which take turns, so the load does not grow with the size of a group. The next
-        poll follows at once if most had ended. The last poll before a timeout reads them all.
+        A request waits for a new state of up to `KEYS_MAX` tasks. More tasks take turns, so the load does not grow with
+        the size of a group. The next request follows at once if most had ended, and the last one reads them all.
         """
         del no_ack
         interval = INTERVAL_S if interval is None else interval
         pending = list(dict.fromkeys(task_ids))
         began = time.monotonic()
         until, notify_at = math.inf if timeout is None else began + timeout, began + interval
-        poll_count, count = 0, READERS
+        poll_count, count, seen = 0, READERS, dict[str, str]()
         while pending:
-            left_s = until - time.monotonic()
+            left_s = until - (polled_at := time.monotonic())
+            count = count if self.store.is_reading_singly else KEYS_MAX
             batch = pending if max_iterations or left_s <= 0 else pending[:count]
-            poll_s = min(max(left_s, POLL_S_MIN), POLL_S_MAX)
-            metas = self._poll(batch, poll_s, READY_STATES)
+            wait_s = min(left_s, notify_at - polled_at if on_interval else WAIT_S_MAX, WAIT_S_MAX)
+            is_waiting = len(batch) == len(pending) and not max_iterations and wait_s > 0
+            poll_s = min(max(left_s - (wait_s if is_waiting else 0), POLL_S_MIN), POLL_S_MAX)
+            metas = self._poll(batch, poll_s, READY_STATES, (seen, wait_s) if is_waiting else None)
             pending = pending[len(batch) :] + [each for each in batch if each not in metas]
             for task_id, meta in metas.items():
                 if on_message is not None:
@@ -289,13 +319,16 @@ class ResultBackend(KeyValueStoreBackend):
             count = max(2 * len(metas), READERS)
             if 2 * len(metas) < len(batch):
                 now = time.monotonic()
-                time.sleep(max(min(max(PAUSE_SHARE * (now - began), PAUSE_S_MIN), interval, until - now), 0))
+                pause_s = min(max(PAUSE_SHARE * (now - began), PAUSE_S_MIN), interval)
+                time.sleep(max(min(polled_at + pause_s, until) - now, 0))
 
-    def _poll(self, task_ids: Sequence[str], timeout_s: float, ready: Container[str]) -> Metas:
+    def _poll(
+        self, task_ids: Sequence[str], timeout_s: float, ready: Container[str], watch: Watch | None = None
+    ) -> Metas:
         metas = {each: meta for each in task_ids if (meta := self._cache.get(each)) and meta["status"] in ready}
         unknown = [each for each in task_ids if each not in metas]
         try:
-            metas |= self.read_ready(unknown, timeout_s, ready)
+            metas |= self.read_ready(unknown, timeout_s, ready, None if metas else watch)
         except ProblemError as error:
             if not is_transient(error):
                 raise

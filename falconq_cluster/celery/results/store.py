@@ -5,7 +5,7 @@ Rules:
   The write of an accepted task may wait for longer than a key is remembered, so its caller can make it check first.
 - Each value has its own time to live, and the topic's retention must not drop it earlier.
 - A read is linearizable, and finds only the latest job of a name. So the values stay right even if somebody adds a
-  consumer, whose deliveries keep older jobs from being replaced.
+  consumer, whose deliveries keep older jobs from being replaced. Only `set_first` takes `CONSUMERS_S` to notice one.
 - No thread outlives a call, so a process may fork at any time between two calls.
 """
 
@@ -20,12 +20,21 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from itertools import count
 from typing import Any
 
 from falconq_cluster.celery.outages import accepted_task, patiently
 from falconq_cluster.client import Client, Published
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.errors import Forbidden, KeyReused, MessageNotFound, TopicNotFound
+from falconq_cluster.client.calls.jobs import unique_messages
+from falconq_cluster.client.errors import (
+    BadRequest,
+    Forbidden,
+    KeyReused,
+    MessageNotFound,
+    RouteNotFound,
+    TopicNotFound,
+)
 from falconq_cluster.tasks.accepted import current_task
 from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE
 
@@ -42,8 +51,14 @@ EXPIRY_VERSION = 12
 """From this cluster version on, an expired message frees its room in any topic. Before, only retention does that."""
 WRITE_S = 120.0
 """How long a write outside a worker is retried. The deduplication window is five minutes by default."""
+KEYS_MAX = 100
+"""One request reads this many names."""
+RECHECK_S = 60.0
+"""For this long the store remembers whether the nodes know that request."""
+CONSUMERS_S = 5.0
+"""For this long it remembers whether its topic has consumers."""
 READERS = 16
-"""The number of lookups that are sent at a time. A node confirms them with the majority together."""
+"""The number of such lookups that are sent at a time. A node confirms them with the majority together."""
 
 
 class Store:
@@ -57,6 +72,8 @@ class Store:
         self._checked_ms = 0.0
         """The topic is known to keep messages for this long."""
         self._level = ""
+        self._had_consumers = False
+        self._singly_until = self._consumers_until = 0.0
 
     def get(self, name: str, timeout_s: float | None = None) -> Any:
         """Returns the value, or None if there is none. Raises: ProblemError."""
@@ -66,11 +83,75 @@ class Store:
         except (MessageNotFound, TopicNotFound):
             return None
         except Forbidden as error:
-            raise Forbidden(f"reading Celery's results needs a token with the role consume:{self.topic}") from error
+            raise self._forbidden() from error
 
     def get_many(self, names: Sequence[str], timeout_s: float | None = None) -> list[Any]:
         """Returns the value of each name, as `get` does."""
-        return map_concurrently(partial(self.get, timeout_s=timeout_s), names)
+        values: list[Any] = []
+        while rest := names[len(values) : len(values) + KEYS_MAX]:
+            values += self.watch(rest, {}, 0, timeout_s)
+        return values
+
+    def watch(
+        self, names: Sequence[str], seen: dict[str, str], wait_s: float, timeout_s: float | None = None
+    ) -> list[Any]:
+        """Returns the values of the first of up to `KEYS_MAX` names, and notes their versions in `seen`.
+
+        It first waits up to `wait_s` for a value that is not in `seen`, unless the cluster is too old for that.
+        """
+        if self.is_reading_singly:
+            return map_concurrently(partial(self.get, timeout_s=timeout_s), names)
+        client = self._client if timeout_s is None else self._client.within(timeout_s)
+        versions = [seen[name] for name in names if name in seen]
+        call = unique_messages(self.topic, list(map(_key_of, names)), versions, int(wait_s * 1000))
+        try:
+            found = patiently(partial(client.ask, call))
+        except TopicNotFound:
+            return [None] * len(names)
+        except Forbidden as error:
+            raise self._forbidden() from error
+        except (RouteNotFound, BadRequest):  # The node is older than 0.6.0, or its `long_poll_ms_max` is very low.
+            self._singly_until = time.monotonic() + RECHECK_S
+            return self.watch(names, seen, 0, timeout_s)
+        seen |= {name: each.version for name, each in zip(names, found, strict=False) if each}
+        return [each and each.message for each in found]
+
+    @property
+    def is_reading_singly(self) -> bool:
+        """Whether each name takes a request of its own."""
+        return time.monotonic() < self._singly_until
+
+    def _forbidden(self) -> Forbidden:
+        return Forbidden(f"reading Celery's results needs a token with the role consume:{self.topic}")
+
+    def set_first(self, name: str, value: object, keep_s: float | None, *, unless: Callable[[Any], bool]) -> bool:
+        """Stores the value without a read, unless the name may have one. Returns False if the caller must use `set`.
+
+        A write that has had to wait is dropped if `unless` is true of the value that is stored by then.
+        """
+        key, tries = new_key(), count(1)
+
+        def write() -> bool:
+            is_repeat = next(tries) > 1
+            if self._has_consumers():  # A delivery lets a name's job give way, whatever its value.
+                return False
+            if self._publish(name, value, key, ttl_ms=_ttl_ms_of(keep_s or math.inf)).unique == "created":
+                return True
+            return is_repeat and unless(self.get(name))
+
+        return patiently(write)
+
+    def _has_consumers(self) -> bool:
+        """Returns whether the topic had any within the last `CONSUMERS_S`."""
+        if time.monotonic() >= self._consumers_until:
+            try:
+                self._had_consumers = bool(self._client.within(WRITE_S).consumers(self.topic, count=1))
+            except TopicNotFound:
+                self._had_consumers = False
+            except Forbidden as error:
+                raise self._forbidden() from error
+            self._consumers_until = time.monotonic() + CONSUMERS_S
+        return self._had_consumers
 
     def set(
         self,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from types import UnionType
+from typing import Any
 
 import msgspec
 
@@ -258,3 +259,23 @@ def in_parts(ids: Sequence[str]) -> list[Sequence[str]]:
 def joined(parts: Sequence[Changed]) -> Changed:
     """Returns the result of a whole action."""
     return Changed(sum(part.count for part in parts), [each for part in parts for each in part.failed])
+
+
+class KeyMessage(msgspec.Struct, frozen=True):
+    """The message of a unique key's latest job."""
+
+    version: str
+    message: Any
+
+
+class _KeyMessages(msgspec.Struct, frozen=True):
+    messages: list[KeyMessage | None]
+
+
+def unique_messages(
+    topic: str, keys: Sequence[str], seen: Sequence[str], wait_ms: int
+) -> Call[list[KeyMessage | None]]:
+    """Returns the messages of the first of up to 100 keys, once one has another version than those that were `seen`."""
+    data, read = body(keys=keys, seen=seen or None, waitMs=wait_ms or None), reads(_KeyMessages)
+    target = path("v1", "topics", topic, "unique", "lookup")
+    return Call("POST", target, lambda reply: read(reply).messages, data, JSON, wait_s=wait_ms / 1000)

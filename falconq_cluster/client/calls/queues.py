@@ -251,6 +251,15 @@ def next_of_topics(
     return _pull_of_topics(_read_batch, data, wait_ms)
 
 
+def ack_and_pull_topics(
+    topics: Sequence[str], ack: Mapping[str, Sequence[str]], *, count: int, wait_ms: int, lease_ms: int, fair: bool
+) -> Call[Batch]:
+    """Like `next_batch`, for several topics. Each is written as `topic/consumer`, also in `ack`."""
+    options = {"max": count, "waitMs": wait_ms or None, "leaseMs": lease_ms, "order": "fair" if fair else None}
+    data = body(topics=topics, consumer=topics[0].partition("/")[2], ack=ack or None, **options)
+    return _pull_of_topics(_read_batch, data, wait_ms)
+
+
 def _pull_of_topics(read: Callable[[Reply], T], data: bytes, wait_ms: float) -> Call[T]:
     target, wait_s = path("v1", "pull"), wait_ms / 1000
     return Call("POST", target, read, data, pull_headers(), wait_s, is_of_topics=True, retry_headers=_PULL_RETRY)

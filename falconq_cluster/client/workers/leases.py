@@ -211,12 +211,12 @@ class Leases:
         with self._lock:
             self._held.clear()
 
-    def take_acks(self, source: Source, only: Sequence[str] | None = None) -> list[str]:
+    def take_acks(self, source: Source, only: Sequence[str] | None = None, most: int = LEASES_MAX) -> list[str]:
         """Hands waiting acks to a pull, which must call `acks_sent`. With `only`, it gets all of those or none."""
         with self._lock:
             if self._progress and not self._progress.keys().isdisjoint(self._outcomes[source].ack):
                 return []
-            if acks := self._outcomes[source].take_acks(only):
+            if acks := self._outcomes[source].take_acks(only, most):
                 self._carried[acks[0]] = time.monotonic(), source, acks
             if not any(self._outcomes.values()):
                 self._settle_at = math.inf

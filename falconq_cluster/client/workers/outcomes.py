@@ -260,10 +260,10 @@ class Outcomes:
         parts = after_refusal({name: getattr(self, name) for name in _COUNTS_MAX}, refusal)
         return [Outcomes(**{name: list(group) for name, group in part.items()}) for part in parts]
 
-    def take_acks(self, only: Sequence[str] | None = None) -> list[str]:
+    def take_acks(self, only: Sequence[str] | None = None, most: int = LEASES_MAX) -> list[str]:
         """Removes and returns the acks for one request. With `only`, it returns all of those or none."""
         if only is None:
-            taken, self.ack = self.ack[:LEASES_MAX], self.ack[LEASES_MAX:]
+            taken, self.ack = self.ack[:most], self.ack[most:]
             return taken
         wanted = set(only)
         if not wanted.issubset(self.ack):

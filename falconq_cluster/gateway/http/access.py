@@ -36,6 +36,8 @@ KNOWN_MAX = 4096
 """The number of cached `Authorization` values. They take 32 MiB at most, and usually 4 MiB."""
 REFUSALS = ("unauthenticated", "forbidden")
 """A handler refuses access with these codes, for a topic in the body or a token that was revoked while it waited."""
+_EVERYBODY = Role.EVERYBODY
+"""Every request needs this, and the members of an enum are slow to look up."""
 _AUDITED = (Role.TRACK, Role.MANAGE, Role.ADMIN)
 
 
@@ -167,7 +169,7 @@ class Access:
 
         Raises: quota_exceeded, overloaded.
         """
-        if not request.is_authorized and request.role != Role.EVERYBODY:
+        if not request.is_authorized and request.role is not _EVERYBODY:
             caller = request.caller if request.is_signed else self.caller(request.all_headers)
             if caller is not ANYONE and (
                 caller is None or not (caller.may(request.role, request.topic) or _has_limited_role(caller, request))

@@ -90,6 +90,10 @@ class _State(IntEnum):
     """aiohttp keeps the connection until it closes."""
 
 
+_IDLE, _SERVING = _State.IDLE, _State.SERVING
+"""Every request needs these two, and the members of an enum are slow to look up."""
+
+
 class LaneConnection(BudgetedConnection):
     """A client connection whose ordinary requests the lane serves."""
 
@@ -98,7 +102,7 @@ class LaneConnection(BudgetedConnection):
     def __init__(self, server: BoundedServer, lane: Lane, **kwargs: Any) -> None:
         super().__init__(server, **kwargs)
         self._lane = lane
-        self._state = _State.IDLE
+        self._state = _IDLE
         self._data: list[bytes] = []
         """The reads of the request whose body is still arriving."""
         self._missing = 0
@@ -129,9 +133,9 @@ class LaneConnection(BudgetedConnection):
         if (self._request_bytes > UNCOUNTED_BYTES or self.is_refused) and not self._admits(data):
             return
         state = self._state
-        if state is _State.IDLE:
+        if state is _IDLE:
             self._begin(data)
-        elif state is _State.SERVING:
+        elif state is _SERVING:
             self._keep(data)
         elif state is _State.BODY:
             self._data.append(data)
@@ -151,7 +155,7 @@ class LaneConnection(BudgetedConnection):
             return
         work = self._lane.work
         if work.is_spent and len(data) >= end + head.body_bytes:
-            self._state = _State.SERVING
+            self._state = _SERVING
             self._keep(data)
             work.defer(head.operation.id, self._begin_kept)
         else:
@@ -161,8 +165,8 @@ class LaneConnection(BudgetedConnection):
 
     def _begin_kept(self) -> None:
         """Begins the request that has waited for the work budget, unless its client is gone."""
-        if self._state is _State.SERVING:
-            self._state = _State.IDLE
+        if self._state is _SERVING:
+            self._state = _IDLE
             self._begin(self._take_later())
 
     def _hand_over(self, head: Head, data: bytes, end: int) -> None:
@@ -176,7 +180,7 @@ class LaneConnection(BudgetedConnection):
         elif self._tls_bytes > self._kept_bytes and not self.may_stay_open():
             self._leave(data)  # The lane's responses keep the connection open.
         else:
-            self._state = _State.SERVING
+            self._state = _SERVING
             if len(data) > size:
                 self._keep(data[size:])
             self._work = self._lane.serve(self, head, data[end:size])
@@ -214,7 +218,7 @@ class LaneConnection(BudgetedConnection):
 
     @property
     def has_whole_request(self) -> bool:
-        return self._state is _State.SERVING or super().has_whole_request
+        return self._state is _SERVING or super().has_whole_request
 
     def _parsed_bytes(self, size: int) -> int:
         return super()._parsed_bytes(size) if self._state >= _State.LENT else 0
@@ -240,7 +244,7 @@ class LaneConnection(BudgetedConnection):
                 self.transport.close()  # The transport first sends what was written.
             return
         self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
-        self._state = _State.IDLE
+        self._state = _IDLE
         self._request_bytes = 0
         if self._is_counted:
             self._end_request()
@@ -251,7 +255,7 @@ class LaneConnection(BudgetedConnection):
 
     @property
     def has_request(self) -> bool:
-        return self._state is _State.SERVING or (self._state >= _State.LENT and super().has_request)
+        return self._state is _SERVING or (self._state >= _State.LENT and super().has_request)
 
     def let_go(self) -> None:
         """Passes a request whose body is still arriving to aiohttp, because it is slow or the node drains."""
@@ -264,10 +268,10 @@ class LaneConnection(BudgetedConnection):
         """Takes the connection back once aiohttp has served its request."""
         super().returned(closes=closes)
         if self._state is _State.LENT and not closes:
-            self._state = _State.IDLE
+            self._state = _IDLE
 
     def _process_keepalive(self) -> None:
-        if self._state in (_State.SERVING, _State.BODY):
+        if self._state in (_SERVING, _State.BODY):
             self._keepalive_handle = self._loop.call_later(self._keepalive_timeout, self._process_keepalive)
         else:
             super()._process_keepalive()

@@ -29,6 +29,7 @@ from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
 
 NO_VARIABLES: Mapping[str, str] = {}
+_OF_OPERATORS = Role.MANAGE, Role.ADMIN
 _CHANGES = ("PUT", "PATCH", "DELETE")
 _NAMES = frozenset(name for name, variable in VARIABLES.items() if isinstance(variable, Name))
 _header_key = cache(istr)
@@ -117,7 +118,7 @@ class Request(ABC):
                 if name in _NAMES:
                     read_name(value, name)
             self.parameters = Query(self.query, self.operation.parameters)
-            is_change = self.method in _CHANGES or (self.method == "POST" and self.role in (Role.MANAGE, Role.ADMIN))
+            is_change = self.method in _CHANGES or (self.method == "POST" and self.role in _OF_OPERATORS)
             if is_change and IF_MATCH.name not in self.operation.readable_headers:
                 check_untagged(self.method, self.all_headers)
         return (handler or self.route.handler)(self)

@@ -7,15 +7,14 @@ by message, over several loop iterations, so that each invalid message gets its 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
-from itertools import compress
+from itertools import compress, groupby
 from operator import attrgetter
 from typing import cast
 
 import msgspec
 
-from falconq_cluster.broker.api.publish import PublishBatch
+from falconq_cluster.broker.api.publish import Options, PublishBatch
 from falconq_cluster.errors import FalconQError, bad_field, detached
 from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds, split_array, split_lines
 from falconq_cluster.gateway.parsing.publish import PublishBody, read_options, stored_headers, with_unique_key
@@ -24,17 +23,19 @@ from falconq_cluster.machine.format.records import pack_bare, pack_record
 AT_ONCE_BYTES_MAX = 1024 * 1024
 """A body of this size is decoded in about 4 ms."""
 AT_ONCE_CHECKS_MAX, AT_ONCE_HEADERS_BYTES_MAX = 1_000, 131_072
-"""This many distinct headers or options are validated in about 4 ms."""
+"""This many distinct headers, or runs of messages with the same options, are validated in about 4 ms."""
 MESSAGES_PER_ITERATION, BYTES_PER_ITERATION = 100, 65_536
 """Reading message by message takes about 1 ms for either, so heartbeats continue in between."""
 
 _STRING_QUOTES = 2
 _array_decoder = msgspec.json.Decoder(list[PublishBody])
 _line_decoder = msgspec.json.Decoder(PublishBody)
-_option_fields = attrgetter(
+_OPTION_FIELDS = (
     *("partition", "delay_ms", "ttl_ms", "due_at", "expires_at", "expected_last_offset", "keep_outcome_ms"),
     *("unique_key", "if_waiting", "replace_within_ms"),
 )
+_option_fields, _options_and_producer = attrgetter(*_OPTION_FIELDS), attrgetter(*_OPTION_FIELDS, "producer")
+_NO_OPTIONS = _options_and_producer(PublishBody(msgspec.Raw()))
 
 
 def read_at_once(batch: PublishBatch, body: bytes, *, is_lines: bool, count_max: int, depth_max: int) -> bool:
@@ -64,23 +65,26 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
     key_count = len(keys) - keys.count(None)
     string_count = len(bodies) + _string_count(priorities) + 2 * key_count + len(given)
     surplus = body.count(b'"') - texts.count(b'"') - _STRING_QUOTES * string_count
-    kinds = _kinds_of(bodies) if surplus else []
-    counts, distinct = Counter(kinds), set(given)
-    if len(counts) + len(distinct) > AT_ONCE_CHECKS_MAX or sum(map(len, distinct)) > AT_ONCE_HEADERS_BYTES_MAX:
+    runs, distinct = _runs_of_options(bodies) if surplus else [], set(given)
+    if len(runs) + len(distinct) > AT_ONCE_CHECKS_MAX or sum(map(len, distinct)) > AT_ONCE_HEADERS_BYTES_MAX:
         return False
-    for (values, producer), count in counts.items():
-        surplus -= count * (_STRING_QUOTES * (_string_count(list(values)) + bool(producer)) + producer.count(b'"'))
+    for run in runs:
+        first = bodies[run.start]
+        own_count = _string_count(list(_option_fields(first))) + bool(first.producer)
+        surplus -= len(run) * (_STRING_QUOTES * own_count + bytes(first.producer).count(b'"'))
     if surplus or b"null" in distinct or depth_exceeds(texts, depth_max - 1):
         return False
     if any(stored_headers(text) is not text for text in distinct):
         return False
-    if kinds:
-        # Messages with equal options share one validation, which must see a partition key if any of them has one.
-        samples = dict(zip(kinds, bodies, strict=True)) | dict(compress(zip(kinds, bodies, strict=True), keys))
-        options = {kind: read_options(each, batch) for kind, each in samples.items()}
-        if any(each and each.unique for each in options.values()):
-            headers = [with_unique_key(own, each.unique_key) for own, each in zip(headers, bodies, strict=True)]
-        batch.options = {n: own for n, own in enumerate(map(options.__getitem__, kinds)) if own is not None}
+    all_options: dict[int, Options] = {}
+    for run in runs:
+        # The run shares one validation, which must see a partition key if any of its messages has one.
+        sample = next(compress(run, keys[run.start : run.stop]), run.start)
+        if (options := read_options(bodies[sample], batch)) is not None:
+            all_options |= dict.fromkeys(run, options)
+            for index in run if options.unique else ():
+                headers[index] = with_unique_key(headers[index], bodies[index].unique_key)
+    batch.options = all_options
     batch.records = (
         list(map(pack_record, messages, keys, headers)) if key_count or any(headers) else pack_bare(messages)
     )
@@ -88,10 +92,14 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
     return True
 
 
-def _kinds_of(bodies: list[PublishBody]) -> list[tuple[tuple[str | int | None, ...], bytes]]:
-    """Returns the values of each message's options, with the text of its producer."""
-    producers = [bytes(each.producer) if each.producer else b"" for each in bodies]
-    return list(zip(map(_option_fields, bodies), producers, strict=True))
+def _runs_of_options(bodies: list[PublishBody]) -> list[range]:
+    """Returns the indexes of successive messages that have the same options, unless they have none."""
+    runs, start = [], 0
+    for kind, same in groupby(map(_options_and_producer, bodies)):
+        run = range(start, start := start + len(list(same)))
+        if kind != _NO_OPTIONS:
+            runs.append(run)
+    return runs
 
 
 def _string_count(values: list[str | int | None]) -> int:

@@ -26,10 +26,12 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.workers import WORKER_INFO, read_worker
 from falconq_cluster.gateway.relay.sending import Sending, Variant
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.routes.consuming.ack import FailedAnswer
 from falconq_cluster.gateway.routes.consuming.pull import (
     TopicsPullBody,
     check_wait,
     named_consumers,
+    named_leases,
     read_pull_id,
     read_topics_pull,
 )
@@ -52,6 +54,7 @@ Consumer = tuple[str, str]
 class _Taken(msgspec.Struct):
     deliveries: list[msgspec.Raw]
     reasons: dict[str, str]
+    failed: list[FailedAnswer] | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Delivery(msgspec.Struct, rename="camel"):
@@ -90,21 +93,25 @@ class ShardedPull:
         if len(shards) == 1 and self._failure is None:
             whole = Variant(request, body=encode(replace(body, topics=list(self._words.values()))))
             return await self._sending.send(shards[0], whole)
+        text = "the topics are in several shards, so acknowledge this lease with a request of its own"
+        leases = named_leases(body, self._words).values()
+        failed = [FailedAnswer(each, WRONG_SHARD, text) for ids in leases for each in ids] or msgspec.UNSET
+        body = replace(body, ack=msgspec.UNSET)
         self._leave_out_failing(shards)
         request.deadline_ms += body.wait_ms
         if is_retry and (deliveries := await self._take(body, await self._find_first_try(pull_id, body.count))):
-            return Response(encode(_Taken(deliveries, {})))
+            return Response(encode(_Taken(deliveries, {}, failed)))
         while not self._is_unsure():
             found = await self._watch(0)
             if found and (deliveries := await self._take(body, dict.fromkeys(found))):
-                return Response(encode(_Taken(deliveries, {})))
+                return Response(encode(_Taken(deliveries, {}, failed)))
             left_ms = until_ms - clock.monotonic_ms()
             if left_ms <= 0 or self._peers.is_stopping or not self._may_wait() or not await self._watch(left_ms):
                 break
         if isinstance(self._failure, FalconQError):
             raise copied(self._failure)
         reasons = {word: self._reasons.get(consumer, EMPTY) for consumer, word in self._words.items()}
-        return self._failure or Response(encode(_Taken([], reasons)))
+        return self._failure or Response(encode(_Taken([], reasons, failed)))
 
     async def _resolve(self, body: TopicsPullBody) -> None:
         """Finds the topics that the request names, and their homes."""

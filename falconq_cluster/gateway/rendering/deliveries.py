@@ -98,6 +98,10 @@ def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
             length, key_length, headers_length = unpack(records, position)
             start = position + size
             position = start + length
+            if key_length == NO_KEY and headers_length == NO_HEADERS and records[start]:
+                messages.append(records[start:position])
+                metadata.append(_BARE)
+                continue
             message, key, headers = records[start:position], None, None
             if key_length != NO_KEY:
                 key, position = records[position : position + key_length].decode(), position + key_length
@@ -106,8 +110,7 @@ def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
             if not message[0]:
                 message, key, headers = astuple(as_json(Record(message, key, headers)))
             messages.append(message)
-            is_bare = key is None and headers is None
-            metadata.append(_BARE if is_bare else (headers or b"null") + _KEY + _encoder.encode(key))
+            metadata.append((headers or b"null") + _KEY + _encoder.encode(key))
     except (struct.error, IndexError, UnicodeDecodeError) as error:
         raise RecordError(f"record {len(messages)} is damaged: {error}") from error
     if position > end:

@@ -18,6 +18,7 @@ from falconq_cluster.gateway.routes.consuming.pull import PullRoutes
 from falconq_cluster.gateway.routes.delayed import DelayedRoutes
 from falconq_cluster.gateway.routes.docs import DocsRoutes
 from falconq_cluster.gateway.routes.jobs.by_id import SingleMessageRoutes
+from falconq_cluster.gateway.routes.jobs.by_keys import UniqueKeysRoutes
 from falconq_cluster.gateway.routes.jobs.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.jobs.lists import JobRoutes
 from falconq_cluster.gateway.routes.jobs.steps import StepRoutes
@@ -48,6 +49,7 @@ def all_routes(
         TopicRoutes(backend),
         QueueRoutes(backend),
         SingleMessageRoutes(backend),
+        UniqueKeysRoutes(backend),
         StepRoutes(backend),
         DelayedRoutes(backend),
         BatchRoutes(backend),

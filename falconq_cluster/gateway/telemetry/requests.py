@@ -149,7 +149,7 @@ class Recorder:
             return None
 
     def _describe(self, request: Request, response: Response, ended_ns: int) -> CompletedRequest:
-        settled_entry = None if response.settlement is None else self._entry_times(response.settlement[1].index)
+        settled_entry = self._entry_times(response.settlements[-1][1].index) if response.settlements else None
         return CompletedRequest(request, response, ended_ns, self._entry_of(request, response), settled_entry)
 
     def _entry_of(self, request: Request, response: Response) -> EntryTimes | None:

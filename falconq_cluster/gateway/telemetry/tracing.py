@@ -42,7 +42,7 @@ from falconq_cluster.broker.api.deliveries import Deliveries, Message, lease_id
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.publish import ForwardRequest, Published
 from falconq_cluster.broker.api.response import PublishedBatch, Response
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction
 from falconq_cluster.broker.delivery.lease_ids import read_lease_id
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.shards import FIRST_SHARD
@@ -142,14 +142,15 @@ class Tracing:
         own = context_of((self.begin(request) if request.span is None else request.span) or None)
         about = response.about
         taken = taken_of(about)
-        may_settle = self._leased and (response.settlement is not None or isinstance(about, ForwardRequest))
+        may_settle = self._leased and (response.settlements or isinstance(about, ForwardRequest))
         if own is None and taken is None and not may_settle:
             return None  # Fast path: most requests are not traced.
         self._follow_clock()
         completed = described()
         span = None if own is None else self._request_span(completed, own)
         if may_settle:
-            self._settle(completed, span)
+            for named, actions, failed in _actions_of(response):
+                self._settle(completed, span, named, actions, failed)
         for part in taken or ():
             self._deliver(completed, part, span)
         return None if span is None else format_trace_id(span.trace_id)
@@ -232,11 +233,15 @@ class Tracing:
                 if len(self._leased) > LEASES_MAX:
                     del self._leased[next(iter(self._leased))]
 
-    def _settle(self, completed: CompletedRequest, span: SpanContext | None) -> None:
-        named = completed.response.about if completed.response.settlement is None else completed.response.settlement[0]
-        assert isinstance(named, ForwardRequest | SettleRequest)
-        topic, consumer = named.topic, named.consumer
-        actions, failed = _actions_of(completed.response)
+    def _settle(
+        self,
+        completed: CompletedRequest,
+        span: SpanContext | None,
+        named: tuple[str, str],
+        actions: Sequence[LeaseAction],
+        failed: set[str],
+    ) -> None:
+        topic, consumer = named
         links = [] if span is None else [Link(span)]
         for kind, lease in _leases_in(actions):
             name = SETTLEMENTS.get(kind)
@@ -335,14 +340,15 @@ def _traced(taken: Deliveries) -> Iterator[tuple[Message, str | None, SpanContex
                 return
 
 
-def _actions_of(response: Response) -> tuple[Sequence[LeaseAction], set[str]]:
-    """Returns the request's actions on leases, and the ids for which they failed."""
-    if isinstance(response.about, ForwardRequest):
-        return [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in response.about.lease_ids], set()
-    assert response.settlement is not None
-    asked, settled = response.settlement
-    failed = {action.lease_id for action in settled.failed}
-    return [action for action in asked.actions if "-" not in action.lease_id or action.lease_id not in failed], failed
+def _actions_of(response: Response) -> Iterator[tuple[tuple[str, str], Sequence[LeaseAction], set[str]]]:
+    """Yields each topic and consumer with the request's actions on its leases, and the ids for which those failed."""
+    if isinstance(about := response.about, ForwardRequest):
+        acks = [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in about.lease_ids]
+        yield (about.topic, about.consumer), acks, set()
+    for asked, settled in response.settlements:
+        failed = {action.lease_id for action in settled.failed}
+        actions = [each for each in asked.actions if "-" not in each.lease_id or each.lease_id not in failed]
+        yield (asked.topic, asked.consumer), actions, failed
 
 
 def _settled_ns(completed: CompletedRequest) -> int:
@@ -394,9 +400,9 @@ def _of_request(completed: CompletedRequest) -> dict[str, str | int]:
         found["messaging.batch.message_count"] = sum(each.count for each in taken)
     elif isinstance(about, ForwardRequest):
         found["messaging.operation.type"] = "settle"
-    elif completed.response.settlement is not None:
+    elif settlements := completed.response.settlements:
         found["messaging.operation.type"] = "settle"
-        found["messaging.batch.message_count"] = completed.response.settlement[1].ok_count
+        found["messaging.batch.message_count"] = sum(settled.ok_count for _, settled in settlements)
     return found
 
 

@@ -377,7 +377,7 @@ def within_page(_key: bytes, _value: bytes) -> int:
 
 
 class UniqueRow(Row, frozen=True):
-    """The latest job of a unique key, or an older one that a replacement has superseded."""
+    """The latest job of a unique key, or an older one that could still be delivered."""
 
     written_count: ClassVar[int] = 9
     log_index: int
@@ -397,7 +397,7 @@ class UniqueRow(Row, frozen=True):
     replacing: tuple[int, ...] = ()
     """The id of the key's last job that a publish with `replace` has made or changed. It supersedes all before it."""
     older_count: int = 0
-    """The number of the key's superseded jobs that have rows. This row stays as long as they do."""
+    """The number of the key's older jobs that have rows. This row stays as long as they do."""
     received: tuple[tuple[int, int, int], ...] = ()
     """While there are such rows, the number of each consumer with the id of the newest job that it has received."""
 

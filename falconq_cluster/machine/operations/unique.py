@@ -28,6 +28,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.facts import has_been_tried, is_being_forgotten, note_content
 from falconq_cluster.machine.delivery.outcomes import keep_longer, note_moved
 from falconq_cluster.machine.delivery.replays import note_edited
+from falconq_cluster.machine.events import UniqueKeysChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, UNIQUE_BYTES, JobRun, JobsRow, UniqueRow
 from falconq_cluster.machine.format.keys import Waiting
@@ -57,7 +58,7 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import RESERVE_VERSION
 
 Place = Callable[[Transaction, AppendUnique, Refused | None], AppendedUnique | Refused]
-_CREATED = Uniqueness.CREATED
+_CREATED, _KEPT = Uniqueness.CREATED, Uniqueness.KEPT
 _BEHIND = Refused("overloaded", "the topic is still freeing the room of earlier jobs; retry a little later")
 
 
@@ -69,6 +70,11 @@ def append_unique(tx: Transaction, operation: AppendUnique, place: Place) -> App
     if answer is not None and too_many is None:
         return answer
     result = place(tx, operation, too_many)
+    if not isinstance(result, Refused) and result.uniqueness is not _KEPT:
+        if tx.unique_keys is None:
+            tx.unique_keys = UniqueKeysChanged([])
+            tx.events.append(tx.unique_keys)
+        tx.unique_keys.keys.append((operation.topic, operation.unique_key))
     if operation.dedupe_id is not None and not isinstance(result, Refused):
         remember(tx, operation, operation.dedupe_id, tx.state.topics[operation.topic], result)
     return result
@@ -93,7 +99,8 @@ def place(tx: Transaction, operation: AppendUnique, too_many: Refused | None) ->
         if operation.replaces and row.replacing != job_id:
             older, row = row.of_earlier(), replace(row, replacing=job_id)
         result = merge(tx, operation, topic, row, found)
-    if older is not None and operation.replaces and not isinstance(result, Refused):
+    if older is not None and not isinstance(result, Refused):
+        # A later replacement supersedes it too, whatever becomes of the jobs in between.
         keep_older(tx, topic, key, older)
     return result
 

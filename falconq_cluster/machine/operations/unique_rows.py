@@ -24,7 +24,7 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 OLDER_NAME = re.compile(r"[0-9]+\.[0-9]+\0")
-"""The name of a superseded job's row has this before its key."""
+"""The name of an older job's row has this before its key."""
 CHECK_MS_MIN = 10_000
 CHECK_MS_MAX = 86_400_000
 _CHECK_FACTOR = 3
@@ -59,7 +59,7 @@ def write_row(tx: Transaction, topic: TopicState, key: str, row: UniqueRow) -> N
 
 
 def keep_older(tx: Transaction, topic: TopicState, key: str, older: UniqueRow) -> None:
-    """Gives a superseded job a row of its own, unless it can never run again."""
+    """Gives an older job of the key a row of its own, unless it can never run again."""
     name = f"{older.log_index}.{older.number}\0{key}"
     if read_row(tx, topic, name) is None and (locate(tx, topic, older, tx.last_key) or has_history(tx, topic, older)):
         add_row(tx, topic, name, replace(older, first_ms=tx.elapsed_ms))

@@ -44,6 +44,10 @@ class Phase(Enum):
     """Another message of its ordering key goes first."""
 
 
+_LEASED = Phase.LEASED
+"""Each acknowledgement needs this, and the members of an enum are slow to look up."""
+
+
 class InFlightMessage:
     """One message in flight."""
 
@@ -75,7 +79,7 @@ class InFlightMessage:
         if row.is_blocked:
             return Phase.BLOCKED if self.is_held_back else Phase.READY
         if row.nonce and row.until_ms > now_ms:
-            return Phase.LEASED
+            return _LEASED
         if row.nonce and row.is_last:
             return Phase.DEAD
         if self.ready_ms > now_ms:

@@ -147,6 +147,11 @@ class MessageViews:
         for level in range(len(topic.config.levels)) if row.offset >= 0 else ():
             yield (row.log_index, row.number), MessagePosition(row.partition, level, row.offset)
 
+    def of_key(self, topic: TopicState, unique_key: str, log_time_ms: int) -> MessageView | None:
+        """Returns the message of the key's latest job, unless it has left its topic or has expired."""
+        found = (self.at(topic, *each, log_time_ms) for each in self.positions_of_key(topic, unique_key))
+        return next(filter(None, found), None)
+
     def delayed_from(self, name: str, log_index: int, number: int) -> Iterator[MessageView]:
         """The topic's delayed messages from this id on, in the order of their ids. The topic must exist."""
         topic = self._state.topics[name]

@@ -11,6 +11,7 @@ from urllib.request import urlopen
 import pytest
 
 from falconq_cluster.client import Client, NewMessage, Postpone, Postponement
+from falconq_cluster.client.calls.jobs import unique_messages
 from falconq_cluster.client.errors import BadRequest, PreconditionFailed
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
@@ -225,6 +226,27 @@ def test_no_number_of_older_jobs_and_no_other_consumer_brings_old_content_back(c
             lambda name=consumer: pull(client, 50, name) or not sum(client.consumer("t", name).lag.values()),
         )
         assert client.consumer("t", consumer).in_flight == 1
+
+
+def test_a_replacement_supersedes_an_old_job_although_the_job_between_them_has_gone(client):
+    old_id, [old] = edit(client, "old"), pull(client)
+    old.nack()
+    client.publish("t", "between", unique_key="draft", delay_ms=HOUR)
+    client.cancel_unique_job("t", "draft")
+    edit(client, "new")
+    assert [job.message for job in pull(client)] == ["new"]
+    client.retry_jobs("t", "c", [old_id])
+    assert (pull(client), client.job("t", old_id).status) == ([], "cancelled")
+
+
+def test_the_lookup_of_keys_follows_a_job_that_is_redriven(client):
+    client.put_topic("t", {"workQueue": True})
+    edit(client, "text")
+    pull(client)[0].reject()
+    wait_for("the first message has left", lambda: not client.topic("t").stored_count)
+    for _ in range(2):
+        assert [each.message for each in client.ask(unique_messages("t", ["draft"], [], 0))] == ["text"]
+        client.redrive("t")
 
 
 def test_replaced_contents_do_not_count_as_ahead_of_a_job(client):

@@ -10,6 +10,9 @@ from typing import Any
 import aiohttp
 import pytest
 
+from falconq_cluster.client import Client
+from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.tasks.leases import LeaseKeeper
 from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.shards import Shards, running_shards, started_shards
 from tests.cluster.support.waiting import until
@@ -40,6 +43,23 @@ async def publish(shards: Shards, topic: str, message: object = "m", *, through:
     answer = await shards.call(shards.node(through), "POST", f"/v1/topics/{topic}/messages", {"message": message})
     assert answer.status == 201, answer
     return answer
+
+
+async def test_a_task_broker_acknowledges_with_its_pulls_or_else_apart(shards: Shards) -> None:
+    def work(topics: list[str]) -> list[int]:
+        with Client(shards.node().url, token=token) as client:
+            keeper, sources = LeaseKeeper(lambda: client.within(30), 600_000), [Source(each, "c") for each in topics]
+            while pulled := keeper.pull(client, sources):
+                keeper.finish(pulled[0][1].lease.id)
+            keeper.close()
+            return [client.consumer(*each).in_flight for each in sources]
+
+    token = AS_ADMIN["Authorization"].split()[1]
+    await shards.place(carried1="shard-1", carried2="shard-1", carried3="shard-0")
+    for topics in (["carried1", "carried2"], ["carried1", "carried3"]):
+        for topic in topics * 3:
+            await publish(shards, topic, 1)
+        assert await asyncio.to_thread(work, topics) == [0, 0]
 
 
 async def pull(shards: Shards, *topics: str, through: str = "shard-0", **options: object) -> Answer:

@@ -158,6 +158,9 @@ def test_earlier_nodes_take_the_writes_of_a_task_and_keep_an_age_limit_for_resul
                 make_app(address=address, result_expires=expires_s).backend.mark_as_done(uuid4().hex, 1)
                 make_app(address=address, result_expires=None).backend.forget("another")
                 assert client.topic("celery.results").settings["retention"]["ms"] == retention_ms
+            (app := make_app(address=address)).backend.mark_as_done("done", 7)
+            assert app.AsyncResult("done").get(timeout=DEADLINE_SECONDS) == 7
+            assert app.backend.store.is_reading_singly
     finally:
         old.kill()
 
@@ -226,6 +229,32 @@ def test_a_wait_for_a_result_keeps_its_timeout_inside_a_task(
     app = make_app(address=f"falconq://127.0.0.1:{free_ports(1)[0]}")
     with accepted.processing(accepted.AcceptedTask("task")), pytest.raises(exceptions.TimeoutError):
         app.ResultSet([app.AsyncResult(name) for name in "ab"]).get(timeout=0.1)
+
+
+def test_a_result_takes_one_request_to_write_and_one_to_wait_for(make_app: MakeApp, monkeypatch) -> None:
+    app, worker, targets, real = make_app(), make_app().backend, [], Transport.ask
+    worker.mark_as_done("earlier", 0)
+
+    def ask(self: Transport, call: Any, timeout_s: float) -> Any:
+        targets.append(call.target.rpartition("/")[2])
+        return real(self, call, timeout_s)
+
+    monkeypatch.setattr(Transport, "ask", ask)
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(app.AsyncResult("task").get, timeout=DEADLINE_SECONDS, interval=DEADLINE_SECONDS)
+        wait_for("it waits", lambda: targets)
+        worker.mark_as_done("task", 5)
+        assert waiting.result() == 5
+    assert targets == ["lookup", "messages"]
+    values = app.backend.mget([app.backend.get_key_for_task(each) for each in ["task", *map(str, range(149))]])
+    assert (len(list(filter(None, values))), len(values), targets[2:]) == (1, 150, ["lookup"] * 2)
+
+
+def test_another_process_can_undo_no_success(make_app: MakeApp) -> None:
+    make_app().backend.mark_as_done("task", 5)
+    for store in (lambda backend: backend.mark_as_started("task"), lambda backend: backend.mark_as_done("task", 6)):
+        store(make_app().backend)
+        assert make_app().backend.get_result("task") == 5
 
 
 def test_a_consumer_of_the_topic_changes_no_state_and_ends_no_claim(make_app: MakeApp, client: Client) -> None:
@@ -626,6 +655,7 @@ def test_a_forked_process_reads_beside_its_parent(make_app: MakeApp) -> None:
 
 def test_a_state_of_retry_that_lands_after_the_success_of_the_retry_does_not_stay(make_app: MakeApp) -> None:
     backend = make_app().backend
+    backend.store_result("task", None, states.STARTED)
     write = backend._write_meta
 
     def succeed_first(*args: Any) -> None:

@@ -98,6 +98,7 @@ _OWN_WAYS = (
     Sample("a stream that waits", "GET", "/v1/topics/orders_idle/consumers/s/events"),
     Sample("a wait for a job", "GET", f"{ORDERS}/messages/<delayed>?consumer=billing&waitMs=50"),
     Sample("a wait for a unique job", "GET", f"{ORDERS}/unique?key=doc-7&consumer=billing&waitMs=50"),
+    Sample("a wait for unique keys", "POST", f"{ORDERS}/unique/lookup", {"keys": ["none"], "waitMs": 50}),
     Sample("a wait for steps", "GET", f"{ORDERS}/messages/<delayed>/steps?consumer=billing&waitMs=50"),
     Sample("a wait for a flow", "GET", f"{ORDERS}/messages/<delayed>/steps/progress?waitMs=50"),
     Sample("a wait at one shard", "POST", "/v1/pull", {"topics": ["orders_idle"], "consumer": "c", "waitMs": 50}),

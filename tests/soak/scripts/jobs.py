@@ -52,6 +52,8 @@ async def replacing(client: Client) -> None:
     ids = {(await client.one({"message": n, "uniqueKey": "a", "ifWaiting": mode})).body["id"] for n, mode in modes}
     found = (await client.request("GET", "/unique?key=a")).body
     client.equal("a key's publishes share one job", (ids, found["message"]), ({found["id"]}, 1))
+    both = (await client.request("POST", "/unique/lookup", json={"keys": ["a", "b"]})).body["messages"]
+    client.equal("several keys are read at once", [each and each["message"] for each in both], [1, None])
     await client.one({"message": 3, "uniqueKey": "b"})
     await client.request("DELETE", "/unique?key=b", allowed={MISSING})
     client.equal("only a key's last replacement is delivered", numbers(await client.take_all("reader")), [1])

@@ -257,7 +257,8 @@ def test_acknowledgements_travel_as_ranges_only_if_these_name_the_same_leases(na
     request = SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0)
     short = as_ranges(request)
     assert (0 if short is None else len(short.ranges)) == range_count
-    assert short is None or short.one_by_one().items == Settlement(request, TOPIC_ROW).items
+    items = [] if short is None else sorted(short.one_by_one().items, key=lambda item: (item.partition, item.offset))
+    assert short is None or items == Settlement(request, TOPIC_ROW).items
     actions.append(LeaseAction(kind=ActionKind.NACK, lease_id=lease_id(9, 0, NONCE)))
     assert as_ranges(request) is None
 

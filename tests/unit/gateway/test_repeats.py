@@ -49,6 +49,7 @@ REPEATS = [
     (Sent("POST", f"{TOPIC}/consumers/c/jobs/give-up", {"ids": ["RUNNING"]}), "failed"),
     (Sent("POST", f"{TOPIC}/consumers/c/jobs/cancel", {"ids": ["RUNNING"]}), SAME),
     (Sent("DELETE", f"{TOPIC}/unique?key=u"), "message_not_found"),
+    (Sent("POST", f"{TOPIC}/unique/lookup", {"keys": ["u"]}), SAME),
     (Sent("DELETE", f"{TOPIC}/outcomes"), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/ack", {"ack": ["LEASE"]}), "lease_lost"),
     (Sent("POST", "/v1/cluster/leader", {"to": "n3"}), SAME),

@@ -220,4 +220,4 @@ def test_an_id_of_several_leases_that_failed_as_a_whole_settles_none_of_them():
         topic="t", consumer="c", actions=[LeaseAction(kind=ActionKind.ACK, lease_id=joint)], deadline_ms=0
     )
     settled = Settled(ok_count=0, failed=[FailedAction(joint, "overloaded", "")], index=0)
-    assert _actions_of(Response(b"", settlement=(asked, settled))) == ([], {joint})
+    assert [each[1:] for each in _actions_of(Response(b"", settlements=[(asked, settled)]))] == [([], {joint})]

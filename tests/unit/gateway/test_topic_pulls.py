@@ -36,6 +36,16 @@ async def test_each_message_names_its_topic_and_its_lease(rig: Rig) -> None:
     assert request.options.wait_ms == 40
 
 
+async def test_it_acknowledges_leases_of_its_topics_and_names_those_that_failed(rig: Rig) -> None:
+    for topic in ("a", "b"):
+        rig.service.store(topic=topic)
+    await pull(rig, ["a", "b/audit"], max=2)
+    assert (await pull(rig, ["a"], ack={"b/audit": [LEASE]}))[1]["details"] == {"field": "ack"}
+    assert "failed" not in (await pull(rig, ["a", "b/audit"], ack={"b/audit": [LEASE]}))[1]
+    _, answer = await pull(rig, ["a", "b/audit"], ack={"a": [LEASE], "b/audit": [LEASE]})
+    assert [each["code"] for each in answer["failed"]] == ["lease_lost"]
+
+
 async def test_an_empty_answer_says_why_for_each_topic(rig: Rig) -> None:
     for topic in ("a", "b"):
         await rig.session.put(f"{rig.url}/v1/topics/{topic}/consumers/billing")

@@ -1,11 +1,12 @@
 """A publish with a unique key keeps or replaces the job of that key which still waits, over a real broker."""
 
+import asyncio
 from urllib.parse import quote
 
 import pytest
 
 from tests.unit.broker.loopback import settled
-from tests.unit.gateway.rig import ask, running_gateway
+from tests.unit.gateway.rig import ask, running_gateway, until
 
 pytestmark = pytest.mark.rule("P28")
 TOPIC = "/v1/topics/orders"
@@ -181,6 +182,40 @@ async def test_the_earlier_job_is_never_delivered_once_the_later_one_has_overtak
     assert await messages(rig) == [3]
     assert (await ask(rig, "PATCH", f"{TOPIC}/messages/{first}", {"delayMs": 0}))[0] == 200
     assert await messages(rig) == []
+
+
+async def look_up(rig, *keys, **fields):
+    status, shown, _ = await ask(rig, "POST", f"{TOPIC}/unique/lookup", {"keys": keys, **fields})
+    assert status == 200, shown
+    return shown["messages"]
+
+
+@pytest.mark.parametrize("delay_ms", [0, HOUR])
+async def test_a_lookup_of_several_keys_waits_for_content_that_its_caller_has_not_seen(rig, delay_ms):
+    _, name = await publish(rig, 1, delayMs=delay_ms)
+    missing, first, again = await look_up(rig, "other", KEY, KEY, waitMs=20_000)
+    assert (missing, first["id"], first["message"], again) == (None, name, 1, first)
+    waiting = asyncio.create_task(look_up(rig, "other", KEY, KEY, waitMs=20_000, seen=[first["version"]]))
+    await until(lambda: rig.service.job_waits.count)
+    await publish(rig, 1, delayMs=delay_ms, ifWaiting="replace")
+    await publish(rig, 2, delayMs=delay_ms, ifWaiting="replace")
+    assert [each and each["message"] for each in await waiting] == [None, 2, 2]
+    assert rig.service.job_waits.count == 0
+
+
+async def test_lookups_of_keys_leave_half_of_the_waits_to_others():
+    async with running_gateway(job_waits_max=3) as rig:
+        await ask(rig, "PUT", TOPIC, {})
+        waiting = asyncio.create_task(look_up(rig, KEY, waitMs=20_000))
+        await until(lambda: rig.service.job_waits.count)
+        assert await look_up(rig, KEY, waitMs=20_000) == [None]
+        await publish(rig, 1)
+        assert [each["message"] for each in await waiting] == [1]
+
+
+async def test_a_lookup_of_several_keys_leaves_out_those_that_do_not_fit(rig):
+    await publish(rig, "x" * 600_000)
+    assert 1 < len(await look_up(rig, *[KEY] * 100)) < 100
 
 
 async def test_the_jobs_of_a_key_share_a_partition(rig):

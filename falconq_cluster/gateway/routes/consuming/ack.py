@@ -285,7 +285,7 @@ class AckRoutes(Routes):
             raise _nothing_settled(settled)
         cancelled, unpaused = list(settled.cancelled) or msgspec.UNSET, list(settled.unpaused) or msgspec.UNSET
         shown = SettledAnswer(settled.ok_count, failed_leases(settled), cancelled, unpaused)
-        return Response(encode(shown), index=settled.index, settlement=(settle, settled))
+        return Response(encode(shown), index=settled.index, settlements=((settle, settled),))
 
 
 def _progress(body: ProgressBody) -> LeaseAction:

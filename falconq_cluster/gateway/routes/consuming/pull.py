@@ -5,8 +5,9 @@ Each route validates what it can without the topic, makes a `PullRequest`, and r
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Literal
 
@@ -19,7 +20,7 @@ from falconq_cluster.broker.api.deliveries import EMPTY, Deliveries
 from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.response import JSON, Response, Settlement
 from falconq_cluster.broker.api.settlements import ActionKind, FailedAction, LeaseAction, Settled, SettleRequest
-from falconq_cluster.errors import FalconQError, bad_field, detached
+from falconq_cluster.errors import FalconQError, bad_field, detached, quoted
 from falconq_cluster.gateway.declarations import (
     CONSUMER_ID,
     MIN_INDEX,
@@ -191,6 +192,13 @@ class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, re
     lease_ms: Annotated[
         LeaseMs | None, describe("Lease duration, in ms; default: the consumer's or topic's `leaseMs`.")
     ] = None
+    ack: Annotated[
+        dict[str, Annotated[list[LeaseId], msgspec.Meta(max_length=LEASES_MAX)]] | msgspec.UnsetType,
+        describe(
+            "Leases to acknowledge before this pull, by entries of `topics` that are no patterns. If the topics are in "
+            "several shards, all fail with `wrong_shard`, and need requests of their own."
+        ),
+    ] = msgspec.UNSET
 
 
 class TopicDeliveryAnswer(DeliveryAnswer, frozen=True, kw_only=True):
@@ -213,6 +221,9 @@ class TopicsDeliveriesAnswer(msgspec.Struct, frozen=True):
             "`in_flight_full` or `rate_limited`. Otherwise it is empty."
         ),
     ]
+    failed: Annotated[
+        list[FailedAnswer] | msgspec.UnsetType, describe("The leases in `ack` that failed, if there are any.")
+    ] = msgspec.UNSET
 
 
 PULL_EXAMPLE = {"ack": ["0.4.3f2a9c4e8b7d61500f1e2d3c4b5a6978"], "max": 10, "waitMs": 1000, "leaseMs": 30000}
@@ -407,7 +418,8 @@ class PullRoutes(Routes):
         def envelope(_: Deliveries, messages: list[Any]) -> DeliveriesAnswer:
             return DeliveriesAnswer(messages, taken.lease_ids, failed or msgspec.UNSET)
 
-        return replace(render(taken, form, envelope, shows_leases=True), settlement=settlement)
+        response = render(taken, form, envelope, shows_leases=True)
+        return response if settlement is None else replace(response, settlements=(settlement,))
 
     async def pull_topics(self, request: Request) -> Response:
         """Returns the next messages of several topics or, after `waitMs`, the reasons why there are none."""
@@ -417,12 +429,22 @@ class PullRoutes(Routes):
         options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms, pull_id=pull_id, is_retry=is_retry)
         await self._wait_min_index(request)
         asked = named_consumers(body, request.caller, lambda start: self._matching(start, request.caller))
+        acks = [_acknowledging(request, *name, ids) for name, ids in named_leases(body, asked).items()]
+        settlings = [self._service.settle(each) for each in acks]
+        if settlings and request.caller.has_in_flight_quota:
+            await asyncio.wait(settlings)
+        options = replace(options, follows_ack=bool(acks))
         pull = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
-        taken = await self._service.pull_topics(pull)
+        try:
+            taken = await self._service.pull_topics(pull)
+        finally:
+            settlements = [await _settlement(*each) for each in zip(acks, settlings, strict=True)]
+        failed = [each for _, settled in settlements for each in failed_leases(settled)]
         messages = [text for part in taken for text in json_messages(part, shows_leases=True, shows_consumer=True)]
         reasons = {} if messages else {asked[part.topic, part.consumer or ""]: part.reason or EMPTY for part in taken}
-        shown = TopicsDeliveriesAnswer(json_array(messages), reasons)
-        return Response(encode(shown), index=max(part.index for part in taken), about=list(taken))
+        shown = TopicsDeliveriesAnswer(json_array(messages), reasons, failed or msgspec.UNSET)
+        index = max(part.index for part in taken)
+        return Response(encode(shown), index=index, about=list(taken), settlements=settlements)
 
     def _request(self, request: Request, topic: str, consumer: str, count: int, wait_ms: int) -> PullRequest:
         """Makes a request with the fields that all three routes have. Raises: bad_request."""
@@ -494,6 +516,19 @@ def named_consumers(
     if len(asked) > TOPICS_MAX:
         raise bad_field("topics", f"more than {TOPICS_MAX} topics match 'topics'; pull from fewer at a time")
     return asked
+
+
+def named_leases(body: TopicsPullBody, asked: Mapping[tuple[str, str], str]) -> dict[tuple[str, str], list[str]]:
+    """Returns the leases to acknowledge by topic and consumer. Raises: bad_request."""
+    found: dict[tuple[str, str], list[str]] = {}
+    for word, lease_ids in (body.ack or {}).items():
+        topic, _, other = word.partition("/")
+        if (name := (topic, other or body.consumer)) not in asked:
+            raise bad_field("ack", f"field 'ack' names {quoted(word)}, which is not among 'topics'")
+        found.setdefault(name, []).extend(lease_ids)
+    if sum(map(len, found.values())) > LEASES_MAX:
+        raise bad_field("ack", f"field 'ack' has more than {LEASES_MAX} leases; send the others separately")
+    return {name: lease_ids for name, lease_ids in found.items() if lease_ids}
 
 
 def read_pull_id(request: Request, *, auto_commit: bool = False) -> tuple[str, bool]:
