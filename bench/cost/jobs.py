@@ -24,6 +24,11 @@ class KeptBatches(Load):
             await client.send(self._batch_head(), KEPT_BATCH)
 
 
+class KeptPulls(Pulls):
+    def _backlog(self, count: int) -> bytes:
+        return batch_with([{"keepOutcomeMs": 86_400_000}] * count)
+
+
 class FairPulls(Pulls):
     settings = {"fairness": "key"}  # noqa: RUF012
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from bench.cost.jobs import FairPulls, Flows, KeptBatches, RealJobs, UniqueBatches
+from bench.cost.jobs import FairPulls, Flows, KeptBatches, KeptPulls, RealJobs, UniqueBatches
 from bench.cost.loads import Batches, Load, Ports, Producer, Pulls, Singles, SqsReceives, SqsSends, Worker
 from bench.servers import BATCH_CONNECTIONS, CONNECTIONS, TAKEN, WORKERS
 
@@ -32,6 +32,7 @@ PATHS = {
     "producer": MainPath("the Python producer", Producer, 1, 500, 3_000),
     "worker": MainPath("the Python worker, with threads", Worker, 1, 1_500, 4_000),
     "kept-batch": MainPath("batches of 500 with kept outcomes", KeptBatches, BATCH_CONNECTIONS, 2_000, 4_000),
+    "kept-hundred": MainPath("a pull of 100 with kept outcomes", partial(KeptPulls, size=TAKEN), 4, 400, 2_000),
     "fair-hundred": MainPath("a fair pull of 100 from 100 keys", partial(FairPulls, size=TAKEN), 4, 400, 2_000),
     "real-job": MainPath("a real job, until it is forgotten", RealJobs, 1, 128, 512),
     "flow": MainPath("a step of a flow of 100, until it is forgotten", Flows, 1, 100, 200),
