@@ -67,8 +67,8 @@ class AccessTokens(AsyncEngine):
             )
         elif request.quotas != NO_QUOTAS:
             operation = CreateLimitedToken.of(operation, request.quotas)
-        outcome = await self.outcome(operation, request.deadline_ms)
-        accepted(outcome, Done)
+        result = await self.propose(operation, request.deadline_ms)
+        accepted(result, Done)
         token = Token(
             name=request.name,
             digest=request.digest,
@@ -77,10 +77,10 @@ class AccessTokens(AsyncEngine):
             expires_ms=expires_ms,
             quotas=request.quotas,
         )
-        return self.tokens().get(request.name, token), outcome.index
+        return self.tokens().get(request.name, token), result.index
 
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
         """Revokes a token, and returns the log index of the revocation. Raises: token_not_found."""
-        outcome = await self.outcome(RevokeToken(NO_DEADLINE, name), deadline_ms)
-        accepted(outcome, Done)
-        return outcome.index
+        result = await self.propose(RevokeToken(NO_DEADLINE, name), deadline_ms)
+        accepted(result, Done)
+        return result.index

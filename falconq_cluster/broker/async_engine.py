@@ -22,11 +22,11 @@ class AsyncEngine:
         self._engine = engine
         self._loop = loop
 
-    async def outcome(self, operation: ClientOperation, deadline_ms: int) -> ProposalResult:
-        """Proposes the operation and awaits its outcome. Raises: FalconQError (it was not accepted)."""
+    async def propose(self, operation: ClientOperation, deadline_ms: int) -> ProposalResult:
+        """Proposes the operation and awaits its result. Raises: FalconQError (it was not accepted)."""
         return await self.result_of(lambda done: self._engine.submit(operation, deadline_ms=deadline_ms, done=done))
 
-    async def outcomes(
+    async def propose_all(
         self, operations: Sequence[ClientOperation], deadline_ms: int
     ) -> list[ProposalResult | FalconQError]:
         """Proposes at least one operation, all together. One that was not accepted has its error for a result."""

@@ -202,11 +202,11 @@ class Broker:
             return []
         operations = [retried_pulls.settlement(self._engine, part) for part in parts]
         index = 0
-        for outcome in await self._waits.outcomes(operations, parts[0].deadline_ms):
-            if isinstance(outcome, FalconQError):
-                raise copied(outcome)
-            accepted(outcome, LeaseSettled)
-            index = max(index, outcome.index)
+        for result in await self._waits.propose_all(operations, parts[0].deadline_ms):
+            if isinstance(result, FalconQError):
+                raise copied(result)
+            accepted(result, LeaseSettled)
+            index = max(index, result.index)
         self.responses.check()
         return [found for part in parts if (found := retried_pulls.redelivered(self._engine, part, index)) is not None]
 
@@ -323,8 +323,8 @@ class Broker:
             raise FalconQError("bad_request", f"{text}; name a new topic or an existing dead-letter topic")
         if not request.is_change:
             await homes.place(request.topic, named, request.deadline_ms)
-        outcome = await self._waits.outcome(operation, request.deadline_ms)
-        return self._described(topic_info(accepted(outcome, TopicSet), outcome.index))
+        result = await self._waits.propose(operation, request.deadline_ms)
+        return self._described(topic_info(accepted(result, TopicSet), result.index))
 
     def topic_before(self, name: str) -> TopicBefore:
         """Describes the topic as this node has it, or a new topic if it is missing."""
@@ -341,20 +341,20 @@ class Broker:
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""
-        outcome = await self._waits.outcome(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
-        accepted(outcome, Done)
-        return outcome.index
+        result = await self._waits.propose(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
+        accepted(result, Done)
+        return result.index
 
     async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
         """Removes all messages of the topic, for every consumer. Delayed messages stay unless `delayed` is set."""
-        outcome = await self._waits.outcome((PurgeWithDelayed if delayed else Purge)(NO_DEADLINE, topic), deadline_ms)
-        return TopicPurge(accepted(outcome, Purged).count, outcome.index)
+        result = await self._waits.propose((PurgeWithDelayed if delayed else Purge)(NO_DEADLINE, topic), deadline_ms)
+        return TopicPurge(accepted(result, Purged).count, result.index)
 
     async def delete_outcomes(self, topic: str, *, deadline_ms: int) -> int:
         """Begins to delete the outcomes of the topic's jobs that have ended; returns the log index of that."""
-        outcome = await self._waits.outcome(DeleteOutcomes(NO_DEADLINE, topic), deadline_ms)
-        accepted(outcome, Done)
-        return outcome.index
+        result = await self._waits.propose(DeleteOutcomes(NO_DEADLINE, topic), deadline_ms)
+        accepted(result, Done)
+        return result.index
 
     async def topic(self, topic: str) -> TopicInfo:
         """The topic's settings on this node, whose state is refreshed first if the topic is missing there."""
@@ -400,9 +400,9 @@ class Broker:
 
     async def delete_consumer(self, topic: str, consumer: str, *, deadline_ms: int) -> int:
         """Deletes the consumer and its cursors; returns the log index of the deletion."""
-        outcome = await self._waits.outcome(DeleteConsumer(NO_DEADLINE, topic, consumer), deadline_ms)
-        accepted(outcome, Done)
-        return outcome.index
+        result = await self._waits.propose(DeleteConsumer(NO_DEADLINE, topic, consumer), deadline_ms)
+        accepted(result, Done)
+        return result.index
 
     async def seek_consumer(self, request: SeekRequest) -> ConsumerInfo:
         """Moves the consumer's cursors; all its leases end."""
@@ -427,10 +427,10 @@ class Broker:
         result: ConsumerInfo | FalconQError = await self._waits.result_of(begin)
         return _unwrapped(result)
 
-    def _consumer_after(self, operation: ConsumerOperation, outcome: ProposalResult) -> ConsumerInfo | FalconQError:
+    def _consumer_after(self, operation: ConsumerOperation, result: ProposalResult) -> ConsumerInfo | FalconQError:
         try:
-            is_new = accepted(outcome, ConsumerSet).is_new
-            return self._consumer_info(operation.topic, operation.consumer, index=outcome.index, is_new=is_new)
+            is_new = accepted(result, ConsumerSet).is_new
+            return self._consumer_info(operation.topic, operation.consumer, index=result.index, is_new=is_new)
         except FalconQError as error:
             return detached(error)
 
@@ -472,9 +472,9 @@ class Broker:
 
     async def redrive(self, request: RedriveRequest) -> RedriveInfo:
         """Moves dead letters back to the topic."""
-        outcome = await self._waits.outcome(redrive_operation(request), request.deadline_ms)
+        result = await self._waits.propose(redrive_operation(request), request.deadline_ms)
         queue = dead_letter_queue_of(self._engine.views().state, request.topic)
-        return redrive_info(accepted(outcome, Redriven), outcome.index, None if queue is None else queue.name)
+        return redrive_info(accepted(result, Redriven), result.index, None if queue is None else queue.name)
 
     def delayed_messages(self, topic: str, after: MessageId | None, limit: int) -> tuple[Sequence[JobLookup], bool]:
         """Reads one page of the topic's delayed messages on this node."""

@@ -87,11 +87,11 @@ class Messages:
                 delay_ms=-1 if request.delay_ms is None else request.delay_ms,
             )
 
-        def changed(current: MessageId, outcome: ProposalResult) -> JobLookup:
-            result = accepted(outcome, MessageChanged)
+        def changed(current: MessageId, applied: ProposalResult) -> JobLookup:
+            result = accepted(applied, MessageChanged)
             self._engine.metrics.changed_count += 1
             position = MessagePosition(result.partition, result.level, result.offset)
-            return replace(self._changed(replace(request, id=current), position), index=outcome.index)
+            return replace(self._changed(replace(request, id=current), position), index=applied.index)
 
         return await self._edit(request.topic, request.id, operation, changed, request.deadline_ms)
 
@@ -108,10 +108,10 @@ class Messages:
                 offset=position.offset,
             )
 
-        def cancelled(_current: MessageId, outcome: ProposalResult) -> int:
-            accepted(outcome, Done)
+        def cancelled(_current: MessageId, result: ProposalResult) -> int:
+            accepted(result, Done)
             self._engine.metrics.cancelled_count += 1
-            return outcome.index
+            return result.index
 
         async with self._advising(topic, message, deadline_ms):
             return await self._edit(topic, message, operation, cancelled, deadline_ms)
@@ -179,15 +179,15 @@ class Messages:
             """Returns the machine's refusals instead of raising them: a stale state is not their cause."""
             proposed = operation(message, await self._find(topic, message, deadline_ms))
 
-            def result_of(outcome: ProposalResult) -> T | FalconQError:
+            def result_of(applied: ProposalResult) -> T | FalconQError:
                 try:
-                    return done(message, outcome)
+                    return done(message, applied)
                 except FalconQError as error:
                     return detached(error)
 
             def begin(finish: Callable[[T | FalconQError], None]) -> Waiter:
                 return self._engine.submit(
-                    proposed, deadline_ms=deadline_ms, done=lambda outcome: finish(result_of(outcome))
+                    proposed, deadline_ms=deadline_ms, done=lambda applied: finish(result_of(applied))
                 )
 
             return await self._service.result_of(begin)
@@ -233,10 +233,10 @@ class Messages:
         ]
         for start in range(0, len(operations), RETRIES_AT_ONCE):
             part = operations[start : start + RETRIES_AT_ONCE]
-            for outcome in await self._service.outcomes(part, deadline_ms):
-                if isinstance(outcome, FalconQError):
-                    raise outcome
-                accepted(outcome, LeaseSettled)
+            for result in await self._service.propose_all(part, deadline_ms):
+                if isinstance(result, FalconQError):
+                    raise result
+                accepted(result, LeaseSettled)
 
     @asynccontextmanager
     async def _advising(self, topic: str, message: MessageId, deadline_ms: int) -> AsyncIterator[None]:

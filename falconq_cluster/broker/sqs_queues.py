@@ -80,11 +80,11 @@ class QueueService(AsyncEngine):
         """Returns None if the queue does not have this version."""
         if if_version == NO_QUEUE:
             await self._engine.homes.place(topic, config.dead_letter_topic, deadline_ms)
-        outcome = await self.outcome(SetQueue(NO_DEADLINE, topic, if_version, config), deadline_ms)
-        if isinstance(outcome.result, Refused) and outcome.result.code == "precondition_failed":
+        result = await self.propose(SetQueue(NO_DEADLINE, topic, if_version, config), deadline_ms)
+        if isinstance(result.result, Refused) and result.result.code == "precondition_failed":
             return None
-        accepted(outcome, Done)
-        return outcome.index
+        accepted(result, Done)
+        return result.index
 
     async def apply_retention(self, topic: str, retention_ms: int, *, deadline_ms: int) -> None:
         """Gives an existing topic the retention of its queue.
@@ -101,9 +101,9 @@ class QueueService(AsyncEngine):
             if found.is_dead_letters or not is_due:
                 return
             given = TopicSettings(retention=replace(found.config.retention, ms=retention_ms))
-            outcome = await self.outcome(SetTopic(NO_DEADLINE, topic, found.version, True, given), deadline_ms)
-            if not isinstance(outcome.result, Refused) or outcome.result.code != "precondition_failed":
-                accepted(outcome, TopicSet)
+            result = await self.propose(SetTopic(NO_DEADLINE, topic, found.version, True, given), deadline_ms)
+            if not isinstance(result.result, Refused) or result.result.code != "precondition_failed":
+                accepted(result, TopicSet)
                 return
 
     async def delete_queue(self, topic: str, *, deadline_ms: int) -> int:
@@ -155,12 +155,12 @@ class QueueService(AsyncEngine):
         self, topic: str, receipts: list[Receipt], deadline_ms: int
     ) -> tuple[list[tuple[int, str, str]], int]:
         """Returns the index, reason and explanation of each receipt that failed, and the log index."""
-        outcome: ProposalResult = await self.result_of(
+        result: ProposalResult = await self.result_of(
             partial(self._settler.settle_receipts, topic, receipts, deadline_ms)
         )
-        return accepted(outcome, LeaseSettled).failed, outcome.index
+        return accepted(result, LeaseSettled).failed, result.index
 
     async def _apply(self, operation: SqsOperation, deadline_ms: int) -> int:
-        outcome = await self.outcome(operation, deadline_ms)
-        accepted(outcome, Done)
-        return outcome.index
+        result = await self.propose(operation, deadline_ms)
+        accepted(result, Done)
+        return result.index

@@ -33,8 +33,7 @@ from falconq_cluster.config.sources import (
     UrlField,
     load_from_all_sources,
 )
-from falconq_cluster.machine.room import RESERVE_PERCENT, RESERVE_PERCENT_MAX
-from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
+from falconq_cluster.defaults import RESERVE_PERCENT, RESERVE_PERCENT_MAX, RETENTION_DEFAULT_MS
 from falconq_cluster.tls import TlsFiles
 
 KIB = 1024

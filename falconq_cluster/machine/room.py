@@ -25,8 +25,6 @@ import msgspec
 
 NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
 """The codes of the refusals that end once there is room."""
-RESERVE_PERCENT = 50
-RESERVE_PERCENT_MAX = 1000
 NEARLY_EMPTY_SHARE = 16
 """A topic is nearly empty if its messages take at most this share of the limit."""
 OVERRUN_FACTOR_MAX = 4

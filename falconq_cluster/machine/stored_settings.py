@@ -38,8 +38,6 @@ _MASK_64 = 2**64 - 1
 _NAME_CHARS_MAX = 200
 DEAD_SUFFIX = ".dead"
 """Names with this ending are reserved for dead-letter topics."""
-RETENTION_DEFAULT_MS = 14 * 86_400_000
-"""A new topic keeps its messages for two weeks unless its creator or the node says otherwise. Published."""
 DEAD_LETTER_RETENTION_MS = 14 * 86_400_000
 """Dead letters are kept for two weeks unless their topic says otherwise: long enough for a holiday. Published."""
 DROP_OLDEST, REJECT, DROP_LOWEST = "drop-oldest", "reject", "drop-lowest"

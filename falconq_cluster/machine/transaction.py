@@ -14,6 +14,7 @@ from itertools import groupby
 
 import msgspec
 
+from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.events import Event, UniqueKeysChanged, ValuesErased
 from falconq_cluster.machine.format import keys, rows
@@ -25,7 +26,6 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.versions import (
     FLOWS_VERSION,
     JOB_FACTS_VERSION,

@@ -167,7 +167,7 @@ class NodeReport:
 
     async def _ask(self, operation: AddMember | RemoveMember | SetClockBack, deadline_ms: int) -> None:
         waiting = AsyncEngine(self._node.engine, asyncio.get_running_loop())
-        accepted(await waiting.outcome(operation, deadline_ms), Done)
+        accepted(await waiting.propose(operation, deadline_ms), Done)
 
     def check_data(self) -> None:
         self._bulletins.request_checks()

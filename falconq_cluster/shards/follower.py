@@ -89,7 +89,7 @@ class Follower:
             with suppress(FalconQError):
                 if gives_families(page, followed.number):
                     await local.raise_ids(followed.id_index)
-                await local.propose(operation)
+                await local.commit(operation)
         elif operation is not None:
             await local.until(lambda: local.directory.copy != asked, local.clock.monotonic_ms() + RETRY_MS)
         if local.position >= page.last:

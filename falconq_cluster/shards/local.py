@@ -213,9 +213,9 @@ class LocalShard(AsyncEngine):
         """Waits until this node's copy has the position, and returns whether it has."""
         return await self.until_or_cut_off(lambda: self.position >= position, deadline_ms)
 
-    async def propose(self, operation: DirectoryOperation | ImportOperation | RaiseIds, deadline_ms: int = 0) -> None:
+    async def commit(self, operation: DirectoryOperation | ImportOperation | RaiseIds, deadline_ms: int = 0) -> None:
         """Raises: FalconQError."""
-        accepted(await self.outcome(operation, deadline_ms or self.deadline_ms()), Done)
+        accepted(await self.propose(operation, deadline_ms or self.deadline_ms()), Done)
 
     async def raise_ids(self, id_index: int | None) -> None:
         """Continues above the ids of another log, whose families may come here (P14). Raises: FalconQError.
@@ -226,7 +226,7 @@ class LocalShard(AsyncEngine):
         if id_index is None:
             id_index = fresh_id_index(own, self.clock.wall_ms(), self._engine.random_bytes)
         if id_index > own and self.state.cluster.version >= RaiseIds.since:
-            await self.propose(RaiseIds(NO_DEADLINE, id_index))
+            await self.commit(RaiseIds(NO_DEADLINE, id_index))
 
     def storable(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
         """Returns the entries that all members can read."""
@@ -236,7 +236,7 @@ class LocalShard(AsyncEngine):
         """Changes the directory, and returns False if the entries are outdated. Raises: FalconQError."""
         try:
             if storable := self.storable(entries):
-                await self.propose(ChangeDirectory(NO_DEADLINE, storable), deadline_ms)
+                await self.commit(ChangeDirectory(NO_DEADLINE, storable), deadline_ms)
         except FalconQError as error:
             if error.code.code != OUTDATED.code:
                 raise

@@ -59,7 +59,7 @@ class Placer(Homes):
             return  # The machine places it beside its dead-letter topic.
         family = directory.family_of(topic)
         if any(topics_of(local.state, family)):
-            await local.propose(PlaceFamily(NO_DEADLINE, topic), deadline_ms)
+            await local.commit(PlaceFamily(NO_DEADLINE, topic), deadline_ms)
         elif crossing_link(local.state, {family}, layout.family_dots):
             await self._record(topic, FIRST, deadline_ms)  # A topic of this shard sends its dead letters there.
         else:
@@ -88,7 +88,7 @@ class Placer(Homes):
         if local.directory.home(family) is None:
             home = changes.replacing(local.directory, Home(0, family, number))
             if not await local.try_change((home,), deadline_ms):
-                await local.propose(PlaceFamily(NO_DEADLINE, topic), deadline_ms)  # A topic may have come first.
+                await local.commit(PlaceFamily(NO_DEADLINE, topic), deadline_ms)  # A topic may have come first.
 
     def _emptiest(self, shards: list[Shard], family: str) -> Shard:
         """Returns the shard with the fewest families of the same stream, and then with the fewest of all."""

@@ -100,5 +100,5 @@ class ReplacementWatcher:
             # The adoption must wait for these shards, even if none of them runs by then.
             entries = (later.layout, *islice(later.shards.values(), PAGE_ENTRIES_MAX))
         state = replace(CopyState(0, local.name, FIRST) if local.is_first else copy, serial=copy.serial + 1)
-        await local.propose(CopyDirectory(NO_DEADLINE, state, entries, {}))
+        await local.commit(CopyDirectory(NO_DEADLINE, state, entries, {}))
         log.warning("shard_replaced", witness=witness.shard)

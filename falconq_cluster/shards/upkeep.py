@@ -123,6 +123,6 @@ class Upkeep:
             topics = [name for family in deletable for name in topics_of(local.state, family)]
             topics.sort(key=lambda name: local.state.topics[name].number)  # Deletion is cheapest in key order.
             for start in range(0, len(topics), DELETED_MAX):
-                await local.propose(DeleteForeign(NO_DEADLINE, tuple(topics[start : start + DELETED_MAX])))
+                await local.commit(DeleteForeign(NO_DEADLINE, tuple(topics[start : start + DELETED_MAX])))
             if topics:
                 log.info("foreign_topics_deleted", count=len(topics))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar
 
-from falconq_cluster.aws.errors import THROTTLED, AwsError
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.sqs.context import Result
 from falconq_cluster.sqs.errors import EMPTY_BATCH, ENTRY_IDS_NOT_DISTINCT, INVALID_ENTRY_ID, TOO_MANY_ENTRIES, type_of
 from falconq_cluster.sqs.names import NAME
+from falconq_cluster.sqs.protocol.errors import THROTTLED, AwsError
 from falconq_cluster.sqs.requests import Entry
 
 ENTRIES_MAX = 10

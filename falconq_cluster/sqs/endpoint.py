@@ -20,9 +20,6 @@ from multidict import istr
 from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.aws import errors, json_protocol, query_protocol
-from falconq_cluster.aws.errors import AwsError, shown
-from falconq_cluster.aws.signatures import Claim, read_claim, region_of
 from falconq_cluster.broker.api.response import Response, Settlement, Subject
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.sqs_queues import QueueService
@@ -43,6 +40,9 @@ from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import NAMESPACE, text_of, type_of
 from falconq_cluster.sqs.move_actions import MoveActions
 from falconq_cluster.sqs.names import ACCOUNT, DEFAULT_REGION
+from falconq_cluster.sqs.protocol import errors, json_protocol, query_protocol
+from falconq_cluster.sqs.protocol.errors import AwsError, shown
+from falconq_cluster.sqs.protocol.signatures import Claim, read_claim, region_of
 from falconq_cluster.sqs.queue_actions import AllShards, QueueActions
 from falconq_cluster.sqs.receiving import Receiving, message_id_of
 from falconq_cluster.sqs.sending import Sending

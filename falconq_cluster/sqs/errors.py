@@ -5,10 +5,10 @@ This package uses Amazon's texts wherever they are published, because programs s
 
 from __future__ import annotations
 
-from falconq_cluster.aws.errors import AwsError, ErrorType, type_of_status
-from falconq_cluster.aws.json_protocol import LoneSurrogateError
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.state.sqs_queues import queue_name
+from falconq_cluster.sqs.protocol.errors import AwsError, ErrorType, type_of_status
+from falconq_cluster.sqs.protocol.json_protocol import LoneSurrogateError
 
 NAMESPACE = "com.amazonaws.sqs"
 

@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from hashlib import md5
 
-from falconq_cluster.aws.errors import AwsError, invalid
-from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.format.sqs_messages import PREFIX
 from falconq_cluster.sqs.errors import UNSUPPORTED
+from falconq_cluster.sqs.protocol.errors import AwsError, invalid
+from falconq_cluster.sqs.protocol.query_protocol import NOT_XML
 from falconq_cluster.sqs.requests import AttributeValue
 
 COUNT_MAX = 10

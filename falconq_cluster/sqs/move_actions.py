@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from uuid import uuid4
 
-from falconq_cluster.aws.errors import AwsError, invalid
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.gateway.http.moves import check_may_move, check_may_return
 from falconq_cluster.machine.format.rows import MoveStatus, MoveTask
@@ -14,6 +13,7 @@ from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, NO_SUCH_RESOURCE
 from falconq_cluster.sqs.names import TaskHandle, arn_of, queue_of_arn, read_task_handle
+from falconq_cluster.sqs.protocol.errors import AwsError, invalid
 from falconq_cluster.sqs.queue_changes import latest_queue
 
 _FAILURES = {

@@ -9,10 +9,10 @@ from zlib import crc32
 
 import msgspec
 
-from falconq_cluster.aws.errors import AwsError, invalid, missing, shown
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.commands.sqs import Receipt
 from falconq_cluster.sqs.errors import INVALID_HANDLE
+from falconq_cluster.sqs.protocol.errors import AwsError, invalid, missing, shown
 
 ACCOUNT = "000000000000"
 DEFAULT_REGION = "us-east-1"

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice, takewhile
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.aws.errors import AwsError, invalid, missing
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import quoted
 from falconq_cluster.gateway.http.access import forbidden
@@ -18,6 +17,7 @@ from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import QUEUE_EXISTS
 from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
+from falconq_cluster.sqs.protocol.errors import AwsError, invalid, missing
 from falconq_cluster.sqs.queue_changes import QueueChanges, in_force, latest_queue
 
 PAGE_MAX = 1000

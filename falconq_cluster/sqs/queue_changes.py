@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from falconq_cluster.aws.errors import invalid_value
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.machine.commands.sqs import QueueConfig
@@ -13,6 +12,7 @@ from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import queue_settings as settings
 from falconq_cluster.sqs.context import QueueContext
 from falconq_cluster.sqs.errors import no_such_queue
+from falconq_cluster.sqs.protocol.errors import invalid_value
 
 
 async def latest_queue(queues: QueueService, name: str, arn_parameter: str = "") -> QueueView:

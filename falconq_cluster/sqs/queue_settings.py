@@ -8,14 +8,14 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, shown
-from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.config.problems import suggestion
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
 from falconq_cluster.sqs.errors import INVALID_ATTRIBUTE_NAME, INVALID_ATTRIBUTE_VALUE, OVER_LIMIT
 from falconq_cluster.sqs.names import NAME, name_in_arn, queue_of_arn
+from falconq_cluster.sqs.protocol.errors import AwsError, invalid, invalid_value, shown
+from falconq_cluster.sqs.protocol.query_protocol import NOT_XML
 
 MESSAGE_BYTES_MAX = 1_048_576
 DELAY_S_MAX, VISIBILITY_S_MAX, WAIT_S_MAX = 900, 43_200, 20

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from falconq_cluster.aws.errors import AwsError, invalid_value, missing
 from falconq_cluster.broker.api.deliveries import DeliveredSlice, lease_id
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.response import Settlement
@@ -30,6 +29,7 @@ from falconq_cluster.sqs.batches import ENTRIES_MAX, Outcome, batch_result, chec
 from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import INVALID_HANDLE, no_such_queue
 from falconq_cluster.sqs.names import ACCOUNT, arn_of, read_receipt, receipt_handle
+from falconq_cluster.sqs.protocol.errors import AwsError, invalid_value, missing
 from falconq_cluster.sqs.queue_changes import latest_queue
 from falconq_cluster.sqs.queue_settings import VISIBILITY_S_MAX, WAIT_S_MAX
 from falconq_cluster.sqs.requests import ReceiveMessage, SettleMessage, SettleMessageBatch, in_range

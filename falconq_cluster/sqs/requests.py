@@ -10,10 +10,10 @@ from urllib.parse import unquote
 
 import msgspec
 
-from falconq_cluster.aws.errors import invalid, invalid_value, missing
-from falconq_cluster.aws.query_protocol import Vocabulary
 from falconq_cluster.sqs.errors import no_such_queue
 from falconq_cluster.sqs.names import QUEUE_NAME, queue_of_arn, read_task_handle
+from falconq_cluster.sqs.protocol.errors import invalid, invalid_value, missing
+from falconq_cluster.sqs.protocol.query_protocol import Vocabulary
 
 ESCAPED_NAME_CHARS_MAX = 3 * 80
 """A longer text names no queue. It is not decoded, because that takes up to 200 bytes of memory for each character."""

@@ -10,8 +10,6 @@ import msgspec
 from multidict import istr
 
 from falconq_cluster.auth.caller import ANYONE
-from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, missing
-from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.broker.api.publish import Options, PublishBatch, Published
 from falconq_cluster.broker.api.response import PublishedBatch
 from falconq_cluster.broker.broker import Broker
@@ -26,6 +24,8 @@ from falconq_cluster.sqs import message_attributes as attributes
 from falconq_cluster.sqs.batches import Outcome, batch_result, checked_entries
 from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import BATCH_TOO_LONG, INVALID_CONTENTS
+from falconq_cluster.sqs.protocol.errors import AwsError, invalid, invalid_value, missing
+from falconq_cluster.sqs.protocol.query_protocol import NOT_XML
 from falconq_cluster.sqs.queue_changes import latest_queue
 from falconq_cluster.sqs.queue_settings import DELAY_S_MAX, MESSAGE_BYTES_MAX
 from falconq_cluster.sqs.requests import SendMessage, SendMessageBatch, in_range

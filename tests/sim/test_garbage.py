@@ -17,7 +17,6 @@ from unittest.mock import patch
 
 import pytest
 
-from falconq_cluster.aws import signatures
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.jobs.waits import JobWait
 from falconq_cluster.broker.proposals.waiters import Pending, Waiter
@@ -25,6 +24,7 @@ from falconq_cluster.broker.publish.coalescer import PendingPublish
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.raft.contact import Contact
 from falconq_cluster.shards.transport.pool import PendingRequest
+from falconq_cluster.sqs.protocol import signatures
 from tests.cycles import collect_cycles
 from tests.sim.profiles import QUIET
 from tests.sim.shards.every_request import HOME, EveryRequest, Sample

@@ -12,7 +12,7 @@ import string
 import time
 from datetime import datetime
 
-from falconq_cluster.bench.figures import Figures
+from falconq_cluster.cli.bench.figures import Figures
 from falconq_cluster.client import AsyncClient, Message, NewMessage, ProblemError
 
 TOPIC, CONSUMER = "stress", "workers"

@@ -12,8 +12,8 @@ from operator import attrgetter
 from pathlib import Path
 
 from chaos.cluster.resources import MIB, Point, chart, highest, picture
-from falconq_cluster.bench.figures import longest
-from falconq_cluster.bench.picture import picture as latency_picture
+from falconq_cluster.cli.bench.figures import longest
+from falconq_cluster.cli.bench.picture import picture as latency_picture
 from tests.stress.clients import (
     CONCURRENCY,
     LATENCIES,

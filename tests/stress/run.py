@@ -18,7 +18,7 @@ from typing import NamedTuple
 from rich.console import Console
 
 from chaos.cluster.resources import Sample, watch
-from falconq_cluster.bench.figures import Event, Figures
+from falconq_cluster.cli.bench.figures import Event, Figures
 from falconq_cluster.client import AsyncClient
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster

@@ -32,14 +32,15 @@ LAYERS = (
     "clock",
     "tls",
     "telemetry",
-    "machine/times",
-    "machine/stored_settings",
-    "machine/room",
+    "defaults",
     "config",
     "supervisor",
     "tasks",
     "celery",
     "storage",
+    "machine/times",
+    "machine/stored_settings",
+    "machine/room",
     "machine/limits",
     "machine/versions",
     "machine/later_settings",
@@ -59,19 +60,21 @@ LAYERS = (
     "shards",
     "auth",
     "gateway",
-    "aws",
     "sqs",
     "declarations",
     "node",
     "dev",
     "testing",
-    "bench",
     "assembly",
     "app",
     "cli",
     "entry",
     "__main__",
 )
+IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "testing")
+"""These packages run in a user's program."""
+IN_NODES = ("storage", "machine", "raft", "broker", "shards", "auth", "gateway", "sqs", "node", "assembly", "app")
+"""These run in a node. All other parts are either commands, or helpers that both sides use."""
 LOADED_ON_USE = {("client/declaring", "declarations/applying")}
 """`Client.apply` validates with a node's own code. Importing the client does not load that."""
 ONLY_IN: dict[str, tuple[str, ...]] = {
@@ -87,7 +90,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "rich": ("cli", "dev"),
     "pydantic": ("config", "cli/commands/serve", "client/typed/decoders"),
     "pydantic_settings": ("config",),
-    "uvloop": ("app", "bench/load"),
+    "uvloop": ("app", "cli/bench/load"),
     "yaml": ("declarations/yaml_documents",),
     "watchfiles": ("supervisor/supervisor",),
     "cronsim": ("broker/schedules/cron",),
@@ -123,7 +126,7 @@ MACHINE_MAY_IMPORT = frozenset(
         "zlib",
     ]
 ) | {"msgspec", PACKAGE}
-MACHINE_MAY_IMPORT_OF_OURS = frozenset(("errors", "__version__", "storage.store"))
+MACHINE_MAY_IMPORT_OF_OURS = frozenset(("defaults", "errors", "__version__", "storage.store"))
 """Any other module outside `machine/` could hand it a clock, a setting or a file, which differ between nodes."""
 NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec", "__import__"))
 CALLBACK_LAYERS = ("machine", "storage", "broker", "raft")
@@ -149,7 +152,7 @@ CLOCK_READERS = (
     "cli/commands/publish",
     "cli/commands/shard_split",
     "supervisor",
-    "bench/load",
+    "cli/bench/load",
     "dev",
     "testing",
     "raft/disk_worker",
@@ -157,7 +160,7 @@ CLOCK_READERS = (
     "storage/lock",
 )
 """`node/probe`, `storage/lock`, `supervisor`, `dev` and `testing` wait for other processes, `raft/disk_worker` times a
-job on another thread, `client`, `celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
+job on another thread, `client`, `celery` and `cli` run in programs of others; all else asks the Clock."""
 ELSEWHERE = re.compile(r"/work/|/tmp/venv|/root/|/home/\w|\bTODO\b|\bFIXME\b|\bXXX\b")
 METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
 
@@ -238,6 +241,15 @@ def test_imports_go_down_only(path: Path) -> None:
             assert LAYERS.index(layer_of(other)) <= LAYERS.index(layer_of(part)), (
                 f"{part} imports {other}, a layer above it"
             )
+
+
+@by_part
+def test_a_node_and_an_application_do_not_import_each_other(path: Path) -> None:
+    side = part_of(path).partition("/")[0]
+    others = IN_NODES if side in IN_APPLICATIONS else IN_APPLICATIONS if side in IN_NODES else ()
+    for name in imports_of(path):
+        library, _, module = name.partition(".")
+        assert library != PACKAGE or module.partition(".")[0] not in others, f"{part_of(path)} imports {name}"
 
 
 @pytest.mark.slow

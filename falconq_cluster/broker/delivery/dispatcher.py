@@ -394,11 +394,11 @@ class Dispatcher:
         if not polls:
             del self._outstanding[poll.consumer]
 
-    def _pulled(self, polls: Sequence[Poll], outcome: ProposalResult) -> None:
+    def _pulled(self, polls: Sequence[Poll], applied: ProposalResult) -> None:
         """Ends the polls that have shared an operation, or lets those that got nothing wait."""
-        result = outcome.result
+        result = applied.result
         results = result.results if isinstance(result, LeasedEach) else [result] * len(polls)
-        delivered = self._read(dict(zip(polls, results, strict=True)), outcome.index)
+        delivered = self._read(dict(zip(polls, results, strict=True)), applied.index)
         for poll, own in zip(polls, results, strict=True):
             # This comes first, since a pull over several topics continues at once and needs the rest of its quota.
             self._forget(poll)
@@ -412,7 +412,7 @@ class Dispatcher:
                 elif poll.done is not None:
                     self._found_nothing(poll, is_cut_short=isinstance(own, Leased | Pulled) and own.is_cut_short)
             except Exception:  # noqa: BLE001  # One caller's bug must not cost the others their results.
-                structlog.get_logger().exception("waiter_failed", index=outcome.index)
+                structlog.get_logger().exception("waiter_failed", index=applied.index)
         self._pull_is_over(polls[0].consumer)
 
     def _found_nothing(self, poll: Poll, *, is_cut_short: bool) -> None:

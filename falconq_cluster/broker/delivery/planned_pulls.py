@@ -116,8 +116,8 @@ class PullPlanner:
         )
         waiter.partitions = cursors_max(each.as_pull(POLLS_MAX), self._engine.views().state.topics.get(pull.topic))
 
-    def _applied(self, planned: _PlannedPull, outcome: ProposalResult) -> None:
-        self._done(self._end(planned), outcome)
+    def _applied(self, planned: _PlannedPull, result: ProposalResult) -> None:
+        self._done(self._end(planned), result)
 
     def _end(self, planned: _PlannedPull) -> list[Poll]:
         if self._latest.get(planned.key) is planned:

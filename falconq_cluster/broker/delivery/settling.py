@@ -153,13 +153,13 @@ class Settler:
             and shared.waiter.size_bytes + operation.size_bytes() <= bytes_max
         )
 
-    def _applied(self, key: Hashable, shared: _SharedSettlement, outcome: ProposalResult) -> None:
+    def _applied(self, key: Hashable, shared: _SharedSettlement, applied: ProposalResult) -> None:
         if self._latest.get(key) is shared:
             del self._latest[key]
-        result, start = outcome.result, 0
+        result, start = applied.result, 0
         if not isinstance(result, LeaseSettled):
             for _, done in shared.members:
-                done(outcome)
+                done(applied)
             return
         self._count(shared, {index for index, _, _ in result.failed})
         for count, done in shared.members:
@@ -167,7 +167,7 @@ class Settler:
             failed = result.failed and [(at - start, code, why) for at, code, why in result.failed if start <= at < end]
             cancelled = result.cancelled and tuple(at - start for at in result.cancelled if start <= at < end)
             unpaused = result.unpaused and tuple(at - start for at in result.unpaused if start <= at < end)
-            done(ProposalResult(LeaseSettled(count - len(failed), failed, cancelled, unpaused), outcome.index))
+            done(ProposalResult(LeaseSettled(count - len(failed), failed, cancelled, unpaused), applied.index))
             start = end
 
     def _count(self, shared: _SharedSettlement, failed: set[int]) -> None:
@@ -180,19 +180,19 @@ class Settler:
             timeouts = [each.visibility_ms for index, each in enumerate(shared.items) if index not in failed]
             metrics.count_acked(operation.topic, timeouts.count(DELETE))
 
-    def _acknowledged(self, request: SettleRequest, topic: TopicRow, done: Done, outcome: ProposalResult) -> None:
+    def _acknowledged(self, request: SettleRequest, topic: TopicRow, done: Done, applied: ProposalResult) -> None:
         """Reports acknowledgements that travelled as ranges. Their leases are listed only if some have failed."""
-        result = outcome.result
+        result = applied.result
         if isinstance(result, LeaseSettled) and not result.failed:
-            done(Settled(ok_count=result.ok_count, failed=[], index=outcome.index))
+            done(Settled(ok_count=result.ok_count, failed=[], index=applied.index))
         else:
-            _settled(Settlement(request, topic), done, outcome)
+            _settled(Settlement(request, topic), done, applied)
 
 
-def _settled(settlement: Settlement, done: Done, outcome: ProposalResult) -> None:
+def _settled(settlement: Settlement, done: Done, applied: ProposalResult) -> None:
     try:
-        result = accepted(outcome, LeaseSettled)
+        result = accepted(applied, LeaseSettled)
     except FalconQError as error:
         done(detached(error))
     else:
-        done(settlement.settled(result, outcome.index))
+        done(settlement.settled(result, applied.index))

@@ -57,9 +57,9 @@ RESUME_COUNT = 500
 T = TypeVar("T")
 
 
-def _is_ahead(operation: OpenStream, outcome: ProposalResult) -> bool:
+def _is_ahead(operation: OpenStream, result: ProposalResult) -> bool:
     """Returns whether the client's event id is ahead of the consumer, as happens after a deletion or a restore."""
-    is_refused = isinstance(outcome.result, Refused) and outcome.result.code == "bad_request"
+    is_refused = isinstance(result.result, Refused) and result.result.code == "bad_request"
     return is_refused and bool(operation.acked_number and operation.acked_nonce)
 
 
@@ -115,8 +115,8 @@ class Stream:
             acked_nonce=b"" if seen is None else seen.stream,
         )
         while True:
-            outcome = await self._waits.outcome(operation, request.deadline_ms)
-            if _is_ahead(operation, outcome):
+            result = await self._waits.propose(operation, request.deadline_ms)
+            if _is_ahead(operation, result):
                 if not self._engine.views().consumer_exists(request.topic, request.consumer):
                     return False
                 # Only a shared stream may restart at 0. An exclusive one would reuse delivery numbers, so an old
@@ -124,7 +124,7 @@ class Stream:
                 if request.is_shared:
                     operation, self._last = replace(operation, acked_number=0), replace(self._last, number=0)
                     continue
-            opened = accepted(outcome, StreamOpened)
+            opened = accepted(result, StreamOpened)
             if opened.is_done:
                 return not opened.is_replaced
 
@@ -236,6 +236,6 @@ class Stream:
             positions = held[start : start + most]
             items = [SettleItem(SettleKind.EXTEND, *position, self._nonce, self._lease_ms) for position in positions]
             operation = Settle(NO_DEADLINE, request.topic, request.consumer, items)
-            outcome = await self._waits.outcome(operation, self._extend_ms + step_ms)
-            for number, _, _ in accepted(outcome, LeaseSettled).failed:
+            result = await self._waits.propose(operation, self._extend_ms + step_ms)
+            for number, _, _ in accepted(result, LeaseSettled).failed:
                 self._held.pop(positions[number], None)

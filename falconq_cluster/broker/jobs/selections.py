@@ -189,9 +189,9 @@ class Selections:
                 raise FalconQError(WRONG_STATE, text)
             return ActionResult(count=0, failed=(), index=self._engine.raft.applied_index)
         tombstone_count = state.topics[holder].retained_count - dead_letter_count(state, state.topics[topic])
-        outcome = await self._waits.outcome(Purge(NO_DEADLINE, holder), deadline_ms)
-        count = max(accepted(outcome, Purged).count - tombstone_count, 0)
-        return ActionResult(count=count, failed=(), index=outcome.index)
+        result = await self._waits.propose(Purge(NO_DEADLINE, holder), deadline_ms)
+        count = max(accepted(result, Purged).count - tombstone_count, 0)
+        return ActionResult(count=count, failed=(), index=result.index)
 
     async def _begin(self, selection: Selection) -> _Action:
         await self._confirm_read(selection.deadline_ms)
@@ -378,9 +378,9 @@ class _Action:
         while left and self._engine.clock.monotonic_ms() < self._selection.deadline_ms:
             part = left[:count]
             proposed = proposals(part)
-            outcomes = await self._waits.outcomes([each for each, _ in proposed], self._selection.deadline_ms)
-            for (_, its_jobs), outcome in zip(proposed, outcomes, strict=True):
-                self._note(its_jobs, outcome)
+            results = await self._waits.propose_all([each for each, _ in proposed], self._selection.deadline_ms)
+            for (_, its_jobs), result in zip(proposed, results, strict=True):
+                self._note(its_jobs, result)
             left[:count] = again = [
                 job for job in part if job not in self._done and self._errors[job].code.code == OVERLOADED
             ]
@@ -389,20 +389,20 @@ class _Action:
         for job in left:
             self.fail(job, OVERLOADED, "the cluster had no room for this id before the deadline; send it again")
 
-    def _note(self, jobs: Sequence[MessageId], outcome: ProposalResult | FalconQError) -> None:
-        result = outcome if isinstance(outcome, FalconQError) else outcome.result
+    def _note(self, jobs: Sequence[MessageId], applied: ProposalResult | FalconQError) -> None:
+        result = applied if isinstance(applied, FalconQError) else applied.result
         if isinstance(result, FalconQError | Refused):
             self._errors |= dict.fromkeys(jobs, error_of(result) if isinstance(result, Refused) else result)
             return
-        assert isinstance(outcome, ProposalResult)
+        assert isinstance(applied, ProposalResult)
         if isinstance(result, RedrivenInOrder):
             for job, own in zip(
                 jobs, chain(result.results, repeat(Refused(OVERLOADED, "it is left for later"))), strict=False
             ):
-                self._note((job,), ProposalResult(own, outcome.index))
+                self._note((job,), ProposalResult(own, applied.index))
             return
         self._done.update(jobs)
-        self._index = max(self._index, outcome.index)
+        self._index = max(self._index, applied.index)
         if isinstance(result, Redriven):
             self._redriven = result
         for index, code, detail in result.failed if isinstance(result, LeaseSettled) else ():

@@ -87,7 +87,7 @@ class StepLookups:
                 return before
             assert start.steps is not None
             named = asked.topic, start.steps.topic_number, asked.id.log_index, asked.id.number
-            accepted(await self._waits.outcome(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms), Done)
+            accepted(await self._waits.propose(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms), Done)
         while self._cancellation(first) == "pending" and clock.monotonic_ms() < until_ms:
             if self._lookups.is_cut_short(asked):
                 break

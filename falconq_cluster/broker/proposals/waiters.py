@@ -41,9 +41,9 @@ def error_of(refused: Refused) -> FalconQError:
     return FalconQError(refused.code, refused.detail, details=dict(refused.details))
 
 
-def accepted(outcome: ProposalResult, kind: type[ResultT]) -> ResultT:
+def accepted(applied: ProposalResult, kind: type[ResultT]) -> ResultT:
     """The result of an operation that took effect. Raises: FalconQError when it did not, or may not have."""
-    result = outcome.result
+    result = applied.result
     if isinstance(result, FalconQError):
         raise copied(result)
     if isinstance(result, Refused):
@@ -132,16 +132,16 @@ class Waiter:
             self._done = None
             self._owner.cancelled(self)
 
-    def finish(self, outcome: ProposalResult) -> None:
+    def finish(self, result: ProposalResult) -> None:
         """Reports the outcome to the submitter, once."""
         done, self._done = self._done, None
         if done is None:
             return
         try:
-            done(outcome)
+            done(result)
         except Exception:  # noqa: BLE001
             # The log must go on, whatever a submitter does with its result.
-            structlog.get_logger().exception("waiter_failed", index=outcome.index)
+            structlog.get_logger().exception("waiter_failed", index=result.index)
 
 
 GRAIN_MS = 10

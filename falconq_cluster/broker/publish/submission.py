@@ -169,13 +169,13 @@ class Submission:
                 self._outstanding_count += 1
         self._advance()
 
-    def _applied(self, indexes: Sequence[int], outcome: ProposalResult) -> None:
+    def _applied(self, indexes: Sequence[int], applied: ProposalResult) -> None:
         self._outstanding_count -= 1
-        result = outcome.result
+        result = applied.result
         if type(result) is Refused and result.code == PARTITIONS_CHANGED:
             self._misrouted += indexes
         else:
-            self._record(result, outcome.index, indexes)
+            self._record(result, applied.index, indexes)
         self._advance()
 
     def _advance(self) -> None:

@@ -222,9 +222,9 @@ class Schedules:
             expected = _expected_version(self._info(topic, name).row, if_version)
             if self._engine.views().version >= DeleteScheduleVersion.since:
                 operation = DeleteScheduleVersion(NO_DEADLINE, topic, name, expected)
-        outcome = await self._waits.outcome(operation, deadline_ms)
-        accepted(outcome, Done)
-        return outcome.index
+        result = await self._waits.propose(operation, deadline_ms)
+        accepted(result, Done)
+        return result.index
 
     async def pause(
         self, topic: str, name: str, *, is_paused: bool, if_version: int = ANY_VERSION, deadline_ms: int
@@ -269,18 +269,18 @@ class Schedules:
     async def _changed(self, operation: ScheduleOperation, deadline_ms: int) -> ScheduleInfo:
         """Proposes the operation, and returns the schedule as its entry has left it."""
 
-        def read(outcome: ProposalResult) -> ScheduleInfo | FalconQError:
-            result = outcome.result
+        def read(applied: ProposalResult) -> ScheduleInfo | FalconQError:
+            result = applied.result
             try:
                 if not isinstance(result, ScheduleSet | Appended | Duplicate):
-                    accepted(outcome, Done)
+                    accepted(applied, Done)
                 is_new = isinstance(result, ScheduleSet) and result.is_new
                 return self._info(operation.topic, operation.name, is_new=is_new)
             except FalconQError as error:
                 return detached(error)
 
         def begin(done: Callable[[ScheduleInfo | FalconQError], None]) -> Cancellable:
-            return self._engine.submit(operation, deadline_ms=deadline_ms, done=lambda outcome: done(read(outcome)))
+            return self._engine.submit(operation, deadline_ms=deadline_ms, done=lambda applied: done(read(applied)))
 
         info: ScheduleInfo | FalconQError = await self._waits.result_of(begin)
         if isinstance(info, FalconQError):

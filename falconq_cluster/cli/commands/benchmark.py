@@ -31,8 +31,8 @@ from falconq_cluster.cli.tables import table
 from falconq_cluster.cli.targets import Target, addresses, without_passwords
 
 if TYPE_CHECKING:
-    from falconq_cluster.bench.figures import Figures
-    from falconq_cluster.bench.load import Load, Running
+    from falconq_cluster.cli.bench.figures import Figures
+    from falconq_cluster.cli.bench.load import Load, Running
     from falconq_cluster.client import Client
     from falconq_cluster.dev.cluster import LocalCluster
 
@@ -97,8 +97,8 @@ def bench(
         connection.warn_if_typed("--batch", because=f"each request of '{workload}' has one message")
     if not (dev or is_local(connection.located.url)):
         confirm(f"Put load on the cluster at {without_passwords(connection.located.url)}?", yes=yes)
-    from falconq_cluster.bench.load import Load, run
-    from falconq_cluster.bench.workloads import READING, Plan
+    from falconq_cluster.cli.bench.load import Load, run
+    from falconq_cluster.cli.bench.workloads import READING, Plan
     from falconq_cluster.client.connections.credentials import Credentials
 
     plan = Plan(
@@ -192,7 +192,7 @@ def _nodes(connection: Connection, *, is_dev: bool) -> Iterator[tuple[Connection
 
 
 def _fill(client: Client, topic: str, size: int) -> None:
-    from falconq_cluster.bench.workloads import message
+    from falconq_cluster.cli.bench.workloads import message
 
     value = message(size)["message"]
     with client.producer(topic, linger_ms=1000, exactly_once=False) as producer:
@@ -237,7 +237,7 @@ def _watching(load: Load, local: LocalCluster | None) -> Iterator[Callable[[Runn
 
 def changes(figures: Figures) -> list[dict[str, Any]]:
     """Returns each leader change that was observed, with the longest pause since the previous one."""
-    from falconq_cluster.bench.figures import pause_before
+    from falconq_cluster.cli.bench.figures import pause_before
 
     found, after_s = [], 0.0
     for event in figures.events:
@@ -254,7 +254,7 @@ def _show(load: Load, figures: Figures, picture: Path | None, *, as_json: bool) 
     how = f"{load.connections} connections" + (f", {load.rate:g} requests/s" if load.rate else "")
     title = f"{load.plan.workload}: {how}, messages of {load.plan.message_bytes} bytes, {figures.seconds:.3g} s"
     if picture is not None:
-        from falconq_cluster.bench.picture import picture as draw
+        from falconq_cluster.cli.bench.picture import picture as draw
 
         drawn = draw(title, seconds=figures.seconds, points=figures.points(), events=figures.events)
         try:

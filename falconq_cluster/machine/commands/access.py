@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.stored_settings import Quotas
 from falconq_cluster.machine.versions import REVOKED_SECRETS_VERSION
 
@@ -16,6 +16,8 @@ ROLE_BYTES = 64
 class CreateToken(Operation, frozen=True, tag=60):
     """Let the holder of a token in. A repeat changes nothing; a name is used by one token at a time."""
 
+    keys_max: ClassVar[int] = 3
+    """The token, its own secret if that was revoked, and the secret that it replaces."""
     topic: ClassVar[str] = ""
     """Tokens concern no topic."""
     not_after_ms: int
@@ -28,11 +30,6 @@ class CreateToken(Operation, frozen=True, tag=60):
 
     def size_bytes(self) -> int:
         return len(self.name) + 160 + sum(len(role) + ROLE_BYTES for role in self.roles)
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        """The token, its own secret if that was revoked, and the secret that it replaces."""
-        del partitions
-        return KeysWritten(3)
 
 
 class CreateLimitedToken(CreateToken, frozen=True, kw_only=True, tag=62):
@@ -59,16 +56,13 @@ class SetToken(CreateLimitedToken, frozen=True, kw_only=True, tag=63):
 class RevokeToken(Operation, frozen=True, tag=61):
     """Refuse the token from now on."""
 
+    keys_max: ClassVar[int] = 2
     topic: ClassVar[str] = ""
     not_after_ms: int
     name: str
 
     def size_bytes(self) -> int:
         return len(self.name) + 64
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(2)
 
 
 TokenOperation = CreateToken | CreateLimitedToken | SetToken | RevokeToken

@@ -31,6 +31,13 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
     """It may write a row for each partition, so it shares its command with no other operation."""
     is_of_worker: ClassVar[bool] = False
     """Workers send many of it, each for few messages, so it may wait a moment for others."""
+    keys_max: ClassVar[int]
+    """How many keys a client's operation writes at most. If that varies, the operation overrides `keys_written`."""
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        """Returns how many keys the operation writes at most, in a topic with this many partitions."""
+        del partitions
+        return KeysWritten(self.keys_max)
 
     @property
     def needed_version(self) -> int:

@@ -13,9 +13,9 @@ from typing import ClassVar
 
 import msgspec
 
+from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.versions import RESERVE_VERSION
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION, RAISED_IDS_VERSION
 
 MEMBERS_CHANGE_SINCE = 3
@@ -30,6 +30,7 @@ class Tick(Operation, frozen=True, tag=4):
 class SetClockBack(Operation, frozen=True, tag=150):
     """From this entry on, log time is `offset_ms` below the entries' stamps. An offset never falls (P11)."""
 
+    keys_max: ClassVar[int] = 1
     since: ClassVar[int] = CLOCK_STEPS_VERSION
     travels_alone: ClassVar[bool] = True
     topic: ClassVar[str] = ""
@@ -39,14 +40,11 @@ class SetClockBack(Operation, frozen=True, tag=150):
     def size_bytes(self) -> int:
         return 64
 
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(1)
-
 
 class RaiseIds(Operation, frozen=True, tag=170):
     """From the next entry on, ids and numbers have an index above this one. They never fall (P14)."""
 
+    keys_max: ClassVar[int] = 1
     since: ClassVar[int] = RAISED_IDS_VERSION
     travels_alone: ClassVar[bool] = True
     topic: ClassVar[str] = ""
@@ -55,10 +53,6 @@ class RaiseIds(Operation, frozen=True, tag=170):
 
     def size_bytes(self) -> int:
         return 64
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(1)
 
 
 class Form(Operation, frozen=True, tag=5):
@@ -81,6 +75,7 @@ class SetDisk(Operation, frozen=True, tag=6):
 class AddMember(Operation, frozen=True, tag=70):
     """Ask for a new member: the node is a learner until it has the log. A repeat may change its address."""
 
+    keys_max: ClassVar[int] = 1
     since: ClassVar[int] = MEMBERS_CHANGE_SINCE
     topic: ClassVar[str] = ""
     """Members concern no topic."""
@@ -92,14 +87,11 @@ class AddMember(Operation, frozen=True, tag=70):
     def size_bytes(self) -> int:
         return len(self.node) + len(self.address) + 64
 
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(1)
-
 
 class RemoveMember(Operation, frozen=True, tag=71):
     """Ask for the removal of a member or learner. Repeats change nothing."""
 
+    keys_max: ClassVar[int] = 1
     since: ClassVar[int] = MEMBERS_CHANGE_SINCE
     topic: ClassVar[str] = ""
     not_after_ms: int
@@ -107,10 +99,6 @@ class RemoveMember(Operation, frozen=True, tag=71):
 
     def size_bytes(self) -> int:
         return len(self.node) + 64
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(1)
 
 
 MemberOperation = AddMember | RemoveMember

@@ -209,6 +209,8 @@ class PauseFor(TopicRequest, frozen=True, tag=198):
 class Redrive(TopicRequest, frozen=True, tag=26):
     """Move dead letters of a topic back, in as many commands as it takes (P12)."""
 
+    keys_max: ClassVar[int] = 2 * _MOVED_MAX + _PARTITIONS_MAX + 1
+    """A record batch and its partition for each message, the partitions that it left, and the topic."""
     adds_messages: ClassVar[bool] = True
     count_max: int
     """0 for all that exist when the operation is applied; NOTHING to end the redrive that is in progress."""
@@ -217,11 +219,6 @@ class Redrive(TopicRequest, frozen=True, tag=26):
 
     def size_bytes(self) -> int:
         return len(self.topic) + 64
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        """A record batch and its partition for each message, the partitions that it left, and the topic."""
-        del partitions
-        return KeysWritten(2 * _MOVED_MAX + _PARTITIONS_MAX + 1)
 
 
 class RedriveToFailed(Redrive, frozen=True, tag=158):

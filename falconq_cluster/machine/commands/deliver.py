@@ -487,6 +487,8 @@ class LeaseSettled(msgspec.Struct, frozen=True, tag=True):
 class OpenStream(TopicRequest, frozen=True, tag=29):
     """Open an event stream, or resume one after the last delivery that its client has seen (P20)."""
 
+    keys_max: ClassVar[int] = 1 + _LEASES_MAX
+    """The consumer, and leases of earlier streams."""
     consumer: str
     nonce: bytes
     """16 random bytes of the origin."""
@@ -499,11 +501,6 @@ class OpenStream(TopicRequest, frozen=True, tag=29):
 
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.consumer) + 96 + _LEASES_MAX * LEASE_BYTES
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        """The consumer, and leases of earlier streams."""
-        del partitions
-        return KeysWritten(1 + _LEASES_MAX)
 
 
 class StreamOpened(msgspec.Struct, frozen=True, tag=True):

@@ -191,10 +191,8 @@ class ChangeDirectory(ShardOperation, frozen=True, tag=100):
 class PlaceFamily(ShardOperation, frozen=True, tag=101):
     """Chooses a home for a topic's family in shard 0, unless it has one."""
 
+    keys_max: ClassVar[int] = 1
     name: str
-
-    def keys_written(self, _partitions: int) -> KeysWritten:
-        return KeysWritten(1)
 
 
 class CopyDirectory(ShardOperation, frozen=True, tag=102):

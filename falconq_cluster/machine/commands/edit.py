@@ -23,6 +23,7 @@ positions of their ids and the partition (11), is counted as a tombstone (1), an
 class ChangeMessage(TopicRequest, frozen=True, tag=42):
     """Change the level or the due time of a message that was never delivered."""
 
+    keys_max: ClassVar[int] = EDIT_KEYS_MAX
     log_index: int
     number: int
     """The message's id is "<log_index>.<number>"."""
@@ -39,14 +40,11 @@ class ChangeMessage(TopicRequest, frozen=True, tag=42):
     def size_bytes(self) -> int:
         return len(self.topic) + 96
 
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(EDIT_KEYS_MAX)
-
 
 class CancelMessage(TopicRequest, frozen=True, tag=43):
     """Remove a message that was never delivered."""
 
+    keys_max: ClassVar[int] = EDIT_KEYS_MAX
     log_index: int
     number: int
     partition: int = -1
@@ -56,14 +54,11 @@ class CancelMessage(TopicRequest, frozen=True, tag=43):
     def size_bytes(self) -> int:
         return len(self.topic) + 96
 
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(EDIT_KEYS_MAX)
-
 
 class RedriveMessage(TopicRequest, frozen=True, tag=45):
     """Move one dead letter of a topic back."""
 
+    keys_max: ClassVar[int] = EDIT_KEYS_MAX
     since: ClassVar[int] = SINGLE_REDRIVE_VERSION
     adds_messages: ClassVar[bool] = True
     log_index: int
@@ -74,10 +69,6 @@ class RedriveMessage(TopicRequest, frozen=True, tag=45):
 
     def size_bytes(self) -> int:
         return len(self.topic) + 96
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(EDIT_KEYS_MAX)
 
 
 class RedriveMessageToFailed(RedriveMessage, frozen=True, tag=157):

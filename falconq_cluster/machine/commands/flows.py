@@ -61,6 +61,7 @@ class ForwardSteps(ForwardJobs, frozen=True, tag=195):
 class CancelFlow(TopicRequest, frozen=True, tag=196):
     """Mark a kept job as cancelled with all its steps. The leader then cancels those that have not ended."""
 
+    keys_max: ClassVar[int] = 2
     since: ClassVar[int] = FLOWS_VERSION
     topic_number: int
     log_index: int
@@ -68,10 +69,6 @@ class CancelFlow(TopicRequest, frozen=True, tag=196):
 
     def size_bytes(self) -> int:
         return len(self.topic) + 96
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(2)
 
 
 class AdvanceFlows(Operation, frozen=True, tag=197):

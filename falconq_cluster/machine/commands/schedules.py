@@ -12,7 +12,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.append import Part
-from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
+from falconq_cluster.machine.commands.base import Operation, TopicRequest
 from falconq_cluster.machine.times import DurationMs, LogTimeMs
 from falconq_cluster.machine.versions import (
     JOB_FACTS_VERSION,
@@ -57,14 +57,12 @@ class ScheduleOwner(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ScheduleRequest(TopicRequest, frozen=True):
     """The base of the operations on one schedule."""
 
+    keys_max: ClassVar[int] = 4
     since: ClassVar[int] = SCHEDULES_VERSION
     name: str
 
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.name) + 256
-
-    def keys_written(self, _partitions: int) -> KeysWritten:
-        return KeysWritten(4)
 
 
 class SetSchedule(ScheduleRequest, frozen=True, tag=122):
@@ -128,6 +126,7 @@ class PauseSchedule(ScheduleRequest, frozen=True, tag=124):
 class RunSchedule(ScheduleRequest, frozen=True, tag=125):
     """Publish a schedule's message now, even during a pause. The result is that of the append."""
 
+    keys_max: ClassVar[int] = 10
     adds_messages: ClassVar[bool] = True
     version: int
     part: Part
@@ -138,9 +137,6 @@ class RunSchedule(ScheduleRequest, frozen=True, tag=125):
 
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.name) + len(self.key) + len(self.part.records) + 384
-
-    def keys_written(self, _partitions: int) -> KeysWritten:
-        return KeysWritten(10)
 
 
 class DueRun(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
+from falconq_cluster.machine.commands.base import Operation, TopicRequest
 from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.stored_settings import Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import (
@@ -27,6 +27,8 @@ ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2
 class SetTopic(TopicRequest, frozen=True, tag=10):
     """Create a topic, or change the settings of one."""
 
+    keys_max: ClassVar[int] = 3
+    """The topic, an addition of partitions, and the dead-letter topic."""
     travels_alone: ClassVar[bool] = True
     if_version: int
     """The version that the topic must have, or one of the three constants above; else `precondition_failed`."""
@@ -50,10 +52,6 @@ class SetTopic(TopicRequest, frozen=True, tag=10):
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160 + _settings_bytes(self.given)
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(3)  # The topic, an addition of partitions, and the dead-letter topic.
 
 
 class SetLimitedTopic(SetTopic, frozen=True, kw_only=True, tag=13):
@@ -106,16 +104,14 @@ class ConfigureTopic(SetTopic, frozen=True, kw_only=True, tag=189):
 class DeleteTopic(TopicRequest, frozen=True, tag=11):
     """Delete a topic; its messages are erased later (P12)."""
 
+    keys_max: ClassVar[int] = 2
+    """The topic, and its deletion."""
     travels_alone: ClassVar[bool] = True
     deletes_topic: ClassVar[bool] = True
     if_version: int
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(2)  # The topic, and its deletion.
 
 
 class EraseDeleted(Operation, frozen=True, tag=12):
@@ -238,28 +234,22 @@ class DropOverflow(Operation, frozen=True, tag=130):
 class Purge(TopicRequest, frozen=True, tag=41):
     """Trim all messages of a topic; they are erased later (P12)."""
 
+    keys_max: ClassVar[int] = 2
+    """The partitions are written by a command of their own."""
     travels_alone: ClassVar[bool] = True
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160
 
-    def keys_written(self, partitions: int) -> KeysWritten:
-        """The partitions are written by a command of their own."""
-        del partitions
-        return KeysWritten(2)
-
 
 class DeleteOutcomes(TopicRequest, frozen=True, tag=185):
     """Begin to delete the outcomes of the topic's jobs that have ended. The leader's upkeep does the work (P12)."""
 
+    keys_max: ClassVar[int] = 1
     since: ClassVar[int] = OUTCOME_ROOM_VERSION
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160
-
-    def keys_written(self, partitions: int) -> KeysWritten:
-        del partitions
-        return KeysWritten(1)
 
 
 class PurgeWithDelayed(Purge, frozen=True, tag=44):

@@ -822,7 +822,10 @@ class InFlightRow(Row, frozen=True):
     has_progress: bool = False
     """Whether it has a row in `keys.PROGRESS`, which takes no memory."""
     is_cancelled: bool = False
-    """Anything but an acknowledgement ends the job, without a dead letter. `is_last` is then set too."""
+    """Whether the job was cancelled while it ran. Unless it is acknowledged, it then ends without a dead letter.
+
+    `is_last` is set together with this.
+    """
     crashes: Crashes | None = None
     postponed_for: str = ""
     """The reason of its last postponement."""

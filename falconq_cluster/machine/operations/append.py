@@ -56,6 +56,7 @@ from falconq_cluster.machine.operations.dedupe import (
     results_of_repeats,
 )
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, refusal_of_delays
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.retention import is_over_size, needs_room, note_expiring
 from falconq_cluster.machine.operations.sqs.fifo_delays import fifo_due_ms
 from falconq_cluster.machine.operations.topics import create_topic, new_config, no_room, refusal_of_reserved
@@ -73,7 +74,7 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
     """Stores the records at the partition's end, or changes nothing. Creates the topic if the operation allows it."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        return _expired(tx, operation.not_after_ms)
+        return expired(tx, operation.not_after_ms)
     config = _DEFAULTS if topic is None else topic.config
     dedupe_id = operation.dedupe_id if isinstance(operation, AppendDeduped) else None
     answer: Duplicate | Refused | None = _refusal(tx, operation, topic)
@@ -105,7 +106,7 @@ def append_keyed(tx: Transaction, operation: AppendKeyed | AppendEach) -> Append
     """
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        return _expired(tx, operation.not_after_ms)
+        return expired(tx, operation.not_after_ms)
     answer = (
         _refusal(tx, operation, topic)
         or _refusal_of_part(operation, operation.topic, _DEFAULTS if topic is None else topic.config)
@@ -217,7 +218,7 @@ def refusal_of_many(
 ) -> Duplicate | Refused | None:
     """Returns the result of an append that is a repeat, or is refused for any reason but a full topic."""
     if tx.is_expired(operation.not_after_ms):
-        return _expired(tx, operation.not_after_ms)
+        return expired(tx, operation.not_after_ms)
     return (
         _refusal(tx, operation, topic)
         or _refusal_of_parts(tx, operation, topic)
@@ -350,10 +351,6 @@ def _has_size_limit(topic: TopicState) -> bool:
 def _appended(tx: Transaction, topic: TopicState, position: BatchPosition, first_id: int) -> Appended:
     partition, level, offset, count = position.partition, position.level, position.base_offset, position.count
     return Appended(topic.name, partition, level, offset, count, first_id, tx.log_time_ms, position.due_ms)
-
-
-def _expired(tx: Transaction, not_after_ms: int) -> Refused:
-    return Refused("expired", f"the publish's deadline {not_after_ms} passed before {tx.log_time_ms}")
 
 
 def _refusal(tx: Transaction, operation: Append | AppendMany, topic: TopicState | None) -> Refused | None:

@@ -17,6 +17,7 @@ from falconq_cluster.machine.commands.cluster import SetClockBack
 from falconq_cluster.machine.events import ClockSetBack
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClockRow, DelayedRow, DueShift, MetaRow, decode_row, encode_row
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -74,7 +75,7 @@ def set_clock_back(tx: Transaction, operation: SetClockBack) -> Done | Refused:
     if step_ms <= 0:
         return Done()
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, operation.not_after_ms)
     if step_ms >= tx.log_time_ms:
         return Refused("precondition_failed", "the members' clocks show a time before 1970; correct them first")
     if state.imports.staging is not None:

@@ -49,6 +49,7 @@ from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.format.rows import DeletionRow, DeliveryLimits
 from falconq_cluster.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings, Mistake
 from falconq_cluster.machine.operations.pauses import pause_for
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import IN_FLIGHT_MAX, LEASE_MS_MAX, LEASE_MS_MIN, NO_RATE, Rate
@@ -67,8 +68,7 @@ def manage_consumer(tx: Transaction, operation: ConsumerOperation) -> ConsumerSe
     """Applies the operation to the consumer, or changes nothing."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        text = f"the deadline {operation.not_after_ms} passed before the consumer was changed"
-        return Refused("expired", text)
+        return expired(tx, operation.not_after_ms)
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     if isinstance(operation, SetConsumer):

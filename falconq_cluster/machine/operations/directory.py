@@ -30,6 +30,7 @@ from falconq_cluster.machine.format.rows import ConsumerRow, CopyRow, TopicRow, 
 from falconq_cluster.machine.operations.access import copy_tokens
 from falconq_cluster.machine.operations.homes import is_foreign, place, topics_of, write, write_next
 from falconq_cluster.machine.operations.imports.imports import see_home
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.topics import delete_topic
 from falconq_cluster.machine.state.state import State, add_consumer, add_topic
 from falconq_cluster.machine.transaction import Transaction
@@ -40,7 +41,7 @@ OUTDATED = Refused("precondition_failed", "the directory of shards changed durin
 
 def manage_directory(tx: Transaction, operation: DirectoryOperation) -> Done | Refused:
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, operation.not_after_ms)
     match operation:
         case ChangeDirectory():
             return _change(tx, operation.entries)

@@ -36,7 +36,7 @@ from falconq_cluster.machine.operations.delayed.waiting import (
     until_ms_of,
     wait,
 )
-from falconq_cluster.machine.operations.preamble import advance
+from falconq_cluster.machine.operations.preamble import advance, expired
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.operations.retention import note_expiring
 from falconq_cluster.machine.operations.splitting import (
@@ -182,8 +182,7 @@ def note_taken_out(tx: Transaction, topic: TopicState, operation: EditOperation)
 
 def refusal_of_edit(tx: Transaction, operation: EditOperation) -> Refused | None:
     if tx.is_expired(operation.not_after_ms):
-        text = f"the deadline {operation.not_after_ms} passed before the message was changed"
-        return Refused("expired", text)
+        return expired(tx, operation.not_after_ms)
     if operation.topic not in tx.state.topics:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     is_id = 0 <= operation.log_index <= keys.INDEX_MAX and 0 <= operation.number <= keys.NUMBER_MAX

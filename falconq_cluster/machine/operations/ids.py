@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.cluster import RaiseIds
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.transaction import Transaction
 
 RAISED_INDEX_MAX = 9 * 10**12
@@ -15,7 +16,7 @@ RAISED_INDEX_MAX = 9 * 10**12
 
 def raise_ids(tx: Transaction, operation: RaiseIds) -> Done | Refused:
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, operation.not_after_ms)
     if operation.id_index > RAISED_INDEX_MAX:
         return Refused("precondition_failed", f"ids can't be raised to {operation.id_index}, beyond {RAISED_INDEX_MAX}")
     if operation.id_index > tx.id_index:

@@ -8,10 +8,17 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 
+def expired(tx: Transaction, not_after_ms: int) -> Refused:
+    """Returns the refusal of an operation whose deadline has passed."""
+    return Refused(
+        "expired", f"the request's deadline {not_after_ms} passed before {tx.log_time_ms}, so nothing was done"
+    )
+
+
 def refused_early(tx: Transaction, not_after_ms: int, topic: str) -> Refused:
     """Returns the refusal of an operation whose deadline has passed, or whose topic is missing."""
     if tx.is_expired(not_after_ms):
-        return Refused("expired", f"the request's deadline {not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, not_after_ms)
     return Refused("topic_not_found", f"there is no topic {topic[:200]!r}")
 
 

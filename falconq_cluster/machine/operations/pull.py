@@ -18,7 +18,7 @@ from falconq_cluster.machine.delivery.rates import charge_total, total_allowed
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
 from falconq_cluster.machine.operations.leases.pull_and_settle import leave_out_outdated
-from falconq_cluster.machine.operations.preamble import advance
+from falconq_cluster.machine.operations.preamble import advance, expired
 from falconq_cluster.machine.state.levels import first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -80,7 +80,7 @@ def _take(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
 
 def _refused_early(tx: Transaction, operation: Pull) -> Refused:
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the pull's deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, operation.not_after_ms)
     return Refused("topic_not_found", f"there is no topic {operation.topic!r}")
 
 

@@ -49,6 +49,7 @@ from falconq_cluster.machine.operations.forgetting import (
     needs_sweep,
     sweep_outcomes,
 )
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -167,7 +168,7 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
     """Removes all messages of the topic at once, at the cost of one row for each partition."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the purge's deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, operation.not_after_ms)
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     count, size = topic.retained_count, topic.retained_bytes

@@ -26,6 +26,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import AdditionRow, DeletionRow, TopicRow
 from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings, Mistake
 from falconq_cluster.machine.operations.homes import not_beside
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.work_queues import (
     dead_letters_of,
     default_for_dead_letters,
@@ -199,7 +200,7 @@ def delete_topic(tx: Transaction, operation: DeleteTopic) -> Done | Refused:
     """Frees the name at once; the topic's keys are erased later."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        return _expired(tx, operation.not_after_ms)
+        return expired(tx, operation.not_after_ms)
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     refusal = _precondition(operation.if_version, topic, operation.topic)
@@ -405,7 +406,7 @@ def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:
 
 def _refused_early(tx: Transaction, operation: SetTopic, topic: TopicState | None) -> Refused | None:
     if tx.is_expired(operation.not_after_ms):
-        return _expired(tx, operation.not_after_ms)
+        return expired(tx, operation.not_after_ms)
     if topic is None and operation.is_change:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     refusal = _precondition(operation.if_version, topic, operation.topic)
@@ -427,7 +428,3 @@ def _precondition(if_version: int, topic: TopicState | None, name: str) -> Refus
     if if_version == MISSING_VERSION:
         return Refused("precondition_failed", f"topic {name!r} already exists")
     return Refused("precondition_failed", f"topic {name!r} has changed since it was read; read it again")
-
-
-def _expired(tx: Transaction, not_after_ms: int) -> Refused:
-    return Refused("expired", f"the deadline {not_after_ms} had passed at {tx.log_time_ms}; the topic was not changed")

@@ -149,7 +149,7 @@ class Adoption:
                 if local.state.shard_number == FIRST:
                     return  # Another request has finished the adoption.
                 operation, is_whole = merge_operation(local.state, page, local.name)
-                await local.propose(operation)
+                await local.commit(operation)
 
 
 def _lost_shards(whole: Directory, heard: Collection[str], without: Collection[str]) -> list[int]:

@@ -124,9 +124,9 @@ class Importer:
         groups = [group for group in unrecorded if not set(group).isdisjoint(call.families)]
         if not call.is_expected:
             for group in groups:
-                await local.propose(ExpectFamilies(NO_DEADLINE, group, is_expected=False))
+                await local.commit(ExpectFamilies(NO_DEADLINE, group, is_expected=False))
         elif not set(call.families) <= {family for group in groups for family in group}:
-            await local.propose(ExpectFamilies(NO_DEADLINE, call.families, is_expected=True))
+            await local.commit(ExpectFamilies(NO_DEADLINE, call.families, is_expected=True))
         return [family for group in groups for family in group]
 
     def _has_work(self) -> bool:
@@ -174,11 +174,11 @@ class Importer:
             return
         wanted = {family for families in groups for family in families}
         if ended := tuple(islice((family for family in local.state.arrivals if family not in wanted), EXPECTED_MAX)):
-            await local.propose(ExpectFamilies(NO_DEADLINE, ended, is_expected=False))
+            await local.commit(ExpectFamilies(NO_DEADLINE, ended, is_expected=False))
         if (staging := local.state.imports.staging) is not None:
             is_unrecorded = self._groups().get(staging.families) == 0
             if not is_unrecorded or local.state.staged:
-                await local.propose(ExpectFamilies(NO_DEADLINE, staging.families, is_expected=is_unrecorded))
+                await local.commit(ExpectFamilies(NO_DEADLINE, staging.families, is_expected=is_unrecorded))
         for fences in filter(None, map(self._fences, groups)):
             await self._end(fences, is_complete=False)
 
@@ -209,7 +209,7 @@ class Importer:
             call = FailMove(families=families, target=local.state.shard_number, reason=error.message, is_final=is_final)
             await self._peers.ask(self._peers.first(), call, type(None))
             if is_final and not attempts.number:
-                await local.propose(ExpectFamilies(NO_DEADLINE, families, is_expected=False))
+                await local.commit(ExpectFamilies(NO_DEADLINE, families, is_expected=False))
 
     def _fences(self, families: Families) -> tuple[Home, ...]:
         """Returns the fences that are set for a move of these families to this shard."""
@@ -308,7 +308,7 @@ class Importer:
             raise _FinalError(
                 f"the source's clock is {ahead_ms // 1000} s ahead of that of {local.name}; {_SET_CLOCKS}"
             )
-        await _retried(lambda: local.propose(operation))
+        await _retried(lambda: local.commit(operation))
 
     async def _end(self, fences: tuple[Home, ...], *, is_complete: bool) -> None:
         local = self._local

@@ -16,7 +16,7 @@ TURN_CASES = 50
 
 @dataclass(slots=True)
 class Pass:
-    """What a door did with its inputs."""
+    """The counts of one reader's fuzzing run."""
 
     cases: int = 0
     seconds: float = 0

@@ -27,6 +27,7 @@ from falconq_cluster.broker.api.token_quota import TokenLimits
 from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.broker.quotas.token_quotas import Usage
+from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.codec import AnyOperation
@@ -39,7 +40,6 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
     NO_RATE,
-    RETENTION_DEFAULT_MS,
     UNFAIR,
     Quotas,
     Rate,
@@ -211,7 +211,7 @@ class SharedTopics(BrokerClients):
         async def request(node: BrokerNode, deadline_ms: int) -> object:
             queue = getattr(node.engine.views().state.topics.get(topic.name), "sqs", None)
             operation = SetQueue(0, topic.name, NO_QUEUE if queue is None else queue.version, config)
-            return accepted(await node.awaited.outcome(operation, deadline_ms), Done)
+            return accepted(await node.awaited.propose(operation, deadline_ms), Done)
 
         def then(result: object) -> None:
             if isinstance(result, Done) and SQS_CONSUMER not in topic.consumers:
@@ -558,6 +558,6 @@ def _settle(
         receipts = [
             Receipt(number, each.partition, each.offset, nonce, timeouts.get(kind, 0)) for each, kind in outcomes
         ]
-        return accepted(await node.awaited.outcome(SettleReceipts(0, held.topic, receipts), deadline_ms), LeaseSettled)
+        return accepted(await node.awaited.propose(SettleReceipts(0, held.topic, receipts), deadline_ms), LeaseSettled)
 
     return by_receipt if held.consumer == SQS_CONSUMER else by_lease

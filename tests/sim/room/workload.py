@@ -328,7 +328,7 @@ def _create_token(quotas: Quotas) -> BrokerCall:
     operation = CreateLimitedToken(0, TOKEN, sha256(TOKEN.encode()).digest(), roles, 0, quotas=quotas)
 
     async def create(node: BrokerNode, deadline_ms: int) -> object:
-        return accepted(await node.awaited.outcome(operation, deadline_ms), Done)
+        return accepted(await node.awaited.propose(operation, deadline_ms), Done)
 
     return create
 

@@ -6,8 +6,8 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from falconq_cluster.bench.figures import Event, Figures, Latencies, pause_before
-from falconq_cluster.bench.picture import picture
+from falconq_cluster.cli.bench.figures import Event, Figures, Latencies, pause_before
+from falconq_cluster.cli.bench.picture import picture
 
 
 def test_percentiles_are_exact_to_one_percent_however_many_there_are() -> None:

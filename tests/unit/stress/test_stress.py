@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.cluster.resources import MIB, Sample
-from falconq_cluster.bench.figures import Event, Figures
+from falconq_cluster.cli.bench.figures import Event, Figures
 from falconq_cluster.client import UnknownOutcome
 from tests.stress.clients import LATENCIES, URGENT, Ledger
 from tests.stress.costs import Costs

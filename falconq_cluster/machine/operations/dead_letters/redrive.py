@@ -44,6 +44,7 @@ from falconq_cluster.machine.operations.dead_letters.history import (
     with_job_id,
 )
 from falconq_cluster.machine.operations.edit import find_stored, not_found, note_taken_out, refusal_of_edit, take_stored
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_redriven
 from falconq_cluster.machine.operations.retention import Trimming
 from falconq_cluster.machine.state.levels import Cursor, LevelState
@@ -67,7 +68,7 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
     """Starts to move dead letters back, instead of a redrive in progress; the result says how many."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the redrive's deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, operation.not_after_ms)
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     if not 0 <= operation.rate <= RATE_MAX:

@@ -50,6 +50,7 @@ from falconq_cluster.machine.operations.delayed.purges_before_v10 import has_for
 from falconq_cluster.machine.operations.homes import topics_of
 from falconq_cluster.machine.operations.imports.pauses import follow_fence, grace_ms_of, pause, with_grace
 from falconq_cluster.machine.operations.imports.translation import translated_pair, translated_topic
+from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.topics import delete_topic
 from falconq_cluster.machine.state.lease_loading import PreloadedLeases
 from falconq_cluster.machine.state.loading import read_topics
@@ -71,7 +72,7 @@ _NOT_ERASED = Refused("precondition_failed", "an earlier copy is still being del
 
 def manage_import(tx: Transaction, operation: ImportOperation) -> Done | Refused:
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+        return expired(tx, operation.not_after_ms)
     if not 0 < len(operation.families) <= EXPECTED_MAX:
         return Refused("bad_request", f"1 to {EXPECTED_MAX} families can move together, not {len(operation.families)}")
     if isinstance(operation, ExpectFamilies):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from botocore.auth import SigV4QueryAuth
 
-from falconq_cluster.aws.errors import AwsError
-from falconq_cluster.aws.signatures import SKEW_MS_MAX, region_of
-from tests.unit.aws.signing import KEYS, read_signature, signed
+from falconq_cluster.sqs.protocol.errors import AwsError
+from falconq_cluster.sqs.protocol.signatures import SKEW_MS_MAX, region_of
+from tests.unit.sqs_protocol.signing import KEYS, read_signature, signed
 
 
 def outcome(request, **changes):

@@ -11,7 +11,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from multidict import CIMultiDict
 
-from falconq_cluster.aws.signatures import read_claim
+from falconq_cluster.sqs.protocol.signatures import read_claim
 
 KEYS = Credentials("name", "secret")
 TARGET = {"X-Amz-Target": "AmazonSQS.SendMessage", "X-Spaces": "  a   b "}

@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import inspect
 
-from falconq_cluster.aws.errors import MALFORMED_QUERY, MISSING_ACTION, AwsError, ErrorType, invalid
 from falconq_cluster.errors import quoted
+from falconq_cluster.sqs.protocol.errors import MALFORMED_QUERY, MISSING_ACTION, AwsError, ErrorType, invalid
 
 CONTENT_TYPE = "text/xml"
 FORM_TYPE = "application/x-www-form-urlencoded"

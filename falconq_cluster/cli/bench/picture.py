@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from html import escape
 
-from falconq_cluster.bench.figures import Event, Point
+from falconq_cluster.cli.bench.figures import Event, Point
 
 WIDTH, HEIGHT = 960, 420
 LEFT, RIGHT, TOP, BOTTOM = 70, 20, 70, 50

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from falconq_cluster.aws.errors import MALFORMED_JSON, AwsError, ErrorType, invalid
 from falconq_cluster.errors import quoted
+from falconq_cluster.sqs.protocol.errors import MALFORMED_JSON, AwsError, ErrorType, invalid
 
 CONTENT_TYPE = "application/x-amz-json-1.0"
 TARGET = "X-Amz-Target"

@@ -15,7 +15,7 @@ from typing import Protocol
 
 import msgspec
 
-from falconq_cluster.bench.connection import Request
+from falconq_cluster.cli.bench.connection import Request
 
 PUBLISH, BATCH, CONSUME, PULL, MIXED, FAILOVER = "publish", "batch", "consume", "pull", "mixed", "failover"
 READING = frozenset({CONSUME, PULL, MIXED})

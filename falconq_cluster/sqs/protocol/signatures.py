@@ -19,10 +19,10 @@ from urllib.parse import quote
 
 from multidict import MultiMapping
 
-from falconq_cluster.aws.errors import INCOMPLETE_SIGNATURE, MISSING_TOKEN, WRONG_SIGNATURE, AwsError
-from falconq_cluster.aws.json_protocol import TARGET
-from falconq_cluster.aws.query_protocol import split_form
 from falconq_cluster.errors import quoted
+from falconq_cluster.sqs.protocol.errors import INCOMPLETE_SIGNATURE, MISSING_TOKEN, WRONG_SIGNATURE, AwsError
+from falconq_cluster.sqs.protocol.json_protocol import TARGET
+from falconq_cluster.sqs.protocol.query_protocol import split_form
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 SKEW_MS_MAX = 15 * 60_000

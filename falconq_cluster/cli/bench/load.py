@@ -20,9 +20,9 @@ from itertools import count
 
 import msgspec
 
-from falconq_cluster.bench.connection import Connection, Request
-from falconq_cluster.bench.figures import Event, Figures
-from falconq_cluster.bench.workloads import Plan, step_of
+from falconq_cluster.cli.bench.connection import Connection, Request
+from falconq_cluster.cli.bench.figures import Event, Figures
+from falconq_cluster.cli.bench.workloads import Plan, step_of
 from falconq_cluster.client import AsyncClient, ProblemError
 from falconq_cluster.client.connections.credentials import Credentials
 

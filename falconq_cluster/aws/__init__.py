@@ -1,1 +1,0 @@
-"""What all AWS services share on the wire: errors, the JSON and Query protocols, and Signature Version 4."""
