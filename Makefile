@@ -210,9 +210,10 @@ django-tasks: $(VENV)/.installed ## Fresh Django projects follow the guide, and 
 audit: .venv-audit/.installed ## Known weaknesses in the code and in what the image is made of, and a bill of materials in build/
 	.venv-audit/bin/python tools/audit.py $(ARGS)
 
-typescript-types: $(VENV)/.installed ## The TypeScript client's types, from the OpenAPI document; needs npm
+typescript-types: $(VENV)/.installed ## The TypeScript client's types, from the OpenAPI document, and its reference; needs npm
 	test -x clients/typescript/node_modules/.bin/openapi-typescript || (cd clients/typescript && npm install --silent)
 	$(BIN)/python -m tests.clients.typescript_types
+	$(BIN)/python -m tools.site.typescript_reference
 
 celery-suites: $(VENV)/.installed ## The integration tests that kombu and Celery publish; five minutes, needs redis-server
 	$(BIN)/python -m tests.upstream $(ARGS)

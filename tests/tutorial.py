@@ -172,9 +172,8 @@ def test_the_django_example_publishes_only_after_the_commit(wheel, tmp_path):
     ids=("celery", "dramatiq", "taskiq"),
 )
 def test_a_task_library_runs_with_its_extra_alone(wheel, tmp_path, node, extra, file, send, work, printed):
-    program = next(
-        text for text in programs(ROOT / "docs/clients/tasks.md") if extra in text and "localhost:8081" in text
-    )
+    page = ROOT / "docs/clients" / ("celery.md" if extra == "celery" else "tasks.md")
+    program = next(text for text in programs(page) if extra in text and "localhost:8081" in text)
     (tmp_path / file).write_text(re.sub(r"localhost:808\d", node.url.removeprefix("http://"), program))
     environment, log = activated(wheel.parent, f"{wheel}[{extra}]"), tmp_path / "log"
     shell(send, tmp_path, environment)

@@ -1,4 +1,4 @@
-"""The Celery transport. Importing this package registers `falconq://` with kombu; see docs/clients/tasks.md.
+"""The Celery transport. Importing this package registers `falconq://` with kombu; see docs/clients/celery.md.
 
 Kombu imports it in every Celery program while kombu itself is loading, so it imports nothing but the table of aliases.
 """

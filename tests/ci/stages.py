@@ -278,7 +278,8 @@ OUTSIDE = (
         share=Share.THIRD,
         paths=(
             *(*INSTALLATION, "README.md", "clients/python", "examples/shop", *product("testing")),
-            *within("docs", "start/tutorial.md guides/testing.md clients/python.md clients/tasks.md"),
+            *within("docs", "start/tutorial.md guides/testing.md clients/python.md"),
+            *within("docs/clients", "tasks.md celery.md"),
             "docs/operate/security.md",
             *within("tests", "tutorial.py client_alone.py"),
         ),

@@ -18,7 +18,7 @@ from msgspec import Raw
 from falconq_cluster import __version__
 from falconq_cluster.client import Client
 from tests.clients import typescript_types
-from tests.clients.tools import HERE, run, tool
+from tests.clients.tools import HERE, modules_with, run, tool
 from tests.clients.typescript import SOURCE, install
 from tests.clients.ways import running
 from tests.cluster.support.clients import Http
@@ -31,6 +31,7 @@ from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
 from tests.history import RELEASE_0_2_0, RELEASE_0_3_0, RELEASE_0_4_0
+from tools.site import typescript_reference
 
 PRELUDE = f"""
 import assert from "node:assert/strict";
@@ -137,6 +138,11 @@ def test_the_types_are_those_of_the_openapi_document():
     texts = typescript_types.TYPES.read_text(), typescript_types.generated(tool("openapi-typescript"))
     committed, generated = (re.sub(r" */\*\*.*?\*/\n", "", text, flags=re.DOTALL) for text in texts)
     assert committed == generated, "run `make typescript-types`"
+
+
+def test_the_reference_is_that_of_the_source():
+    written = typescript_reference.page(modules_with("typescript"))
+    assert typescript_reference.PAGE.read_text() == written, "run `make typescript-types`"
 
 
 def test_the_package_has_the_release_number_no_dependency_and_the_tested_tools(project):

@@ -145,10 +145,11 @@ def results_and_bad_input():
     assert backend.client.retry_jobs("django.default", "django", [job_id]).count == 1
     assert finished(redriven).return_value == "here"
     assert signals_of(redriven)[-1]["result"]["status"] == "SUCCESSFUL"
+    assert not backend.cancel(redriven.id)
 
     for refresh in (lambda each: each.refresh(), lambda each: async_to_sync(each.arefresh)()):
         cancelled = samples.nothing.using(run_after=FUTURE).enqueue()
-        backend.client.cancel_jobs("django.default", "django", [job_id_of(cancelled)])
+        assert backend.cancel(cancelled.id)
         refresh(cancelled)
         assert (cancelled.status, cancelled.errors[0].exception_class) == ("FAILED", JobFailed)
         assert "cancelled" in cancelled.errors[0].traceback

@@ -73,11 +73,11 @@ type OfConsumer<Rest extends unknown[]> = Rest | [string, ...Rest];
 type Action<Options> = [readonly string[], WithUnits<Options>?];
 
 const IDS_ADVICE = 'ids must be an array, such as ["52.0"]';
-/** The number of ids that one request can name. */
 /** The options that are parameters of a lookup. */
 type Filter<O> = Omit<O, keyof CallOptions>;
 
 const RESULTS_PER_PAGE = 1000;
+/** The number of ids that one request can name. */
 const IDS_MAX = 400;
 /** A read with this parameter sees every write that was confirmed before it, whichever node responds. */
 const FRESH = { consistency: "linearizable" };

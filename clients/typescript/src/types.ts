@@ -20,6 +20,7 @@ export interface MessageOptions extends Omit<Schemas["PublishBody"], "message" |
 }
 
 export interface NewMessage<T = unknown> extends MessageOptions {
+  /** Any JSON value. */
   message: T;
 }
 
@@ -39,6 +40,7 @@ export interface PullOptions
 
 /** A leased message. The client does not check that its body is a `T`. */
 export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "message" | "headers" | "lease"> {
+  /** The JSON value that was published. */
   message: T;
   /** The JSON text of `message`, exactly as it was published. */
   readonly raw: string;
@@ -48,6 +50,7 @@ export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "
   uniqueKey?: string;
   /** The message's headers. The object is empty if it has none. */
   headers: Record<string, string>;
+  /** Its `id` settles the message. A worker does that for you. */
   lease: Schemas["LeaseAnswer"];
 }
 
@@ -80,6 +83,7 @@ export type FlowProgress = Schemas["FlowProgressAnswer"];
 export type JobStatus = Schemas["ExplainedMessageAnswer"]["status"];
 
 export interface WithResult<R> {
+  /** Whether a result is stored. Null is a result too. */
   hasResult: boolean;
   /** What the handler returned. Reading it throws `NoResult` unless `hasResult` is true. */
   readonly result: R;
@@ -89,6 +93,7 @@ export interface WithResult<R> {
 export interface JobInfo<R = unknown>
   extends Omit<Schemas["ExplainedMessageAnswer"], "result" | "consumers">,
     WithResult<R> {
+  /** The state of the job for each consumer. */
   consumers: (Omit<Schemas["ConsumerStateAnswer"], "result"> & WithResult<R>)[];
 }
 
@@ -97,6 +102,7 @@ export interface JobStep<R = unknown> extends Omit<Schemas["StepAnswer"], "resul
 
 /** A job with all the steps that it has forwarded, directly or through other steps. */
 export interface JobSteps<R = unknown> extends Omit<Schemas["StepsAnswer"], "steps" | "cause"> {
+  /** The job itself and its steps, in the order of the forwards. */
   steps: JobStep<R>[];
   /** A step that has the `status`, or null if all have succeeded. */
   cause: JobStep<R> | null;
@@ -151,29 +157,45 @@ export interface TopicSettings {
   workQueue?: boolean;
   /** How long the outcome of a job is kept if its publish names no time. 0 means not at all. */
   keepOutcomeMs?: Duration;
+  /** The number of partitions, from 1 to 256. It can only grow. */
   partitions?: number;
   /** The priorities, from least to most urgent. */
   levels?: readonly string[];
+  /** The priority of messages that name none. The default is the least urgent. */
   defaultPriority?: string;
+  /** How priorities share the deliveries. By default the most urgent message always goes first. */
   scheduler?: {
     policy: "strict" | "weighted" | "aged";
     weights?: Record<string, number>;
     overdueAfterMs?: Record<string, Duration>;
   };
+  /** The length of a lease if neither the pull nor the consumer names one. The default is 30 seconds. */
   leaseMs?: Duration;
+  /** How many messages each consumer may have leased at a time. The default is 1,000. */
   maxInFlight?: number;
+  /** With `key`, the partition keys take turns. */
   fairness?: "none" | "key";
+  /** How many unfinished jobs one partition key may have with each consumer. By default there is no limit. */
   maxInFlightPerKey?: number;
+  /** After this many failed tries, a job is a dead letter. The default is 20, and 0 means no limit. */
   maxDeliveries?: number;
+  /** How often a job may kill its worker while it runs alone. The default is 3. */
   maxCrashes?: number;
+  /** Where dead letters go. The default is the name of the topic with `.dead` appended. */
   deadLetterTopic?: string;
+  /** The wait before a retry. By default it begins at one second, and doubles up to five minutes. */
   retry?: { minMs?: Duration; maxMs?: Duration; factor?: number };
   /** An object, or a list such as "7d,10GB". */
   retention?: string | { ms?: Duration; bytes?: number | string; messages?: number; acked?: boolean };
+  /** What happens when the topic reaches the `messages` or `bytes` of its retention. */
   overflow?: "drop-oldest" | "reject" | "drop-lowest";
+  /** How long a repeated publish is recognised by its idempotency key. The default is five minutes. */
   dedupeWindowMs?: Duration;
+  /** Whether a pull creates a missing consumer. The default is true. */
   autoCreateConsumers?: boolean;
+  /** Where a consumer starts that a pull has created. The default is `earliest`. */
   consumerStart?: "earliest" | "latest";
+  /** What the topic may use, such as `storedBytes`. */
   quotas?: Record<string, number | string>;
 }
 

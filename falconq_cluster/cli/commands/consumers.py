@@ -165,8 +165,7 @@ def create_consumer(
     Examples:
         falconq consumer create orders billing start=latest
     """
-    given = {"expireAfterMs": 0} | settings_of_arguments(settings or [])
-    _put_consumer(connection, topic, consumer, given, as_json=as_json)
+    _put_consumer(connection, topic, consumer, settings or [], as_json=as_json, expireAfterMs=0)
 
 
 @app.command("set")
@@ -191,17 +190,18 @@ def set_consumer(
     if consumer is not None and "=" in consumer:
         settings = [consumer, *(settings or [])]
         consumer = None
-    _put_consumer(connection, topic, consumer, settings_of_arguments(settings or []), as_json=as_json)
+    _put_consumer(connection, topic, consumer, settings or [], as_json=as_json)
 
 
 def _put_consumer(
-    connection: Connection, topic: str, consumer: str | None, settings: dict[str, Any], *, as_json: bool
+    connection: Connection, topic: str, consumer: str | None, words: list[str], *, as_json: bool, **defaults: Any
 ) -> None:
     from falconq_cluster.client.calls import consumers
 
     if consumer is not None and "=" in consumer:
         raise stop("name the CONSUMER before its settings, because this command may create it", EXIT_USAGE)
     with connection.client() as client:
+        settings = defaults | settings_of_arguments(words)
         consumer = consumer_of(client, topic, consumer)
         call = consumers.put_consumer(topic, consumer, settings)
         found, verb = client.ask(with_verb(call))

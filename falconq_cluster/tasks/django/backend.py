@@ -226,6 +226,13 @@ class Backend(BaseTaskBackend):
             raise missing
         return results.result_of(call.load(queue_name, self.alias), call, job)
 
+    def cancel(self, result_id: str) -> bool:
+        """Returns False if the task has already ended. A running task is not interrupted. Raises: as `get_result`."""
+        topic = self.source(self.get_result(result_id).task.queue_name).topic  # This also checks the random part.
+        _, index, number, secret = str(result_id).rsplit("-", 3)
+        job = self._job(topic, f"{int(index)}.{int(number)}", secret)
+        return self.client.cancel_jobs(topic, CONSUMER, [job.job_id]).count == 1
+
     def _job(self, topic: str, job_id: str, secret: str) -> JobInfo:
         find, name = (self.client.unique_job, secret) if job_id == results.NO_JOB_ID else (self.client.job, job_id)
         try:

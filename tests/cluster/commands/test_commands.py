@@ -291,6 +291,7 @@ def test_settings_and_flags_take_units_and_lists(falconq, client):
         ("publish four x --key ''", 65, "--key"),
         ("publish four x --priority none", 65, "'none'"),
         ("publish four -f numbers.jsonl --priority none", 65, "numbers.jsonl:1: priority 'none'"),
+        ("consumer set four c rate=5", 2, "'5' is not a rate"),
         ("publish four x --delay inf", 2, "'inf' is not a duration"),
         ("publish four x -f numbers.jsonl", 2, "either messages or --file"),
         ("consumer seek four c yesterday", 2, "write earliest, latest"),

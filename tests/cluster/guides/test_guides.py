@@ -32,9 +32,12 @@ TESTED_ELSEWHERE = (
     "clients/middleware.md",
     "clients/django.md",
     "clients/applications.md",
+    "clients/celery.md",
+    "clients/celery-results.md",
+    "clients/celery-beat.md",
 )
 """`make tutorial` runs the first two with pytest, and tests/clients/workers the third. `make django-tasks` and
-`make applications` run the others."""
+`make applications` run the next two, and tests/cluster/tasks has Celery's workers."""
 EXAMPLE = re.compile(r"^```(python|ts|sh)$", re.MULTILINE)
 GUIDES = [
     page

@@ -36,14 +36,14 @@ def work(url, command, job_count, timeout_s):
 
 def test_the_work_queue_of_the_checklist_takes_more_jobs_than_its_limit_holds(url):
     [command] = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
-    smaller, count = re.subn("10GiB", "1MiB", command)
+    smaller, count = re.subn("2GiB", "1MiB", command)
     assert count == 1
     work(url, smaller, 15, DEADLINE_SECONDS)
 
 
 def test_the_work_queue_of_the_checklist_keeps_every_failed_job_within_its_limit(url):
     [command] = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
-    work(url, command.replace("10GiB", "1MiB").replace("jobs", "failing"), 0, 0)
+    work(url, command.replace("2GiB", "1MiB").replace("jobs", "failing"), 0, 0)
     with Client(url, timeout_s=DEADLINE_SECONDS) as client:
         for _ in range(10):
             client.publish("failing", JOB)

@@ -1,4 +1,4 @@
-"""The program of docs/clients/tasks.md, with more tasks, for the workers of test_celery.py."""
+"""The program of docs/clients/celery.md, with more tasks, for the workers of test_celery.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
-GUIDE = Path(__file__).parents[3] / "docs" / "clients/tasks.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "clients/celery.md"
 ADDRESS = re.compile(r"falconq://localhost:8081[^\"]*")
 
 page = GUIDE.read_text()

@@ -1,0 +1,92 @@
+// Prints the body of docs/reference/typescript-client.md, from the client's declarations and their comments.
+// Its arguments are the folder of the TypeScript compiler and the client's index.ts.
+const [compiler, index] = process.argv.slice(2);
+const ts = require(compiler);
+
+const program = ts.createProgram([index], { strict: true, module: ts.ModuleKind.NodeNext, target: ts.ScriptTarget.ES2022 });
+const checker = program.getTypeChecker();
+const FIRST = ["Client", "ClientOptions", "Worker", "WorkerOptions", "RunOptions", "Job", "Delivery"];
+const SCHEMA = /(?:components\["schemas"\]|Schemas)\["(\w+)"\](?!\[)/g;
+const LINE_CHARS_MAX = 110;
+
+const exportsOf = (path) => checker.getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(path)));
+const exported = new Map(exportsOf(index).map((each) => [each.name, each.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(each) : each]));
+const components = exportsOf(index.replace("index.ts", "api.ts")).find((each) => each.name === "components");
+const schemas = checker.getTypeOfSymbol(checker.getDeclaredTypeOfSymbol(components).getProperty("schemas"));
+/** The schemas of the HTTP API that the page has named so far. Each gets a section at the end. */
+const named = new Set();
+
+const link = (name) => `[\`${name}\`](#${name.toLowerCase()})`;
+const oneLine = (text) => text.replace(/\s+/g, " ").trim();
+const isOurs = (node) => !program.isSourceFileDefaultLibrary(node.getSourceFile()) && !node.getSourceFile().fileName.includes("node_modules");
+const isPublic = (node) => !node.name?.getText().startsWith("#") && !ts.getJSDocTags(node).some((tag) => tag.tagName.text === "internal");
+
+/** The generator of api.ts puts a schema's text into the tag `description`. */
+function comment(documented) {
+  const tag = documented.getJsDocTags(checker).find((each) => each.name === "description");
+  return ts.displayPartsToString(tag?.text ?? documented.getDocumentationComment(checker));
+}
+
+function typeText(node) {
+  const text = node.getText().replace(/\/\*\*.*?\*\//gs, "");
+  if (/Schemas\["\w+"\]\[|JobFilter\[/.test(text)) return checker.typeToString(checker.getTypeFromTypeNode(node), undefined, ts.TypeFormatFlags.NoTruncation);
+  return oneLine(text).replace(SCHEMA, (_, name) => (named.add(name), name));
+}
+
+function table(properties) {
+  const rows = properties.map((each) => {
+    const [node] = each.declarations;
+    const type = node.type ? typeText(node.type) : checker.typeToString(checker.getTypeOfSymbol(each));
+    const name = each.name + (each.flags & ts.SymbolFlags.Optional ? "?" : "");
+    return `| \`${name}\` | \`${type.replaceAll(" | ", " or ")}\` | ${oneLine(comment(each)).replaceAll("|", "\\|")} |`;
+  });
+  return rows.length ? ["| field | type | meaning |", "|---|---|---|", ...rows].join("\n") : "";
+}
+
+function signature(name, node) {
+  const generics = node.typeParameters ? `<${node.typeParameters.map((each) => each.getText()).join(", ")}>` : "";
+  const parameters = node.parameters.map((each) => {
+    const type = each.type ? typeText(each.type) : checker.typeToString(checker.getTypeAtLocation(each));
+    const name = ts.isIdentifier(each.name) ? each.name.text : "options";
+    return `${each.dotDotDotToken ? "..." : ""}${name}${each.questionToken || each.initializer ? "?" : ""}: ${type}`;
+  });
+  const [head, tail] = [`${name}${generics}(`, `)${node.type ? `: ${typeText(node.type)}` : ""}`];
+  const line = head + parameters.join(", ") + tail;
+  return line.length > LINE_CHARS_MAX ? `${head}\n${parameters.map((each) => `  ${each},\n`).join("")}${tail}` : line;
+}
+
+/** A function with overloads shows those, and not its implementation. */
+function callable(name, nodes) {
+  const shown = nodes.length > 1 ? nodes.filter((each) => !each.body) : nodes;
+  const texts = new Set(shown.map((each) => comment(checker.getSignatureFromDeclaration(each))));
+  return [`\`\`\`typescript\n${shown.map((each) => signature(name, each)).join("\n")}\n\`\`\``, ...texts];
+}
+
+function section(name, symbol, type) {
+  const [node] = symbol.declarations;
+  const parts = [`## ${name}`, comment(symbol)];
+  const isObject = type.flags & (ts.TypeFlags.Object | ts.TypeFlags.Intersection) && !type.getCallSignatures().length;
+  if (!isObject || (ts.isTypeAliasDeclaration(node) && node.typeParameters)) {
+    const generics = node.typeParameters ? `<${node.typeParameters.map((each) => each.getText()).join(", ")}>` : "";
+    return [...parts, `\`\`\`typescript\ntype ${name}${generics} = ${typeText(node.type)}\n\`\`\``];
+  }
+  const bases = (type.getBaseTypes() ?? []).filter((each) => exported.has(each.symbol?.name));
+  if (bases.length) parts.push(`It extends ${bases.map((each) => link(each.symbol.name)).join(" and ")}.`);
+  const isInherited = (each) => bases.some((base) => base.getProperty(each.name)?.declarations[0] === each.declarations[0]);
+  const members = type.getProperties().filter((each) => isOurs(each.declarations[0]) && isPublic(each.declarations[0]));
+  const own = members.filter((each) => !isInherited(each) && !(ts.isClassDeclaration(node) && each.name === "name"));
+  const constructors = ts.isClassDeclaration(node) ? node.members.filter(ts.isConstructorDeclaration) : [];
+  if (constructors.length && (name === "Client" || node.getSourceFile().fileName.endsWith("outcomes.ts")))
+    parts.push(...callable(`new ${name}`, constructors));
+  parts.push(table(own.filter((each) => !(each.flags & ts.SymbolFlags.Method))));
+  for (const method of own.filter((each) => each.flags & ts.SymbolFlags.Method))
+    parts.push(`### ${name}.${method.name}`, ...callable(method.name, method.declarations));
+  return parts;
+}
+
+const parts = [...new Set([...FIRST, ...[...exported.keys()].sort()])].flatMap((name) =>
+  section(name, exported.get(name), checker.getDeclaredTypeOfSymbol(exported.get(name))),
+);
+for (const name of named)
+  if (!exported.has(name)) parts.push(...section(name, schemas.getProperty(name), checker.getTypeOfSymbol(schemas.getProperty(name))));
+console.log(parts.filter(Boolean).join("\n\n"));
