@@ -15,7 +15,7 @@ from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, PublishBatch
 from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.client import Client, NewMessage
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.messages import DURATIONS, encode_message, publish_lines
+from falconq_cluster.client.calls.messages import encode_message, publish_lines
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, Forbidden, TopicNotFound
 from falconq_cluster.client.values import milliseconds
 from falconq_cluster.errors import FalconQError, bad_field
@@ -111,9 +111,14 @@ def _refusal_by_settings(
 
 def _refusal_of_durations(new: NewMessage) -> FalconQError | None:
     """The client converts a duration with a unit, so no node would see it."""
-    for name, field in DURATIONS.items():
+    for field, value in (
+        ("delayMs", new.delay_ms),
+        ("ttlMs", new.ttl_ms),
+        ("keepOutcomeMs", new.keep_outcome_ms),
+        ("replaceWithinMs", new.replace_within_ms),
+    ):
         try:
-            milliseconds(getattr(new, name))
+            milliseconds(value)
         except ValueError as error:
             return bad_field(field, f"field {field!r}: {error}")
     return None

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache, partial
-from operator import attrgetter
 from typing import Any, Literal, TypedDict
 
 import msgspec
@@ -46,15 +45,6 @@ COMPACT = {"Content-Type": "application/vnd.falconq.records"}
 _BINARY_RECORD = struct.Struct("<IHIx")
 """The lengths of a record's message, key and headers, and the zero byte that begins a binary message."""
 _NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
-DURATIONS = {
-    "delay_ms": "delayMs",
-    "ttl_ms": "ttlMs",
-    "keep_outcome_ms": "keepOutcomeMs",
-    "replace_within_ms": "replaceWithinMs",
-}
-"""The options of a message that take a unit, with the names of their fields in HTTP."""
-_durations_of = attrgetter(*DURATIONS)
-_NO_DURATIONS = (None,) * len(DURATIONS)
 
 
 class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -126,11 +116,15 @@ def encode_message(new: NewMessage) -> bytes:
         new = replace(new, message=message)
     if new.partition_key is not None and not isinstance(new.partition_key, str):
         new = replace(new, partition_key=key_text(new.partition_key))
-    if (durations := _durations_of(new)) != _NO_DURATIONS:
-        new = replace(new, **dict(zip(DURATIONS, map(milliseconds, durations), strict=True)))
-    if not (new.due_at is None and new.expires_at is None and new.unique_key is None):
-        due_at, expires_at = rfc3339(new.due_at), rfc3339(new.expires_at)
-        new = replace(new, due_at=due_at, expires_at=expires_at, unique_key=key_text(new.unique_key))
+    if not (new.delay_ms is None and new.ttl_ms is None and new.due_at is None and new.expires_at is None):
+        delay_ms, ttl_ms = milliseconds(new.delay_ms), milliseconds(new.ttl_ms)
+        new = replace(
+            new, delay_ms=delay_ms, ttl_ms=ttl_ms, due_at=rfc3339(new.due_at), expires_at=rfc3339(new.expires_at)
+        )
+    if new.keep_outcome_ms is not None:
+        new = replace(new, keep_outcome_ms=milliseconds(new.keep_outcome_ms))
+    if new.unique_key is not None or new.replace_within_ms is not None:
+        new = replace(new, unique_key=key_text(new.unique_key), replace_within_ms=milliseconds(new.replace_within_ms))
     return encode_json(new)
 
 

@@ -39,6 +39,8 @@ const NO_TRACEBACKS_MS = 60_000;
 const EXTENSIONS_PER_LEASE = 4;
 /** Long leases are extended this often too, because the response tells which jobs were cancelled. */
 const INTERVAL_MS_MAX = 7500;
+/** An extension tells the worker of a cancellation, so it may be only this late. */
+const CHECK_MS_MAX = 500;
 
 interface Outcome {
   lease: Lease;
@@ -102,7 +104,7 @@ export class Leases {
     this.#leaseMs = leaseMs;
     this.#intervalMs = Math.min(leaseMs / EXTENSIONS_PER_LEASE, INTERVAL_MS_MAX);
     clearInterval(this.#timer);
-    this.#timer = setInterval(() => void this.#extendDue(), this.#intervalMs / 2);
+    this.#timer = setInterval(() => void this.#extendDue(), Math.min(this.#intervalMs / 2, CHECK_MS_MAX));
     this.#guard.update();
     if (this.#held.size > 0) void this.#extendDue();
   }
