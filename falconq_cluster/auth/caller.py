@@ -45,11 +45,14 @@ class Caller:
         self.usage: Usage | None = None
         """The token's use of this node. It is None while access control is off."""
         self.token_quota: TokenQuota | None = None
-        """It is that of `usage`."""
+        """This is `usage.token_quota`."""
         self.is_revoked: Callable[[str, str], bool] | None = None
-        """Requests that wait call this with their role and topic. It is None without a token, and for a web token."""
+        """Requests that wait call this with their role and topic, to learn whether their access was revoked.
+
+        It is None without a token, and for a web token.
+        """
         self.is_consume_revoked: Callable[[str], bool] | None = None
-        """This is the same for the role `consume`."""
+        """This is `is_revoked` for the role `consume`, so it takes only the topic."""
 
     def may(self, role: str, topic: str) -> bool:
         """Whether the token has this role for the topic. An empty string means that no topic is involved."""

@@ -56,7 +56,8 @@ class IssuerKeys:
         is_due = self._is_due(key_id)
         if is_due and self._reading is None:
             self._looked_ms = self._clock.monotonic_ms()
-            # A thread reads the keys, so that a slow issuer does not block the loop. It replaces them all at once.
+            # A thread reads the keys, so that a slow issuer does not block the loop. The keys are swapped in all at
+            # once.
             self._reading = asyncio.get_running_loop().run_in_executor(None, self._read)
             self._reading.add_done_callback(self._has_read)
         if self._reading is not None and (is_due or self._lookup(key_id) is None):

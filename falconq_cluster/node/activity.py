@@ -75,7 +75,10 @@ SERIES_WORK = 25
 GRACE_MS = 5000
 """A consumer keeps up if its backlog is younger than this, or is no more than it acknowledges in this time."""
 AT_RATE_SHARE, AT_RATE_WEIGHT = 0.75, 0.1
-"""A consumer is rate limited if it takes all that its rates allow in this share of samples, each with this weight."""
+"""A consumer is rate limited if it takes all that its rates allow in this share of the samples.
+
+The share is a moving average, in which the newest sample has this weight.
+"""
 RETRIES_WORK = 200
 """Counting the due retries of a consumer costs at most as much as this many cursors."""
 
@@ -115,7 +118,7 @@ class _Consumer:
     meter: _Meter
     kept_up_ms: int
     progress_ms: int
-    """The monotonic times at which it last kept up, and at which it last got on or had nothing to take."""
+    """The monotonic times at which the consumer last kept up, and last made progress or had nothing to take."""
     number: int = 0
     """A seek gives the consumer another number, and moves its cursors without any delivery."""
     passed: int = 0
@@ -168,11 +171,14 @@ class Sampler:
         """The consumers with these statuses in the last complete sample. Reading them does not speed up sampling."""
         self.long_jobs: Mapping[SeriesName, int] = {}
         self.skipping: Mapping[SeriesName, int] = {}
-        """Likewise, how many ms each unusually long job has run, and how many runs each such schedule has skipped."""
+        """From the same sample: how many ms each unusually long job has run, and how many runs each schedule skipped.
+
+        Only the schedules that keep skipping runs are listed.
+        """
         self.lost: Mapping[tuple[str], int] = {}
-        """Likewise, how many messages each topic has lost recently, if it has lost any."""
+        """From the same sample: how many messages each topic has lost recently, if it has lost any."""
         self.room_waits: Mapping[SeriesName, RoomWait] = {}
-        """The longest wait of each consumer, and in each topic, when the latest sample began."""
+        """The longest wait for room of each consumer and of each topic, when the latest sample began."""
         self._topics: dict[str, _Topic] = {}
         self._dead_lettered: Counter[SeriesName] = Counter()
         self._expired: Counter[str] = Counter()
@@ -187,9 +193,9 @@ class Sampler:
         self._flows: dict[SeriesName, Flow] = {}
         self._total = NO_FLOW
         self._interval_start_ms = self._times[0]
-        """These three describe the interval that is being filled."""
+        """`_flows`, `_total` and `_interval_start_ms` describe the interval that is being filled."""
         self._is_counting = self._was_serving = False
-        """Differences are counted only between two samples of a node that is up to date: a replay is no traffic."""
+        """Differences count only between two samples of an up-to-date node, because a log replay is not traffic."""
         self._has_caught_up = False
         """Whether the node had replayed its log at the start of any complete sample."""
         self._is_sampling = False
@@ -217,11 +223,17 @@ class Sampler:
                 self._sample_once_caught_up()
 
     def _is_caught_up(self) -> bool:
-        """After a restart of all members, a follower may serve before the new leader has committed the old entries."""
+        """Whether the node serves, and has applied an entry of the current term.
+
+        After a restart of all members, a follower may serve before the new leader has committed the old entries.
+        """
         return self._raft.is_serving and self._machine().applied_term == self._raft.term
 
     def _sample_once_caught_up(self) -> None:
-        """After an outage, retention may drop messages before the next tick, and those losses must count as new."""
+        """Starts a sample as soon as the node has first caught up, without waiting for the next tick.
+
+        After an outage, retention may drop messages before that tick, and those losses must count as new.
+        """
         if self._timer is not None and not (self._has_caught_up or self._is_sampling) and self._is_caught_up():
             self._timer.cancel()
             self._ended_ms = self._cost_ns = 0
@@ -372,7 +384,7 @@ class Sampler:
         shown.fill, shown.lost_dead_letters = fill_of(whole, state), lost_dead_letter_count(whole, state)
         shown.new_lost_messages = topic.losses.recent_count(self._times[-1])
         if not (2 * (shown.fill or 0) >= 1 or shown.room_wait or shown.new_lost_messages):
-            shown.attention = ()  # Fast path: below half of a limit, as much again still fits.
+            shown.attention = ()  # Fast path: the topic uses less than half of its limit, and has no waits or losses.
             return
         has_no_room = is_full(whole, state)
         reasons: dict[TopicAttention, bool] = {
@@ -440,11 +452,13 @@ class Sampler:
         if flow.acked or consumer.number != state.number:
             consumer.failures_in_a_row = 0
         if failed > flow.acked:
-            # The order within a sample is unknown, so beside successes only the jobs that are still failed count.
+            # The order within a sample is unknown. If some jobs succeeded, only the failed jobs that have not succeeded
+            # since then count.
             count = min(failed, held - in_flight + dead_lettered) if flow.acked else failed
             consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + count, self._times[-1]
         if state.name == SQS_CONSUMER and is_dead_letter_queue(self._machine().state, topic):
-            shown.pulled_ms = self._pulls.get(shown.name, shown.pulled_ms)  # A redrive is no worker.
+            # Deliveries here may be a redrive, so they don't prove that there is a worker.
+            shown.pulled_ms = self._pulls.get(shown.name, shown.pulled_ms)
         else:
             self._see_pulls(consumer, state, has_delivered=delivered > 0)
         consumer.number, consumer.passed, consumer.held = state.number, passed, held
@@ -473,7 +487,10 @@ class Sampler:
         return flow
 
     def _due_counts(self, topic: TopicState, state: ConsumerState, lag: int) -> tuple[int, int]:
-        """Returns how much of the backlog is due, and how much is deliverable. Keys and rates hold back all or none."""
+        """Returns how many jobs of the backlog are due, and how many of those are deliverable.
+
+        If keys or rates let no job be leased now, none counts as deliverable. Otherwise all due jobs do.
+        """
         views, now_ms = Views(self._machine(), self._machine().reader), self._raft.elapsed_ms()
         due_count = lag + (views.consumers.due_retry_count(topic, state, now_ms) if state.unsettled_count else 0)
         is_held_back = (
@@ -550,7 +567,8 @@ class Sampler:
             shown.attention = ()  # Fast path: most consumers are idle.
             return
         is_recovering = shown.catch_up_ms is not None and shown.catch_up_ms <= HISTORY_MS
-        is_recovering |= shown.status == "rate_limited" and shown.rates.backlog <= 0  # It is as slow as it was told.
+        # Its rate limit makes it slow on purpose.
+        is_recovering |= shown.status == "rate_limited" and shown.rates.backlog <= 0
         is_late = shown.status in ("rate_limited", "stalled") or (
             shown.deliverable > 0 and shown.status not in ("keeping_up", "waiting_for_room")
         )
@@ -582,14 +600,14 @@ def _is_held_back(shown: ConsumerActivity) -> bool:
 
 
 def _is_failing(consumer: _Consumer, now_ms: int) -> bool:
-    """Whether most recent deliveries have failed. A quiet consumer is judged by its last ones."""
+    """Whether most recent deliveries have failed. A consumer with little traffic is judged by its latest deliveries."""
     recent = consumer.meter.total
     is_unbroken = consumer.failures_in_a_row >= FAILURES_MIN and now_ms - consumer.failed_ms < HISTORY_MS
     return is_unbroken or recent.failed >= max(recent.acked, FAILURES_MIN)
 
 
 def _position(topic: TopicState, consumer: ConsumerState) -> tuple[int, int]:
-    """The messages that the consumer's cursors have passed, except lost ones, and those that they have yet to pass."""
+    """Returns how many messages the consumer's cursors have passed, without lost ones, and how many lie ahead."""
     passed, lag = 0, topic.retained_count
     for number, cursors in consumer.cursors.items():
         for cursor, level in zip(cursors, topic.partitions[number].levels, strict=False):

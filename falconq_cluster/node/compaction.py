@@ -2,9 +2,9 @@
 
 Rules:
 - One compaction of bounded size runs at a time, in the background, so a flush never waits longer than that.
-- It waits while a backup or a transfer reads a snapshot, for which the store would keep everything.
-- Ranges too small to compact are left to LevelDB, which merges its tables as they grow; so are those pending when the
-  process ends.
+- Compaction waits while a backup or a transfer reads a snapshot, because the store would free nothing meanwhile.
+- Ranges too small to compact are left to LevelDB, which merges its tables as they grow. So are the ranges that are
+  pending when the process ends.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from falconq_cluster.storage.disk_errors import stop_for
 from falconq_cluster.storage.store import Store
 
 COMPACTED_BYTES_MIN = 64 << 20
-"""Trimmed bytes that start a compaction while there is more to trim."""
+"""While there is more to trim, a compaction starts once this many bytes were trimmed."""
 LAST_BYTES_MIN = 1 << 20
-"""Trimmed bytes that start a compaction once nothing is left to trim."""
+"""When nothing is left to trim, this many trimmed bytes are enough to start a compaction."""
 HOLES_MAX = 10_000
-"""Deleted keys between live ones that start a compaction, however small they were: scans step over each of them."""
+"""This many deleted keys between live ones start a compaction, however small they were, because they slow scans."""
 HISTORY_BYTES_MAX = 8 << 20
-"""The growth of LevelDB's records of its own work after which they are dropped."""
+"""LevelDB's records of its own work are dropped once they have grown by this many bytes."""
 RANGES_MAX = 100
 GAP_BYTES_MAX = 64 << 10
 """Beyond `RANGES_MAX`, a range is joined to the last one if no more than this is stored between them."""
@@ -86,7 +86,7 @@ class Compaction:
             self._ranges[-1] = start, trimmed[1]
 
     def _add_other(self, trimmed: _Range) -> None:
-        """Most of these ranges are tiny, so beyond `RANGES_MAX` only large ones are kept."""
+        """Adds a range outside the batches. Most are tiny, so beyond `RANGES_MAX` only large ones are kept."""
         table = keys.table_and_topic(trimmed[0])
         has_room = table in self._tables or len(self._tables) < RANGES_MAX
         if has_room or self._store().approximate_bytes(*trimmed) > GAP_BYTES_MAX:

@@ -43,14 +43,14 @@ class RestartProcess(StopProcess):
 
 
 def finding_of(error: BaseException | str) -> str:
-    """What is damaged, without the advice for people."""
+    """Returns the description of the damage, without the advice to the operator."""
     return str(error).removesuffix(f"; {REPLACE_DATA}")
 
 
 def salvage_journal(
     files: FileSystem, data_dir: str, open_store: Callable[[str], Store], identity: DiskIdentity, *, is_leaving: bool
 ) -> bool:
-    """Rewrites a stopped node's damaged journal if its store has all that is lost, and returns whether it has.
+    """Rewrites a stopped node's damaged journal if its store has all the lost entries. Returns whether it did.
 
     `is_leaving` says that the data begins a new cluster, in which no earlier vote counts.
     Raises: ConfigurationError, OSError.
@@ -95,13 +95,15 @@ class DamageGuard:
         self._clock = clock
         self._end = end
         self._ending = threading.RLock()
-        """Two threads that wrote the note at once would share its temporary file."""
+        """This lock keeps two threads from writing the note at once, since they would share its temporary file."""
         self.notes = DamageNotes(files, data_dir)
 
     def read_note(self) -> str | None:
-        """Returns the damage that was found earlier in the current store, and ends a repair that has replaced it.
+        """Returns the damage that an earlier run noted for the current store, or None.
 
-        Raises: CorruptionError if other damage was found; OSError.
+        If a repair has replaced the damaged store since, this records the end of that repair and returns None.
+
+        Raises: CorruptionError if the noted damage is not in a store; OSError.
         """
         note = self.notes.read()
         if note is None:
@@ -157,7 +159,7 @@ class DamageGuard:
                 self._end(RestartProcess(error.finding, EXIT_DISK))
 
     def journal_damaged(self, error: BaseException) -> None:
-        """Ends the process. The note also keeps the next start from taking a damaged last group for a torn one."""
+        """Ends the process. The note keeps the next start from mistaking a damaged last group for a torn write."""
         text = f"{finding_of(error)}; {REPLACE_DATA}"
         with self._ending:
             failure = self._note(DamageNote(text))

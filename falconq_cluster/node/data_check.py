@@ -64,7 +64,7 @@ class DataCheck:
         limits: CheckLimits,
         log: EventLog,
     ) -> None:
-        """`journal_damaged(error, go_on)` ends the process, or calls `go_on` once it has given up all segments."""
+        """`journal_damaged(error, go_on)` ends the process, or drops the journal's segments and then calls `go_on`."""
         self._replica = replica
         self._journal = journal
         self._store_damaged = store_damaged
@@ -162,7 +162,8 @@ class DataCheck:
     def _failed(self, part: _Part, error: BaseException) -> None:
         is_unreadable = isinstance(error, OSError) and error.errno in (errno.EIO, errno.ENOENT)
         if part.is_journal and is_unreadable and not self._is_rereading:
-            # A repair may stop the node or cost a follower a snapshot, which is too much for an error that passes.
+            # The error may be temporary, so read again first. A repair may stop the node, or force a follower to fetch
+            # a snapshot.
             self._is_rereading = True
             self._log("store_check_failed", reason=repr(error))
             self._timer = self._clock.call_later(REREAD_MS, self._begin)
@@ -188,7 +189,7 @@ class DataCheck:
         self._end(interval_ms)
 
     def _saved(self, error: BaseException | None) -> None:
-        if error is not None:  # The next pass merely comes early.
+        if error is not None:  # This is harmless: after a restart, the next pass only comes early.
             self._log("store_check_failed", reason=repr(error))
 
     def _end(self, next_in_ms: int) -> None:

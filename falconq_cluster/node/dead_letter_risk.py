@@ -21,7 +21,7 @@ class Risk(NamedTuple):
     expiry_ms: int | None
     """The time until the oldest needed letter reaches the age limit. It is also None without such a letter."""
     fill: float | None
-    """The share of the size limit that this letter and the later ones take."""
+    """The share of the size limit that the oldest needed letter and all later ones take."""
 
 
 class _Needed(NamedTuple):
@@ -50,7 +50,11 @@ def risk_of(state: State, reader: Reader, letters: TopicState, now_ms: int, *, r
 
 
 def _unsettled(reader: Reader, letters: TopicState, level_id: tuple[int, int]) -> _Needed | None:
-    """The count may be too high, because other levels use some of the offsets. The size is the level's average."""
+    """Returns the letters of a level that some consumer has not settled, or None if there are none.
+
+    The count may be too high, because other levels use some of the offsets. The size is estimated from the level's
+    average.
+    """
     partition, rows = letters.partitions[level_id[0]], BufferedRows(reader)
     level, offset, count = partition.levels[level_id[1]], partition.next_offset, 0
     for consumer in letters.consumers.values():

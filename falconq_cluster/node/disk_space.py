@@ -1,9 +1,10 @@
 """Free space of a node's disk: when it runs low, the cluster refuses new work and does everything else.
 
 Rules:
-- The mark leaves room for the journal, the flushes and the compactions that consuming and retention need.
-- Its upper half is the reserve for accepted work (machine/room.py).
-- New work is taken again once there is a quarter more than the mark.
+- The mark is the free space below which the disk is low. It leaves room for the journal, the flushes and the
+  compactions that consuming and retention need.
+- The upper half of the mark is the reserve for accepted work (machine/room.py).
+- New work is taken again once the free space exceeds the mark by a quarter.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from falconq_cluster.machine.room import Depth
 from falconq_cluster.raft.ports import EventLog
 
 CHECK_MS = 500
-"""At full speed a node writes about 50 MB meanwhile."""
+"""At full speed a node writes about 50 MB between two checks."""
 COPY_MARK_MIN = 64 << 20
-"""Whatever the setting is, a copy leaves the room that a flush and the erasure of that copy need."""
+"""The copy of a move assumes at least this mark, which leaves room for a flush and for erasing the copy again."""
 SHARE_MAX = 4
 """On a small disk the mark is a quarter of it: compaction needs room for a second copy of what it rewrites."""
 
@@ -52,7 +53,7 @@ class Space(NamedTuple):
 
 
 def space_of(path: str) -> Space:
-    """Of the file system that holds the path; blocks reserved for root are not free. Raises: OSError."""
+    """Measures the file system that holds the path. Blocks reserved for root are not free. Raises: OSError."""
     found = os.statvfs(path)
     return Space(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
 
@@ -80,7 +81,7 @@ class DiskWatch:
         self._timer: Timer | None = None
 
     def start(self) -> None:
-        """Measures now, and from now on, also after a measurement that failed."""
+        """Measures now, and then periodically. A failed measurement does not end the watch."""
         self._timer = self._clock.call_later(until_tick_ms(self._clock, CHECK_MS), self.start)
         space = self._measure()
         before, self.mark_bytes = self._depth, space.mark(self._low_bytes)

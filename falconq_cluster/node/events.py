@@ -16,7 +16,7 @@ from itertools import islice
 from falconq_cluster.gateway.ports import ClusterEvent
 
 EVENTS_MAX = 500
-"""No setting: members with different bounds would never agree."""
+"""This is not a setting, because members with different limits would never hold the same events."""
 TEXT_CHARS_MAX = 600
 
 
@@ -43,7 +43,7 @@ class EventSet:
         self.added_count += 1
 
     def digest(self) -> bytes:
-        """The same on members with the same events."""
+        """Returns a hash that is equal on members with the same events."""
         return blake2b("".join([event.id for event in self.kept]).encode(), digest_size=8).digest()
 
     def latest(self, limit: int, sees: Callable[[str], bool]) -> list[ClusterEvent]:

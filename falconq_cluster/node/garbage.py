@@ -14,7 +14,10 @@ import asyncio
 import gc
 
 THRESHOLDS = (20_000, 0, 2**30)
-"""The first is high, because requests in progress are many objects. The last leaves full collections to this module."""
+"""The first threshold is high, because requests in progress consist of many objects.
+
+The last one is never reached, so only this module starts full collections.
+"""
 OLDEST = 2
 OLD_COUNT_MAX = 10_000
 
@@ -32,12 +35,17 @@ class GarbageCollection:
         gc.callbacks.append(self._collected)
 
     def _collected(self, phase: str, info: dict[str, int]) -> None:
-        """Runs on any thread, and perhaps in the middle of an entry, whose cycles must not be frozen."""
+        """Schedules a freeze once many objects are old.
+
+        This runs on any thread, perhaps while an entry is applied. It does not freeze at once, because that entry's
+        cycles would then stay in memory.
+        """
         if phase == "start" or not info["generation"] or self._is_freeze_due or self._loop.is_closed():
             return
         if len(gc.get_objects(OLDEST)) > OLD_COUNT_MAX:
             self._is_freeze_due = True
-            self._loop.call_soon_threadsafe(self._loop.call_later, 0.001, self._freeze)  # It gets a step of its own.
+            # The short delay gives the freeze a loop iteration of its own.
+            self._loop.call_soon_threadsafe(self._loop.call_later, 0.001, self._freeze)
 
     def _freeze(self) -> None:
         gc.collect()

@@ -2,9 +2,9 @@
 
 Rules:
 - Bulletins bypass the log, because they matter most while there is no leader (docs/internals/design.md).
-- Each has a digest of the sender's events. A member with another digest is sent all events, once a second; that repairs
-  lost bulletins, partitions and restarts alike.
-- A member that connects gets one at once, so that a ready cluster has the reports of all its members.
+- Each bulletin has a digest of the sender's events. A member with another digest is sent all events, once a second;
+  that repairs lost bulletins, partitions and restarts alike.
+- A member that connects gets a bulletin at once, so that a ready cluster has the reports of all its members.
 - Fields are only added, with a default: members of other releases read them.
 """
 
@@ -64,7 +64,7 @@ class Bulletins:
         self.own_report = report
         self._clock = clock
         self._reports: dict[str, tuple[ReportAnswer, int]] = {}
-        """Member -> its last report, and when that came."""
+        """Maps each member to its last report, and the monotonic time at which that arrived."""
         self._commit_indexes: deque[int] = deque(maxlen=LAG_REPORTS + 1)
         """This node's commit index at each of its last periodic reports."""
         self._differing: set[str] = set()
@@ -80,7 +80,7 @@ class Bulletins:
         return msgspec.structs.replace(report, age_ms=self._clock.monotonic_ms() - at_ms)
 
     def reaches(self, member: str, peer: str) -> bool:
-        """Whether another member is connected to the peer, as far as it has told."""
+        """Whether another member is connected to the peer, according to what that member has reported."""
         peers = self._reports[member][0].peers if member in self._reports else []
         return not self._history.has_lost(member, peer) if peers is None else peer in peers
 
@@ -124,7 +124,7 @@ class Bulletins:
         )
 
     def _exchange_soon(self) -> None:
-        """Called within the driver's steps, where an exception would end the process."""
+        """Defers the exchange, because an exception within the driver's current step would end the process."""
         if not self._is_due:
             self._is_due = True
             self._clock.call_later(0, self._exchange)

@@ -124,7 +124,7 @@ class History:
                 self._keep(event, f"{self._node_id} is " + (f"not ready: {'; '.join(reasons)}" if reasons else "ready"))
 
     def applied(self, event: Notable) -> None:
-        """Keeps what the last entry did. Only the leader reports dead letters."""
+        """Records an event for what the last entry did. Only the leader reports dead letters."""
         if isinstance(event, ClockSetBack):
             self._log("log_time_set_back", step_ms=event.step_ms)
             self._keep_of_entry("log_time_set_back", f"log time was set back by {event.step_ms} ms")
@@ -203,7 +203,7 @@ class History:
 
     @staticmethod
     def _why_lost(cluster: Cluster, leader: str) -> str:
-        """Without a transfer, nodes vote only once a majority has not heard the leader for a while."""
+        """Returns why the leader was lost. Without a transfer, an election means that a majority did not hear it."""
         if not cluster.is_connected(leader):
             return f"{leader} was unreachable"
         return f"a majority had not heard {leader} in time"

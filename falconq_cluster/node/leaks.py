@@ -7,8 +7,8 @@ Rules:
   use raises that mark, so a node without a leak collects a few times in its life, or never.
 - It collects at most once in `full_gc_interval_ms`.
 - A leader with followers first hands over. It lets them collect first, so that its successor need not hand over too.
-- A member collects only while the others can commit without it, and only in its own slot of log time. Members grow
-  alike, so otherwise a majority would pause at once.
+- A member collects only while the others can commit without it, and only in its own slot of log time. The memory of all
+  members grows alike, so without slots a majority would pause at once.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ PERIOD_MS = 1000
 SLOT_MS = 6000
 """A member begins only in the first half of its slot. The second half is for the pause."""
 LASTING_SHARE = 15
-"""Growth counts once it has lasted for this share of the interval, so that a burst of requests does not."""
+"""Growth counts only once it has lasted for the interval divided by this, so a burst of requests is ignored."""
 BLOCKS_GROWTH_MIN = 400_000
 """That is about 40 MiB of small objects."""
 BYTES_GROWTH_MIN = 256 * 1024 * 1024
-"""The buffers and caches of a busy node take less."""
+"""This is more than the buffers and caches of a busy node take, so they alone cause no collection."""
 
 
 class Usage(NamedTuple):
@@ -112,7 +112,7 @@ class LeakCollector:
         self._process, self._member, self._is_needed = process, member, is_needed
         self._clock, self._log, self._interval_ms = clock, log, interval_ms
         self._mark = process.usage()
-        """What the last full collection, or the start, has left."""
+        """The memory in use after the last full collection, or at the start if there was none."""
         self._due_ms = clock.monotonic_ms() + interval_ms
         """The next collection is not before this time. It keeps moving while the memory is near the mark."""
         self._handover_due_ms = 0
@@ -134,7 +134,7 @@ class LeakCollector:
             if member.members == (member.node_id,):
                 self._collect()
             elif member.leader is None or self._is_needed():
-                self._due_ms = now_ms  # After the trouble, the followers still go first.
+                self._due_ms = now_ms  # This restarts the leader's wait, so that the followers still collect first.
             elif self._is_own_slot():
                 self._use_slot(now_ms)
         self.start()

@@ -1,4 +1,4 @@
-"""The first start on data of a build before 0.1.0, which is converted unless other members still run that build."""
+"""Converts data from before 0.1.0 at the first start, unless other members still run such a build."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MakeTransport = Callable[[Callable[[], PeerEvents], Callable[[], Hello], Callabl
 
 
 def refusing_legacy_peers(make: MakeTransport) -> MakeNetwork:
-    """Returns a factory of networks that refuse members with such a build, whose entries this release can't apply."""
+    """Returns a factory of networks that refuse members from before 0.1.0, whose entries this release can't apply."""
     return lambda events, hello, check_hello: make(events, hello, lambda heard: _refusal(heard) or check_hello(heard))
 
 

@@ -1,8 +1,8 @@
 """Watches the job that a consumer has run longest, and tells whether that is unusual for it.
 
-Only the oldest job of each sample is followed. If it is then acknowledged, its time was a usual one. So a consumer
-whose jobs take an hour needs no attention once one of them has ended, and a job that was killed teaches nothing.
-A job that waits for room is not slow, so only its time since the consumer's last wait counts.
+Only the oldest job of each sample is followed. If it is then acknowledged, its duration counts as usual. So a consumer
+whose jobs take an hour needs no attention once one of them has ended, while a job that was killed does not change what
+is usual. A job that waits for room is not slow, so only its time since the consumer's last wait counts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from falconq_cluster.machine.views.leases import LeaseGroup, running_leases
 USUAL_FACTOR = 3
 """A job is unusually long once it has run this many times as long as the longest recent one that succeeded."""
 REMEMBERED_MS = 7 * 86_400_000
-"""That job counts for this long, so that a nightly or weekly one is remembered."""
+"""The longest successful job is remembered for this long, so that a nightly or weekly one stays usual."""
 LEASE_WORK = 2
 
 

@@ -2,7 +2,8 @@
 
 The state has the totals: each cursor counts what its consumer has lost, and a work queue or a dead-letter topic without
 consumers counts for itself. A loss is new if those have grown between two readings. The first reading comes after the
-node has caught up, so the replay of a log shows none. A purge is no loss here, because somebody has asked for it.
+node has caught up, so the replay of a log shows none. A purge does not count as a loss here, because somebody has asked
+for it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 
 GRAIN_MS = 60_000
 PURGE_MS = 10_000
-"""The messages that were in flight count as lost only when the leader ends their leases, shortly after their purge."""
+"""Losses are ignored for this long after a purge.
+
+The purged messages that were in flight count as lost only a little later, when the leader ends their leases.
+"""
 
 Recent = tuple[tuple[int, int], ...]
 """(monotonic time, count) of recent events, to the minute."""
@@ -36,7 +40,7 @@ class Losses:
     def __init__(self) -> None:
         self._number, self._change_count = 0, -1
         self._totals: dict[int, int] | None = None
-        """The highest total that was read, by the number of the consumer or the topic, for those that have any."""
+        """The highest count of lost messages seen so far, by consumer or topic number. Counts of 0 are left out."""
         self._recent: Recent = ()
         self._purged_ms: int | None = None
 
@@ -78,7 +82,11 @@ class Losses:
 
 
 def _lost_count(topic: TopicState, consumer: ConsumerState) -> int:
-    """Includes the trimmed messages that its cursors have yet to pass, since a consumer without workers moves none."""
+    """Returns how many messages the consumer has lost.
+
+    This includes trimmed messages that its cursors have not passed yet, since the cursors of a consumer without workers
+    never move.
+    """
     count = 0
     for partition in topic.partitions:
         cursors = consumer.cursors.get(partition.number, ())

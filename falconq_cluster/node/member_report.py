@@ -1,7 +1,7 @@
 """The report of a member about itself: its log, its disk, its pauses.
 
 Rules:
-- Means are those of the node's metrics, over the last second in which there was anything to count.
+- Averages come from the node's metrics, and cover the last second in which anything was measured.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Vitals:
 
     def report(self) -> ReportAnswer:
         node, raft, now_ms = self._node, self._node.raft, self._clock.monotonic_ms()
-        with suppress(OSError):  # The disk's own watch logs it, and the rest is wanted all the more.
+        with suppress(OSError):  # `DiskWatch` meets the same error. The rest of the report is still needed.
             self._disk = DiskAnswer(*space_of(node.settings.data_dir))
         return ReportAnswer(
             age_ms=0,

@@ -1,4 +1,7 @@
-"""Lets the store hold its new tables, and check and free those that LevelDB has merged (P26)."""
+"""Calls `LevelStore.watch_merges` periodically, so that a merge by LevelDB can't hide damage (P26).
+
+Each round checks and frees the tables that LevelDB has merged, and keeps a hard link to each new one (storage/held.py).
+"""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ class NodeSettings:
     journal_segment_bytes: int = 16 * 1024 * 1024
     journal_cache_bytes: int = 64 * 1024 * 1024
     disk_low_bytes: int = 0
-    """With less free space on a majority of members, new messages are refused; 0 never."""
+    """New messages are refused while a majority of members have less free space than this. 0 turns that off."""
     http_address: str = ""
     """HTTP address for clients, as the other members report it."""
     reads_version: int = LATEST_VERSION
@@ -86,7 +86,7 @@ class NodeSettings:
     shard: str = FIRST_SHARD
     """The Raft group of this member; each has a `data_dir` and connections of its own."""
     is_listening_alone: bool = False
-    """Whether it is the only one of `members`, and others can connect to it."""
+    """Whether this node is the only one in `members`, but listens for other nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,13 +136,14 @@ class Node:
             checkpoints.reset(checkpoint_of(self.machine))
             align_journal(self.journal, self.replica.machine)
             _raise_floor(files, data_dir, self.journal, self.replica.machine)
-        # After `node recover`, what the journal says about members up to here is of another cluster.
+        # Ignore what the journal says about members up to here: after `node recover`, it describes another cluster.
         self._logged_disks.applied(self.replica.base_index)
         self._restore_id = (files.read_file(f"{data_dir}/{RESTORE_FILE}") or b"").decode()
         core = self._make_core(identity.disk_id)
         core.freeze = Freeze.load(files, data_dir, parts.log)
         if len(settings.members) > 1:
-            core.freeze.thaw()  # The other members would not know of a write that this one takes.
+            # Only a lone node may stay frozen, because other members would not know of a write that this one takes.
+            core.freeze.thaw()
         core.membership.configuration.is_about_to_change = is_about_to_change
         if settings.is_listening_alone:
             core.membership.configuration.forms_from_ms = parts.clock.monotonic_ms() + ALONE_WAIT_MS
@@ -184,7 +185,7 @@ class Node:
         core.membership.is_repairing = lambda: self.raft.is_repairing
 
     def _open_journal(self, identity: DiskIdentity, *, is_store_damaged: bool) -> tuple[Journal, LoggedDisks]:
-        """Opens the journal, without its damaged part if the store has all of that (P27)."""
+        """Opens the journal. A damaged part is dropped if the store has applied all of its entries (P27)."""
         settings, parts = self.settings, self._parts
 
         def open_journal() -> tuple[Journal, LoggedDisks]:
@@ -229,7 +230,7 @@ class Node:
         )
 
     def _open_replica(self, checkpoints: Checkpoints, finding: str | None) -> Replica:
-        """Opens the store, unless `finding` says that it is damaged, or that shows now."""
+        """Opens the store. Begins a repair instead if `finding` names earlier damage, or if opening reveals some."""
         settings, parts = self.settings, self._parts
 
         def open_replica(damaged: DamagedStore | None) -> Replica:
@@ -312,7 +313,7 @@ class Node:
         )
 
     def _disk_space_changed(self, depth: Depth) -> None:
-        """Tells the other members with the next heartbeat, and gives back what the journal no longer needs."""
+        """Reports the new depth with the next heartbeat. If space has shrunk, frees old journal entries and stores."""
         membership = self.driver.core.membership
         has_fallen, membership.disk_depth = depth > membership.disk_depth, depth
         self.engine.disk_mark_bytes = self._disk_watch.mark_bytes
@@ -333,7 +334,10 @@ class Node:
             self._parts.on_fatal(stop_for("the store could not be read", error))
 
     def _end(self, reason: StopProcess) -> None:
-        """A damaged store gives wrong results, which look like a bug. So it is checked first, at full speed (P26)."""
+        """Ends the process. If the reason looks like a bug, the store is checked first, at full speed (P26).
+
+        A damaged store gives wrong results, which can't otherwise be told from a bug.
+        """
         if reason.exit_code == EXIT_BUG or isinstance(reason, InconsistentData):
             self._parts.log("store_suspected", reason=reason.reason)
             self._parts.disconnect()  # The check may take minutes, in which the node would be silent.
@@ -386,7 +390,7 @@ class Node:
         self.engine.start()
 
     def stop(self, done: Callable[[BaseException | None], None]) -> None:
-        """Leaves the cluster; `done(error)` once the store is durable and closed, after all other work on it."""
+        """Stops the node. Calls `done(error)` once all work on the store has ended, and it is durable and closed."""
         self.raft.is_stopping = True
         self.engine.stop()
         self._disk_watch.stop()
@@ -397,7 +401,10 @@ class Node:
 
 
 def _check_members(replica: Replica, journal: Journal, settings: NodeSettings, disk_id: str) -> bool:
-    """Whether the settings may name other members than the store, because a change of them is not applied yet."""
+    """Returns True if the settings name other members than the store, but an unapplied change may explain that.
+
+    Raises: ConfigurationError if the difference has no such explanation, or if this disk was retired.
+    """
     cluster = replica.cluster
     if disk_id in cluster.retired:
         advice = replaced_disk_advice if settings.node_id in cluster.members else removed_node_advice
@@ -436,7 +443,7 @@ def align_journal(journal: Journal, machine: Machine) -> None:
 
 
 def refuse_lost_journal(last_index: int, machine: Machine, disk_id: str) -> None:
-    """Raises: CorruptionError if a disk that counts has forgotten its votes and its acknowledged entries (P4)."""
+    """Raises: CorruptionError if a member has lost its journal, and so its votes and acknowledged entries (P4)."""
     if last_index == 0 and disk_id in machine.members.values():
         raise CorruptionError(
             f"the store has applied entry {machine.applied_index}, but the journal is empty: its files are missing; "

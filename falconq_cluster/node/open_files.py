@@ -14,12 +14,16 @@ import msgspec
 from falconq_cluster.errors import ConfigurationError
 
 RESERVED = 384
-"""128 for connections beyond the client limit, which get a probe's response or are being closed; 256 for connections
-between members, the journal, and the store, which maps its first 1,000 tables and needs no file for them."""
+"""The number of files that clients may not use.
+
+128 are for connections beyond the client limit, which get a probe's response or are being closed. 256 are for
+connections between members, the journal and the store. The store maps its first 1,000 tables into memory, and needs no
+open file for them.
+"""
 CONNECTIONS_MIN = 64
-"""Fewer client connections are useless: such a limit is a mistake."""
+"""A node refuses to start if its limit allows fewer client connections, because such a limit is a mistake."""
 LINKS_MIN = 16
-"""The reserve has room for these, which a node without a `shard_address` may need to call other shards."""
+"""This many links to other shards always fit in `RESERVED`. Even a node without a `shard_address` may need them."""
 
 
 class OpenFiles(msgspec.Struct, frozen=True):
@@ -42,7 +46,7 @@ class OpenFiles(msgspec.Struct, frozen=True):
         return min(wanted, allowed - allowed // 3 if relays else allowed)
 
     def links(self, connections: int) -> int:
-        """Returns how many connections to other shards fit beside this many of clients."""
+        """Returns how many connections to other shards fit beside this many client connections."""
         return max(self.limit - RESERVED - connections, LINKS_MIN)
 
 

@@ -12,7 +12,7 @@ from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.telemetry import Metrics
 
 PERIOD_MS = 200
-"""No stall that could cause an election is missed, and an idle node rarely wakes for it."""
+"""This is short enough to see every stall that could cause an election, and long enough to rarely wake an idle node."""
 
 
 class PauseWatch:

@@ -40,7 +40,7 @@ class NodeReport:
     def __init__(
         self, node: Node, raft_addresses: dict[str, str], history: History, bulletins: Bulletins, sampler: Sampler
     ) -> None:
-        """Without `raft_addresses` the node listens for nobody."""
+        """`raft_addresses` is empty if the node does not listen for other members."""
         self._bulletins = bulletins
         self._node = node
         self._sampler = sampler
@@ -136,7 +136,7 @@ class NodeReport:
         return await moved
 
     async def add_member(self, name: str, address: str, *, replaced: str | None, deadline_ms: int) -> None:
-        """Asks for a member, then for the removal of the one that it replaces."""
+        """Proposes to add a member, and then to remove the one that it replaces, if any."""
         if not self._raft_addresses:
             raise FalconQError("precondition_failed", NOT_LISTENING)
         if replaced is not None and replaced not in self._raft.members:
@@ -149,7 +149,7 @@ class NodeReport:
             await self.remove_member(replaced, deadline_ms=deadline_ms)
 
     def _has_members_beside(self, name: str) -> bool:
-        """Whether any would stay without this one, learners not counted."""
+        """Whether any member would remain without this one. Learners and leaving members don't count."""
         row = self._node.machine.cluster
         return bool(row.members.keys() - {name, *(row.changes.leaving if row.changes else ())})
 

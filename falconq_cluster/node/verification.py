@@ -1,9 +1,10 @@
 """Verification of a stopped node's data: all of it is read, and nothing is written to its directory.
 
 Rules:
-- What a start would refuse is a problem, and so is what it would only meet later.
-- A torn end of the journal is none: a kill or a power loss leaves one, and nothing in it was acknowledged.
-- References are checked only where every pair is readable; else one damaged table would look like many mistakes.
+- Anything that would make a node refuse to start is a problem, and so is damage that it would only find later.
+- A torn end of the journal is not a problem: a kill or a power loss leaves one, and nothing in it was acknowledged.
+- References are checked only if every key-value pair is readable. Otherwise one damaged table would look like many
+  mistakes.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ PROGRESS_BYTES = 1024 * 1024
 """Progress is reported each time when this much was read."""
 
 Progress = Callable[[str, int, int], None]
-"""Gets what is read ("journal", "store"), how many of its bytes are read, and how many it has on disk."""
+"""The callback gets the part ("journal" or "store"), the bytes read so far, and the part's size on disk."""
 
 
 class Verified(msgspec.Struct, rename="camel"):
@@ -52,7 +53,7 @@ class Verified(msgspec.Struct, rename="camel"):
     node: str = ""
     """Empty for a restored backup that no node has started with."""
     first_index: int = 0
-    """The journal's entries; 0 when it has none."""
+    """The journal has the entries from `first_index` to `last_index`. Both are 0 if it is empty."""
     last_index: int = 0
     applied_index: int = 0
     """Last entry in the store."""
@@ -61,7 +62,7 @@ class Verified(msgspec.Struct, rename="camel"):
     """Where the journal ends in a torn group, which the next start cuts off."""
     problems_count: int = 0
     problems: list[str] = []
-    """The first of them; each begins with its file, or its key in the store."""
+    """The first `PROBLEMS_SHOWN_MAX` problems. Each begins with its file, or its key in the store."""
 
     def add(self, problem: object) -> None:
         """Note a problem."""
@@ -88,7 +89,7 @@ class _Verification:
         self._progress = progress
         self._found = Verified()
         self._disk_id = ""
-        """Of the journal, once it has been read."""
+        """The disk id of the journal. It is empty until the journal has been read."""
 
     def run(self) -> Verified:
         steps = (self._check_notes, self._check_journal, self._check_store)
@@ -106,7 +107,7 @@ class _Verification:
         return self._found
 
     def _check_notes(self) -> None:
-        """Files that refuse a start, or make it a repair."""
+        """Reports the marker files that would prevent a start, or make the node begin a repair."""
         notes = DamageNotes(self._files, self._data_dir)
         if (note := notes.read()) is not None:
             self._found.add(f"{notes.path}: {note.finding}")
@@ -197,7 +198,7 @@ class _Entries:
             self._found.add(f"{self._directory}: entry {index}: {error}")
 
     def truncated(self, index: int) -> None:
-        """What was cut has been read too."""
+        """Does nothing, because `appended` has already checked the entries that were cut off."""
 
 
 class _Pairs:
@@ -217,7 +218,7 @@ class _Pairs:
         """Whether every pair is readable."""
         with suppress(CorruptionError):  # The place is found below.
             self._references = References(self._store)
-        # One range for each kind: a scan can't go on after a damaged table.
+        # Each kind of key is scanned separately, because a scan can't continue after a damaged table.
         bounds = [b"", *sorted(TABLES)[1:], KEY_SPACE_END]
         for start, stop in itertools.pairwise(bounds):
             self._check_range(start, stop)

@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 RETRY_MS = 250
 FOLLOW_MS = 2 * FOLLOW_WAIT_MS + 1500
-"""This leaves a whole wait for the next member, if one falls silent at the end of its own."""
+"""The timeout allows two full waits, so another member can be asked if the first falls silent late in its wait."""
 
 
 class Follower:

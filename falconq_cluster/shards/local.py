@@ -111,7 +111,7 @@ class LocalShard(AsyncEngine):
         return self.clock.monotonic_ms() + CALL_MS
 
     def room(self, used: Load) -> Load:
-        """Returns the capacity that the shard has left in addition to this load."""
+        """Returns the capacity that the shard has left, given the load that it already has."""
         own = self._engine.limits
         most = limits_within(self.machine.limits, own.capacity)
         limits = most.topics_max, most.delayed_max, most.held_max, most.dedupe_max, own.schedules_max
@@ -144,7 +144,7 @@ class LocalShard(AsyncEngine):
         self._changed = asyncio.Event()
 
     def doubt(self) -> None:
-        """Stops this member of shard 0 at once, until the log records that the group was replaced."""
+        """Makes this member of shard 0 stop serving at once, before its log records that the group was replaced."""
         if not self.is_doubted:
             self._doubted_serial = self.directory.copy.serial
             self.refresh()
@@ -205,7 +205,7 @@ class LocalShard(AsyncEngine):
         return is_done()
 
     async def until_or_cut_off(self, is_done: Callable[[], bool], deadline_ms: int) -> bool:
-        """Waits as `until` does, but for a request, whose client is better off at another node if this one is unfit."""
+        """Waits as `until` does, but gives up once this node is unfit to serve, so that the client can try another."""
         await self.until(lambda: is_done() or self.raft.unfit is not None, deadline_ms)
         return is_done()
 
@@ -218,9 +218,9 @@ class LocalShard(AsyncEngine):
         accepted(await self.propose(operation, deadline_ms or self.deadline_ms()), Done)
 
     async def raise_ids(self, id_index: int | None) -> None:
-        """Continues above the ids of another log, whose families may come here (P14). Raises: FalconQError.
+        """Makes new ids higher than those of another log, whose families may come here (P14). Raises: FalconQError.
 
-        None stands for a log that can't tell its last index. Shard 0 passes its ids on with the directory.
+        `id_index` is None if the other log's last index is unknown. Shard 0 passes its ids on with the directory.
         """
         own = self.machine.id_index
         if id_index is None:

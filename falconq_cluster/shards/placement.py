@@ -1,7 +1,8 @@
 """Chooses the homes of new families, on the member of shard 0 that gets their first request.
 
 A family stays in its home, so the chosen shard must respond first. The machine does not know the shards' health. It has
-its own rule for a request that reaches it without a home, and it decides every race between members.
+its own rule for a request whose family has no home yet, and it decides the race if several members place the same
+family.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Placer(Homes):
         self._peers = peers
         self._health = health
         self._chosen: dict[object, tuple[str, int]] = {}
-        """The family and the shard of each placement in progress. Without them, a burst would go to one shard."""
+        """The family and the shard of each placement in progress. Counting them spreads a burst of new families."""
         self._unplaced_count = self._recount_ms = 0
 
     def is_due(self, topic: str, beside: str = "") -> bool:
@@ -88,7 +89,8 @@ class Placer(Homes):
         if local.directory.home(family) is None:
             home = changes.replacing(local.directory, Home(0, family, number))
             if not await local.try_change((home,), deadline_ms):
-                await local.commit(PlaceFamily(NO_DEADLINE, topic), deadline_ms)  # A topic may have come first.
+                # A topic of the family may have been created meanwhile.
+                await local.commit(PlaceFamily(NO_DEADLINE, topic), deadline_ms)
 
     def _emptiest(self, shards: list[Shard], family: str) -> Shard:
         """Returns the shard with the fewest families of the same stream, and then with the fewest of all."""

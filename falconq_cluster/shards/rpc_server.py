@@ -60,7 +60,10 @@ class RpcServer:
         self.witness: calls.Candidate | None = None
         """The last caller whose directory proved that this shard 0 is out of date."""
         self._callers: dict[tuple[str, str, str], tuple[Member, int]] = {}
-        """When each member that was not given the directory last called, by shard, cluster id and node."""
+        """The members that called and were not given the directory, with the time of the last call.
+
+        The key is (shard, cluster id, node).
+        """
 
     async def serve(self, call: calls.Call, wait: Wait | None = None) -> object:
         """Returns the call's result. Raises: FalconQError."""
@@ -93,7 +96,7 @@ class RpcServer:
     async def foreign_families(self) -> list[FamilySize]:
         """Returns the families that were left here by a move, or came with a backup.
 
-        Those of a lost shard are not among them, because they may be the only copy.
+        Families whose home is a lost shard are left out, because this may be their only copy.
         """
         if (layout := self._local.directory.layout) is None or self._local.is_swept:
             return []
@@ -222,7 +225,7 @@ class RpcServer:
 
     async def _match(self, call: calls.Match) -> list[str]:
         if (refusal := self._service.refusal()) is not None:
-            raise refusal  # This member may lack topics, and another one can tell.
+            raise refusal  # This member may lack topics, so the caller must ask another one.
         state = self._local.state
         names = state.topics.matching([prefix + "*" for prefix in call.prefixes])
         return [name for name in names if not state.topics[name].is_dead_letters and not is_foreign(state, name)]

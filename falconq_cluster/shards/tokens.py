@@ -15,7 +15,7 @@ from falconq_cluster.shards.transport.peers import Peers
 
 
 class ShardTokens(AccessTokens):
-    """Every unknown token is checked with shard 0, so one call serves all requests that arrived before it was sent."""
+    """Checks every unknown token with shard 0. One call serves all requests that arrived before it was sent."""
 
     def __init__(self, engine: BrokerEngine, loop: asyncio.AbstractEventLoop, local: LocalShard, peers: Peers) -> None:
         super().__init__(engine, loop)

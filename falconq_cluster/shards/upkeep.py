@@ -1,7 +1,8 @@
 """The background work that directory changes require. With one shard it only sleeps.
 
-Every leader deletes the topics that belong elsewhere, once their home serves. The leader of shard 0 undoes brief
-changes whose author has died halfway, and returns families to the shards that have kept their last copies.
+Every leader deletes the topics that belong elsewhere, once their home serves. The leader of shard 0 undoes the fences
+and shard removals that a failed node has left unfinished, and returns families to the shards that have kept their last
+copies.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ DELETED_MAX = 200
 
 
 class Upkeep:
-    """Runs that work after each move, and once a second."""
+    """Runs the background work after each move, and once a second."""
 
     def __init__(self, local: LocalShard, peers: Peers, health: Health, server: RpcServer, handover: Handover) -> None:
         self._local = local

@@ -24,7 +24,7 @@ class QueueContext(Protocol):
     """The topic of the queue. Both names are empty for ListQueues."""
     deadline_ms: int
     index: int | None
-    """The handler may set this, as in `Response`."""
+    """The handler may set this log index, which becomes `Response.index`."""
 
 
 class RequestContext(QueueContext, Protocol):
@@ -32,7 +32,7 @@ class RequestContext(QueueContext, Protocol):
 
     about: Subject | None
     settlement: Settlement | None
-    """The handler may set these two, as in `Response`."""
+    """The handler may set `about` and `settlement`, which mean the same as in `Response`."""
     queue: QueueView | None
     """The handler sets it, so that spans can show the ids of its messages."""
     wait: Wait | None

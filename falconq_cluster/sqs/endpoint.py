@@ -54,7 +54,7 @@ RETRY_AFTER = "x-amz-retry-after"
 """SDKs read this header, which is in milliseconds, and ignore `Retry-After`."""
 RECEIVE = "ReceiveMessage"
 LIMITED_RECEIVE_MS = 1000
-"""A receive that a limit keeps empty takes at least this long, so that a worker's loop does not spin."""
+"""A receive that returns nothing because of a limit takes at least this long, so a worker's loop does not spin."""
 
 _CONTENT_TYPE, _TARGET, _TRACE_ID = map(istr, ("Content-Type", json_protocol.TARGET, "X-Amzn-Trace-Id"))
 _HOST = re.compile(r"[A-Za-z0-9_.:\[\]-]{1,300}")
@@ -149,14 +149,15 @@ class SqsEndpoint:
         )
         for name, parameters, handler, role in table:
             route = Route(METHODS, f"sqs:{name}", _run, _operation(name, role))
-            needed = Role.ANY if name == "CreateQueue" else role  # Its handler decides whether it needs more.
+            # CreateQueue's handler requires `manage` only for a new queue.
+            needed = Role.ANY if name == "CreateQueue" else role
             self.actions[name] = Action(name, parameters, handler, needed, route)
 
     def exchange(self, request: Request) -> SqsExchange:
         return SqsExchange(self, request)
 
     def next_request_id(self) -> str:
-        """Returns a unique text in the form of a UUID, at a fraction of its cost."""
+        """Returns a unique id in the form of a UUID. A counter is much cheaper than a new UUID for each request."""
         return f"{self._id_prefix}{next(self._id_numbers):012x}"
 
     async def check_key(self, claim: Claim) -> None:
@@ -215,7 +216,7 @@ class SqsEndpoint:
         return None
 
     def _signed_paths(self, path: str) -> tuple[str, ...]:
-        """Returns the paths that the client may have signed, since a proxy may have removed that of `sqs_url`."""
+        """Returns the paths that the client may have signed, since a proxy may have stripped the path of `sqs_url`."""
         prefix = self._url_path
         if not prefix:
             return (path,)
@@ -324,7 +325,7 @@ class SqsExchange(Exchange):
             claim = await self._claim() if is_unread and endpoint.access.is_on else None
             body = await self.body()
             if len(body) > BODY_UNIT:
-                # The work on the body follows in this loop iteration, for the whole of which the units stay taken.
+                # The gate's units stay taken until this loop iteration ends, so they cover the work on the body below.
                 async with endpoint.gate.passed(units_of_body(len(body)), deadline_ms=self.deadline_ms):
                     pass
             needs_key = endpoint.access.is_on  # Access control may have been turned on while the body arrived.
@@ -388,7 +389,7 @@ class SqsExchange(Exchange):
         return self._response(body, 200, {**headers, REQUEST_ID: request_id})
 
     def _is_limited_receive(self, error: FalconQError) -> bool:
-        """Whether a receive has met a limit that will pass. Workers would take an error for fatal, so it is empty."""
+        """Whether a receive has hit a temporary limit. It gets an empty result, as workers treat errors as fatal."""
         # A full node refuses a request before it reads the body, and then only the target names the action.
         is_receive = self.operation.may_wait or self._target == TARGET_PREFIX + RECEIVE
         return is_receive and type_of(error) is errors.THROTTLED
@@ -396,7 +397,7 @@ class SqsExchange(Exchange):
     def pause_ms(self, error: FalconQError) -> int:
         is_small = (
             0 < int(self.all_headers.get("Content-Length", 0)) <= BODY_UNIT
-        )  # The body stays in memory meanwhile.
+        )  # Only small requests are paused, because the body stays in memory during the pause.
         if not is_small or not self._is_limited_receive(error):
             return 0
         return max(self.started_ns // 1_000_000 + LIMITED_RECEIVE_MS - self._endpoint.clock.monotonic_ms(), 0)

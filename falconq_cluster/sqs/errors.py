@@ -58,7 +58,7 @@ def text_of(error: FalconQError, *, is_query: bool) -> str:
 
 
 def no_such_queue(arn_parameter: str = "") -> AwsError:
-    """Amazon has another error for a queue that a parameter names by its ARN."""
+    """Returns the error for a missing queue. Amazon uses a different one if a parameter names the queue by its ARN."""
     if not arn_parameter:
         return AwsError(NO_SUCH_QUEUE, "The specified queue does not exist.")
     text = f"The resource that you specified for the {arn_parameter} parameter doesn't exist."

@@ -55,7 +55,7 @@ def name_in_arn(arn: object) -> str | None:
 
 
 def receipt_handle(topic_number: int, partition: int, offset: int, nonce: bytes, message_id: str = "") -> str:
-    """`message_id` is the native one. Releases before 0.5.0 refuse a handle that has it."""
+    """Encodes a receipt handle. `message_id` is the native id; releases before 0.5.0 refuse a handle that has one."""
     fields = _RECEIPT.pack(_RECEIPT_FORMAT, topic_number, partition, offset, nonce) + message_id.encode()
     return b64encode(fields + crc32(fields).to_bytes(_CHECKSUM_BYTES), _URL_SAFE).decode()
 
@@ -108,7 +108,7 @@ def read_page_token(token: str) -> str:
 
 
 def _decoded(text: str, alphabet: bytes | None = None) -> bytes:
-    """Returns nothing for invalid base64."""
+    """Decodes base64, and returns empty bytes if the text is invalid."""
     try:
         return b64decode(text, alphabet, validate=True)
     except ValueError:

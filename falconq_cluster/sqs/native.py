@@ -31,7 +31,7 @@ from falconq_cluster.sqs.queue_changes import QueueChanges, in_force
 
 SOURCES_MAX = 100
 FIRST_STEP_POLLS, POLL_MS = 50, 20
-"""A redrive waits this long for the first step of its move task, to report one that can move nothing."""
+"""A redrive polls its move task until the first step, so that it can report a task that can't move anything."""
 
 
 @dataclass(slots=True)
@@ -114,7 +114,7 @@ class NativeQueues:
         return queue.row.tasks[0] if queue is not None and queue.row.tasks else None
 
     async def _started_count(self, topic: str, task_id: str) -> int:
-        """Returns the number of messages that the task moves. Raises: bad_request if it has failed at the first."""
+        """Returns the number of messages that the task moves. Raises: bad_request if it failed before moving any."""
         count = 0
         for _ in range(FIRST_STEP_POLLS):
             task = self._latest_task(topic)

@@ -56,7 +56,7 @@ class QueueActions:
     async def _change(
         self, context: RequestContext, changed: Callable[[QueueConfig], QueueConfig], given: Collection[str] = ()
     ) -> None:
-        """Applies the change to the latest settings, and again whenever another change came between.
+        """Applies the change to the latest settings, and retries if another change came first.
 
         `given` names the attributes that the client sets.
         """
@@ -64,7 +64,7 @@ class QueueActions:
             row = (await latest_queue(self._queues, context.queue_name)).row
             try:
                 config = changed(row.config)
-            except AwsError:  # No version check protects a refusal from stale settings.
+            except AwsError:  # The refusal may be due to stale settings, so it stands only if they are still current.
                 await self._queues.confirm()
                 if (await latest_queue(self._queues, context.queue_name)).row.version == row.version:
                     raise

@@ -27,7 +27,7 @@ async def latest_queue(queues: QueueService, name: str, arn_parameter: str = "")
 
 
 def in_force(queue: QueueView) -> settings.Attributes:
-    """Returns the queue's attributes, with its topic's retention. One without an end shows as the longest of SQS."""
+    """Returns the queue's attributes, with its topic's retention. Unlimited retention shows as the maximum of SQS."""
     seconds = queue.retention_ms // 1000 or settings.RETENTION_S_MAX
     return {**queue.row.config.attributes, settings.RETENTION: str(seconds)}
 
@@ -39,7 +39,9 @@ class QueueChanges:
         self._queues = queues
 
     async def store(self, context: QueueContext, version: int, config: QueueConfig, *, given: Collection[str]) -> bool:
-        """Returns False if the queue no longer has this version. The request's deadline ends the caller's retries.
+        """Stores the settings, or returns False if the queue no longer has this version.
+
+        The caller may retry in a loop, because the request's deadline ends that loop.
 
         `given` names the attributes that the client sets.
         """

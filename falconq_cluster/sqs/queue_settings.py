@@ -210,7 +210,7 @@ def _object(text: str) -> dict[str, Any] | None:
 
 
 def _redrive(text: str) -> tuple[str, int]:
-    """Returns the dead-letter queue's name and the most receives. Raises: AwsError."""
+    """Returns the dead-letter queue's name and the policy's `maxReceiveCount`. Raises: AwsError."""
     policy = _object(text)
     if policy is None or policy.keys() != {"deadLetterTargetArn", "maxReceiveCount"}:
         raise invalid_value(REDRIVE, text, "Must be a JSON object with deadLetterTargetArn and maxReceiveCount.")

@@ -57,7 +57,7 @@ class Receiving:
         if wait_s < 0:
             wait_s = int(queue.row.config.attributes["ReceiveMessageWaitTimeSeconds"])
         if visibility_s < 0 and not queue.row.config.visibility_ms:
-            visibility_s = 0  # Any other default is that of the queue's consumer.
+            visibility_s = 0  # The consumer supplies the queue's default timeout, unless that is 0.
         wait_ms = min(wait_s * 1000, self._wait_ms_max)
         pull = PullRequest(
             topic=context.topic,

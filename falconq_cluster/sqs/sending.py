@@ -93,7 +93,8 @@ class Sending:
         if len(batch.errors) == len(entries):
             return list(batch.errors.values())
         context.queue = queue
-        # Receivers see the trace context as two more attributes, and may send all attributes on.
+        # Receivers see the trace context as two more attributes. They may forward all attributes, so the total must
+        # stay within the limit.
         if _TRACEPARENT in context.all_headers and all(map(_has_room_for_trace, entries)):
             batch.traceparent = read_traceparent(context.all_headers.getall("traceparent"))
             batch.tracestate = read_tracestate(context.all_headers.getall("tracestate", ()))
@@ -101,7 +102,7 @@ class Sending:
             await self._queues.use_groups(context.topic, deadline_ms=context.deadline_ms)
         outcome = await self._service.publish(batch, account=context.caller, deadline_ms=context.deadline_ms)
         if not outcome.ranges:
-            # SDKs retry a request that failed for lack of a leader or quota, but not the entries of a response.
+            # Fail the whole request: SDKs retry that after a missing leader or a quota, but never retry single entries.
             raise outcome.errors[min(outcome.errors.keys() - batch.errors.keys())]
         if len(entries) == 1:
             return [_sent(context, queue, outcome.ranges[0].first, draft.results[0])]

@@ -147,7 +147,7 @@ class ShardAcceptor:
         group = Restored(name, NOWHERE if shard is None else shard.number, writer, offer.copy, sizes, offer.find_link)
         found = await compare(self._peers, local.directory, group)
         require_consent(found.losses, force=force)
-        await local.raise_ids(None)  # The group that is replaced has issued ids for its families.
+        await local.raise_ids(None)  # New ids must lie above those that the replaced group has issued.
 
         def mark_lost(directory: Directory) -> Entries:
             if (known := directory.shard_named(name)) is not None:

@@ -85,7 +85,7 @@ class Adoption:
         group = Restored(local.name, FIRST, local.name, own, await self._server.family_sizes(dots), find_link)
         found = await compare(self._peers, whole, group, lost)
         require_consent(found.losses, force=force)
-        if found.taken:  # Only the directory's marks stop the upkeep from deleting these families meanwhile.
+        if found.taken:  # Only recorded moves keep the upkeep from deleting these families meanwhile.
             require_version(RECORDED_MOVES_VERSION, local.state.cluster.version, local.raft.awaited_upgrades)
         await local.raise_ids(None)  # This group may have started without data, and so with the first ids.
         for copy in copies:

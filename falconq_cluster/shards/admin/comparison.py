@@ -42,7 +42,7 @@ class Comparison(NamedTuple):
     taken: list[str]
     """The group's families that have never held a message in their current home."""
     lacked: dict[str, tuple[FamilySize, Shard]]
-    """The families that it lacks, and that go back to the shards which have kept them."""
+    """The families that the group lacks. They go back to the shards that have kept copies of them."""
     marks: dict[str, tuple[MoveState, str]]
     """The move state and reason to record for some families. They decide whether those families' copies are kept."""
     losses: list[str]
@@ -65,7 +65,10 @@ class Comparison(NamedTuple):
 
 
 async def compare(peers: Peers, whole: Directory, group: Restored, lost: Collection[int] = ()) -> Comparison:
-    """`whole` is the current directory, and `lost` has the numbers of the shards that will be marked as lost."""
+    """Returns what must change before the group serves, and what would be lost.
+
+    `whole` is the current directory, and `lost` has the numbers of the shards that will be marked as lost.
+    """
     assert whole.layout is not None
     dots, has_own_data = whole.layout.family_dots, group.writer == group.name
     sizes = {size.family: size for size in group.sizes}
@@ -102,7 +105,8 @@ async def compare(peers: Peers, whole: Directory, group: Restored, lost: Collect
             marks[name] = MoveState.UNCHECKED, ""
         elif changes.is_kept(whole, name):
             marks[name] = MoveState.ENDED, ""
-    # A backup from just after a move has a copy that was about to be deleted. Accepting its home compares the two.
+    # A backup from just after a move has a copy that was about to be deleted. That is no loss yet, because the two
+    # copies are compared when the family's home is accepted.
     left = {name for name in claimed if homes[name] is None and group.copy.home_of(name) != group.copy.copy.number}
     doomed = [size for size in foreign if size.family not in left or changes.is_kept(whole, size.family)]
     losses += _of_foreign(group, whole, doomed, lost)

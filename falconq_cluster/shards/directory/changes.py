@@ -3,7 +3,8 @@
 An entry carries the position of the one that it replaces, so a plan that another change has made stale is refused.
 
 A family changes its home in three steps. Shard 0 fences it. Its data is copied, if it has any. Then one change names
-the new home, or lifts the fence. Since the fence is an entry like any other, data that contains it is complete.
+the new home, or lifts the fence. A fence stops writes to the family, and is stored like any other entry. So a backup or
+copy that contains the fence has all of the family's data.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def first_entries(name: str, cluster_id: str, member: Member, family_dots: int) 
 
 
 def replacing(directory: Directory, entry: Entry) -> Entry:
-    """Returns the entry with the position of the current entry that has the same key."""
+    """Returns the entry, prepared to replace the current one with the same key: it carries that one's position."""
     old = directory.entries.get(entry.key)
     return replace(entry, position=0 if old is None else old.position)
 
@@ -139,7 +140,10 @@ def aborted(directory: Directory, families: Sequence[str], target: int) -> Entri
 
 
 def moves_by_group(directory: Directory, target: int) -> dict[tuple[str, ...], Move]:
-    """Returns the running and failed moves into a shard in order, as each group of families with its first entry."""
+    """Returns the running and failed moves into a shard, in order.
+
+    Each key is a group of families that move together, and its value is the first `Move` of that group.
+    """
     groups: dict[tuple[int, int, MoveState], list[Move]] = {}
     for move in directory.moves.values():
         if move.target == target and move.state is not MoveState.UNCHECKED:
@@ -189,7 +193,7 @@ def unknown_shard(directory: Directory, name: str) -> Entries:
 
 
 def overwriting(directory: Directory, copy: Directory) -> list[Entry]:
-    """Returns entries that overwrite those of a copy's entries which the restored shard 0 has never seen."""
+    """Returns entries that override whatever a shard's copy has and a restored shard 0 has never seen."""
     entries: list[Entry] = []
     for entry in later_entries(directory, copy):
         if isinstance(entry, Home):
@@ -221,7 +225,7 @@ def merged(*copies: Directory) -> Directory:
 def stale_backups(backups: Mapping[str, Directory]) -> list[str]:
     """Returns the shards that need a newer backup to complete the set, given the directory in each shard's backup.
 
-    They are the shards without a backup, and those that a family has since entered or left, according to another one.
+    A shard needs one if it has no backup, or if another backup shows that a family has entered or left it since.
     """
     whole = merged(*backups.values())
     serving = (shard for shard in whole.shards.values() if shard.state is not ShardState.SPLITTING)

@@ -44,9 +44,9 @@ class Page(msgspec.Struct, frozen=True):
     end: int
     """The page has every entry after the requested position, up to this one."""
     last: int
-    """The position of the source."""
+    """The last position of the source's directory."""
     tokens: dict[str, CopiedToken] | None
-    """All tokens, if their last change is among the entries."""
+    """All tokens if the page includes their last change, and otherwise None."""
     moves: tuple[Move, ...] = ()
     """These entries have their own field, because releases before 0.4.0 can't read them."""
 
@@ -76,7 +76,11 @@ def page_after(state: State, position: int) -> Page:
 
 
 def resumed_position(copy: CopyState, source_id: str) -> int:
-    """Returns where copying resumes. A restored shard 0 has merged entries at any position, so it is read in full."""
+    """Returns the position after which copying resumes, or 0 if shard 0 has another cluster id than before.
+
+    A restored shard 0 may have merged in entries at positions that the copy has already passed, so its directory is
+    read again from the start.
+    """
     return copy.position if copy.source_id == source_id else 0
 
 
@@ -102,7 +106,7 @@ def copy_operation(state: State, asked: CopyState, page: Page, *, shard: str, nu
 
 
 def is_stale(copy: CopyState, page: Page) -> bool:
-    """Whether the page comes from a member of shard 0 that is behind an earlier source."""
+    """Whether the page comes from a member of shard 0 that is behind one that this copy has read before."""
     return page.last < copy.seen
 
 

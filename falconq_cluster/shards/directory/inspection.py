@@ -43,11 +43,11 @@ class Examination(msgspec.Struct, frozen=True):
     """Whether some families could leave a shard."""
 
     link: tuple[str, str] | None
-    """A topic and its dead-letter topic, of which only one belongs to the families."""
+    """A topic and its dead-letter topic that would be separated if the families left, or None."""
     seeds: tuple[TopicSeed, ...] | None
     """This is empty if the families have no topics or links, and None otherwise. Older releases send unused topics."""
     unused_group: tuple[str, ...] = ()
-    """These and all families that are linked to them, if none has ever held a message."""
+    """The examined families and all that are linked to them. It is empty if any of them has ever held a message."""
     load: Load | None = None
     """Releases before 0.4.0 send none."""
     id_index: int | None = None
@@ -59,7 +59,7 @@ class Examination(msgspec.Struct, frozen=True):
 
     @property
     def is_unused(self) -> bool:
-        """Whether they have never held a message, and are linked to no other family."""
+        """Whether the families have never held a message, and are linked to no other family."""
         return self.link is None and (self.seeds is not None or bool(self.unused_group))
 
     def yields_to(self, copy: FamilySize | None) -> bool:
@@ -101,7 +101,7 @@ def shards_with_prefixes(directory: Directory, prefixes: Collection[str]) -> lis
     for prefix in prefixes:
         family = directory.family_of(prefix)
         if directory.family_of(prefix + "x") != family or directory.home(family) is None:
-            numbers.add(FIRST)  # The prefix spans families, and those without an entry live there.
+            numbers.add(FIRST)  # The prefix spans families, and those without an entry live in shard 0.
         numbers.add(directory.shard_of(prefix.rpartition(".")[0] or prefix))  # "a.de" also matches "a.dead".
     return [shard for number, shard in directory.shards.items() if number in numbers]
 

@@ -1,6 +1,7 @@
 """Shard 0's side of a move: it records where each family is to go, and sets and ends the fence for the target.
 
-Before cluster version 10, a directory can't record a move. The target's own log then has it instead (`Expect`).
+Before cluster version 10, a directory can't record a move. The target's own log then records the move instead
+(`Expect`).
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ class _Running:
     target: int
     called_ms: int
     last: Rows | None = None
-    """It is kept for a call that is retried."""
+    """The last page is kept, so that a retried call gets it again."""
 
 
 class Exports:
@@ -79,11 +79,12 @@ class Exports:
         return running.last
 
     def _check_next_indexes(self, attempt: bytes) -> bool:
-        """Reads about as much as a page does, and returns whether the check has ended. Raises: precondition_failed."""
+        """Checks about a page's worth of indexes, and returns whether all are done. Raises: precondition_failed."""
         try:
             return all(size < PAGE_BYTES_MAX for size in accumulate(self._running[attempt].index_checks))
         except OSError as error:
-            del self._running[attempt]  # A retry would find no step left.
+            # The failed iterator is exhausted, so a retry would take the check for complete.
+            del self._running[attempt]
             raise refused(f"the member {self._local.member.node} could not check its store: {error}") from error
 
     def _begin(self, families: tuple[str, ...], attempt: bytes, target: int) -> None:

@@ -52,7 +52,7 @@ BACKOFF_MS, BACKOFF_MS_MAX = 250, 30_000
 AHEAD_MS_MAX = 60_000
 """A page raises the target's log time to the source's, so a source whose clock is further ahead is refused."""
 BEHIND_MS_MAX = 3_600_000
-"""A target whose clock is further ahead is refused too, because delays and times to live would end early there."""
+"""A target whose clock is more than this ahead is refused, because delays and times to live would end early there."""
 _SET_CLOCKS = "correct the machines' clocks, and run 'falconq cluster reset-clock --shard' for the shard that is ahead"
 BUSY_WAIT_MS = 2000
 """A page waits at most this long for a busy store, so that the copy ends even under constant load."""
@@ -106,7 +106,7 @@ class Importer:
         return {tuple(unrecorded[key]): 0 for key in sorted(unrecorded)} | running
 
     async def moves(self, _call: GetMoves) -> Moves:
-        """Only the leader knows the sizes and the errors."""
+        """Returns the moves into this shard. Only the leader knows their sizes and errors."""
         local, moves = self._local, []
         is_leader = local.raft.is_leader and await local.refresh_briefly()
         for families in self._groups():
@@ -149,7 +149,7 @@ class Importer:
             }
             now_ms, position = local.clock.monotonic_ms(), local.position
             due = (families for families in groups if self._attempts[families].retry_ms <= now_ms)
-            # Clients are waiting for a complete copy's switch, so it goes before any backoff or other copy.
+            # A complete copy is switched first, before any backoff or other copy, because its clients are waiting.
             if complete := next(filter(self._is_complete, groups), None):
                 await self._attempt(complete)
                 if self._is_complete(complete):
@@ -294,7 +294,10 @@ class Importer:
             await self._store(rows.finish)
 
     async def _let_store_merge(self) -> None:
-        """A store that falls behind delays every command of the shard, and with them the end of the pause."""
+        """Waits briefly while the store is busy.
+
+        A store that falls behind delays every command of the shard, and so would prolong the families' pause.
+        """
         local = self._local
         until_ms = local.clock.monotonic_ms() + BUSY_WAIT_MS
         while local.raft.is_store_busy and local.clock.monotonic_ms() < until_ms:

@@ -71,7 +71,7 @@ class UnusedFamilies:
             groups = [
                 (family,) if each.is_unused else each.unused_group for family, each in zip(families, found, strict=True)
             ]
-            # The family that is cheapest to move goes: one without topics, or else one without links.
+            # Move the cheaper family: prefer one without topics, and then one without links.
             order = sorted((1, 0) if found[1].is_empty else (0, 1), key=lambda each: len(groups[each]) > 1)
             going = next((each for each in order if groups[each]), None)
             if going is None:

@@ -34,7 +34,7 @@ class _Call(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return False
 
     def resumed(self, _waited_ms: int) -> Self:
-        """Returns the call for the next member, once earlier ones have taken this long."""
+        """Returns the call to send to the next member, given the time already spent on earlier members."""
         return self
 
 
@@ -166,7 +166,10 @@ class Fence(_Call, frozen=True, kw_only=True):
 
 
 class EndMove(_Call, frozen=True, kw_only=True):
-    """Shard 0 switches the homes if the copy is complete, and otherwise lifts the fences. The result is as above."""
+    """Shard 0 switches the homes if the copy is complete, and otherwise lifts the fences.
+
+    The result is the directory's position afterwards.
+    """
 
     fences: tuple[Home, ...]
     is_complete: bool
@@ -230,7 +233,7 @@ class Watch(_Call, frozen=True, kw_only=True):
     wait_ms: int
     worker: WorkerInfo | None = None
     pull_id: str = ""
-    """With the id of a retried pull, the result has only the consumers of which its first try holds messages."""
+    """If this is the id of a retried pull, the result lists only the consumers in which its first try holds leases."""
     count: int = 1
     """The limit of that pull."""
 

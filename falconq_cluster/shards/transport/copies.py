@@ -41,7 +41,7 @@ class Copies(NamedTuple):
 
 
 async def kept_copies(peers: Peers, directory: Directory, home: int = NOWHERE) -> Copies:
-    """Asks the shards for their copies: all of them, or only those of the families of this shard."""
+    """Asks the shards for their copies of families that live elsewhere, or only of those that live in `home`."""
     assert directory.layout is not None
     call = GetFamilies(family_dots=directory.layout.family_dots)
     shards = [each for each in directory.shards.values() if each.state is not ShardState.SPLITTING]

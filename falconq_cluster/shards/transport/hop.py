@@ -18,7 +18,10 @@ class Placement(IntEnum):
     FENCED = 2
     """Nothing was done, and no other member would do it either."""
     UNFIT = 3
-    """Nothing was done, but another member may do it. Only SQS needs this, whose 503 can also be an unknown outcome."""
+    """Nothing was done, but another member may do it.
+
+    Only SQS needs this value, because its status 503 can also mean that the outcome is unknown.
+    """
 
 
 class Hop(msgspec.Struct, array_like=True):
@@ -33,7 +36,7 @@ class Hop(msgspec.Struct, array_like=True):
     waited_ms: int = 0
     """How long the request has already waited for messages in another shard."""
     signer: bytes | None = None
-    """For an SQS request, the digest of the token that signed it, or empty if there is none. Otherwise it is None."""
+    """The digest of the token that signed an SQS request. It is empty without a token, and None for other requests."""
     placement: Placement = Placement.HERE
     """The home sets this for its response."""
     is_hurried: bool = False

@@ -1,7 +1,7 @@
 """The dialling side of the shard address: one connection, which carries one request at a time.
 
-A response that is still arriving counts as unread (`unread_bytes_max`). If there is no room for it, it is dropped. One
-that may have taken messages waits for room instead, mostly in the memory of the other shard.
+A response that is still arriving counts as unread (`unread_bytes_max`). If there is no room for it, it is dropped. A
+response that may carry leased messages waits for room instead, mostly in the memory of the other shard.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class Link(asyncio.Protocol):
         self._write(data)
 
     def _write(self, data: bytes) -> None:
-        """The TLS layer gets single records, because it would keep a buffer of the size of its largest write."""
+        """Writes the data. With TLS it goes one record at a time, or TLS would keep a buffer of the largest write."""
         if self._dialler.tls is None or (len(data) <= RECORD_BYTES and not self._unwritten):
             self._transport.write(data)
             return
@@ -166,7 +166,7 @@ class Link(asyncio.Protocol):
             self._write(frame(Kind.HURRY))
 
     def close(self) -> None:
-        """Ends `open`, or the request in progress on both sides, whose `done` is called in a later iteration."""
+        """Aborts a pending `open`, or the request in progress on both sides. `done` is called in a later iteration."""
         self.is_open = False
         if self._opening is not None and not self._opening.expired():
             self._opening.reschedule(asyncio.get_running_loop().time())

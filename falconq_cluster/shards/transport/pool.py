@@ -6,7 +6,7 @@ Rules:
 - Requests go to the shard's leader while it can be reached. Writes of all relaying nodes then share log entries, and
   clients read their own writes as they would on one node without shards.
 - A silent member (`silence.py`) loses all its links at once, and gets no request until it has answered a probe. Its
-  reads and calls go on at the next member, as does every request that a member has refused as unfit.
+  reads and calls are retried at the next member. So is every request that a member has refused as unfit to serve.
 - The requests in progress are limited, so a hung shard can't use up the node. Long polls and streams leave room for
   the requests that end them, and the links of all pools together fit the limit of open files.
 - A link serves one request after another, so no caller holds it. A caller holds its `PendingRequest`, which has the
@@ -58,7 +58,7 @@ class RelayLimits:
     """What a node may spend on the requests that it relays."""
 
     requests_max: int = 2500
-    """The requests in progress for one shard. If waiting requests fill this limit, others may exceed it by 25%."""
+    """The limit of requests in progress for one shard. If long polls and streams fill it, others may add 25%."""
     waits_max: int = 7500
     """The long polls and streams for all shards together."""
     links_max: int = 1 << 30
@@ -66,7 +66,7 @@ class RelayLimits:
     silence_ms: int = 31_000
     """An event stream ends when its home has sent nothing for this long."""
     answer_ms: int = ANSWER_MS_MIN
-    """How long a member may take for a probe that another one has answered. Less than the default has no effect."""
+    """How long a member may take for a probe that another one has answered. Values below the default are ignored."""
 
 
 class PoolGroup:
@@ -122,7 +122,7 @@ class PendingRequest:
         if link is None:
             return
         if self._kind == Kind.CALL:
-            link.cut_short()  # Most watches end like this, and a new link would cost more than their response.
+            link.cut_short()  # Most watches are cancelled. Reading their response is cheaper than opening a new link.
         else:
             link.close()
 
@@ -158,7 +158,7 @@ class Pool:
         self._polls_count = 0
         """The long polls in progress, and the streams that have no response yet."""
         self._downloads: set[Link] = set()
-        """The streams that no other member could continue, and that therefore outlast a silence."""
+        """The streams that no other member could continue. They stay open even if their member counts as silent."""
         self._opening: dict[Link, None] = {}
         self._silence = SilenceDetector(dialler, shard, cluster_id, answer_ms=self._limits.answer_ms)
         self._sweep_until_ms = 0
@@ -261,7 +261,7 @@ class Pool:
         remaining_ms, waited_ms = hop.remaining_ms, hop.waited_ms
 
         def framed(spent_ms: int) -> bytes:
-            """The time at earlier members counts as waiting, so that a long poll ends when its client expects it."""
+            """Encodes the request. Time at earlier members counts as waiting, so a long poll ends on time."""
             hop.waited_ms = waited_ms + min(spent_ms, wait_ms)
             hop.remaining_ms, hop.is_hurried = remaining_ms - max(spent_ms - wait_ms, 0), self._is_cut_short
             return frame(Kind.REQUEST, hop, request)
@@ -391,7 +391,7 @@ class Pool:
         link.may_drop = not changes
         future: asyncio.Future[Relayed | None] = asyncio.get_running_loop().create_future()
         pending = self._send(link, framed(), until_ms, partial(_set_result, future))
-        del link  # It may have another owner when this task continues.
+        del link  # Another request may be using the link by the time this task continues.
         try:
             response = await future
         except asyncio.CancelledError:

@@ -2,8 +2,8 @@
 
 A missing response proves nothing, because its request may be a long poll or wait behind many others. So a member that
 owes a response and has sent nothing for a moment gets a probe, on a link of its own that all requests share. If that
-goes unanswered too, the other members are probed. The member is *silent* once one of them has answered and it has still
-sent nothing a while later. It stays so until any of its bytes arrives.
+goes unanswered too, the other members are probed. The first member counts as *silent* if it has still sent nothing a
+while after another one has answered. It stays so until any of its bytes arrives.
 
 Rules:
 - Members are compared with each other. A slow network, or a shard that hangs as a whole, makes none of them silent, and
@@ -44,7 +44,7 @@ class _Member:
         self.quiet_ms = 0
         """How long it has owed an answer and sent nothing."""
         self.outlasted_ms = 0
-        """The part of that time since another member has answered in its place."""
+        """How much of `quiet_ms` has passed since another member answered."""
         self.probe: asyncio.Task[None] | None = None
         self.link: Link | None = None
         """The link of its probes."""
@@ -110,7 +110,8 @@ class SilenceDetector:
                 member.contact.has_answered = member.is_silent = False
                 member.quiet_ms = member.outlasted_ms = 0
                 if member.link is None or not member.link.is_open:
-                    # A link that is opened early shares the fate of the pooled ones, if a firewall forgets them all.
+                    # Open the probe's link now. If a firewall later drops the pooled connections, it drops this one
+                    # too, so the probe notices.
                     self._start_probe(member)
             elif member.contact.is_asked and self._falls_silent(member, has_other_answered=has_any_answered):
                 member.is_silent = True
@@ -120,7 +121,7 @@ class SilenceDetector:
         return found
 
     def _falls_silent(self, member: _Member, *, has_other_answered: bool) -> bool:
-        """Counts a sweep in which the member has sent nothing, and starts the probes that are due."""
+        """Counts a quiet sweep, starts the due probes, and returns whether the member has just gone silent."""
         member.quiet_ms += SWEEP_MS
         if member.quiet_ms >= PROBE_AFTER_MS:
             self._start_probe(member)
@@ -141,7 +142,7 @@ class SilenceDetector:
             member.probe = asyncio.create_task(self._probe(member))
 
     async def _probe(self, member: _Member) -> None:
-        """Makes the member send something: a handshake, or a response if the link is open. Its link notes that."""
+        """Makes the member send a handshake, or a response if the link is open. The link records that in `contact`."""
         link = member.link
         try:
             if link is None or not link.is_open:

@@ -7,7 +7,8 @@
        | --- REQUEST(hop, HTTP) or CALL(call) --> |   one at a time
        | <-- HTTP response --------------------- |
 
-What the relay adds travels beside the request, so the home reads the client's own bytes, and no client can forge it.
+The relay's metadata (`Hop`) is sent separately from the HTTP request. So the home reads the client's own bytes, and no
+client can forge the metadata.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ _BY_STATUS = {
 
 
 def type_of_status(status: int) -> ErrorType:
-    """Returns the error that SDKs treat as native clients treat this status."""
+    """Returns the AWS error to which SDKs react in the same way as native clients react to this HTTP status."""
     return _BY_STATUS.get(status, INVALID_PARAMETER_VALUE)
 
 

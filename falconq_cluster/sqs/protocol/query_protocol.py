@@ -40,9 +40,9 @@ class Vocabulary:
 
     namespace: str
     items: Mapping[str, str]
-    """The name that each item of a list or map repeats, by member. `{}` stands for the action."""
+    """Maps a list or map parameter to the name of its items, such as `Tags` to `Tag`. `{}` stands for the action."""
     keys: Mapping[str, str]
-    """The name of a map's keys, by member."""
+    """Maps a map parameter to the name of its keys, such as `Tags` to `Key`."""
 
     def item(self, member: str, action: str) -> str:
         return self.items.get(member, member).format(action)
@@ -86,13 +86,17 @@ def _type_of(shape: type[Any]) -> inspect.Type:
 
 @dataclass(frozen=True, slots=True)
 class _Reader:
-    """Nests a form by following the parameters' types, so no form can nest deeper than they do."""
+    """Turns a flat form into nested values. It follows the parameters' types, which limits the depth of nesting."""
 
     action: str
     vocabulary: Vocabulary
 
     def read(self, kind: inspect.Type, form: Form, member: str) -> object:
-        """`form` has the names below this member, without their common prefix."""
+        """Returns the value of the parameter `member`, of the type `kind`.
+
+        `form` has only the fields of that parameter, with its prefix removed. For example, `Tag.1.Key` appears as
+        `1.Key`, and a plain value is under the name "".
+        """
         if isinstance(kind, inspect.UnionType):
             kind = kind.types[0]
         if isinstance(kind, inspect.StructType):

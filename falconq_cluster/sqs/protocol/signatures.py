@@ -128,7 +128,7 @@ def _fields(headers: MultiMapping[str], pairs: list[tuple[bytes, bytes]]) -> dic
         algorithm, _, rest = headers["Authorization"].partition(" ")
         fields = dict(part.strip().partition("=")[::2] for part in rest.split(","))
         fields["Date"] = headers.get("X-Amz-Date") or _basic_time(headers.get("Date", ""))
-        fields.pop("Expires", None)  # It is not signed here.
+        fields.pop("Expires", None)  # The signature does not cover this header, so an expiry in it can't be trusted.
     else:
         own = ((name[6:], value) for name, value in pairs if name.startswith(b"X-Amz-"))
         fields = {name.decode("latin-1"): value.decode("latin-1") for name, value in own}
@@ -172,5 +172,5 @@ def _canonical_path(path: str) -> str:
 
 
 def _raw(text: str) -> bytes:
-    """Returns the bytes that the HTTP parser decoded."""
+    """Returns the original bytes from which the HTTP parser decoded this text."""
     return text.encode(errors="surrogateescape")
