@@ -146,18 +146,18 @@ class HttpReply:
 
 
 class Scope(Enum):
-    """Which shard takes an operation. One with a topic in its path always goes to that topic's home."""
+    """Which shard serves an operation. An operation with a topic in its path always goes to that topic's home."""
 
     NODE = auto()
-    """The asked node responds."""
+    """The node that received the request responds."""
     SHARD = auto()
-    """The parameter `shard` names it. The default is the asked node's shard."""
+    """The parameter `shard` names the shard. The default is that of the node that received the request."""
     ALL = auto()
     """The responses of all shards are merged, unless the parameter `shard` names one."""
     BODY = auto()
-    """The homes of the topics in the body take it."""
+    """The home shards of the topics in the body serve the request."""
     DIRECTORY = auto()
-    """Shard 0 takes it."""
+    """Shard 0, which owns the directory, serves the request."""
 
 
 SHARD = Name(name="shard", text="Only in a cluster with several shards: the shard that responds.")
@@ -177,7 +177,7 @@ class HttpOperation:
     """A token with one of these roles is admitted too, and the handler limits what it may do."""
     text: str = ""
     on_retry: str = ""
-    """What a retry after a lost response gets, as the end of a sentence. It is empty if that is the same response."""
+    """Completes the sentence "A repeat gets …". It is empty if a retry gets the same response as the first try."""
     parameters: tuple[Parameter, ...] = ()
     """Query parameters; path variables are in `VARIABLES`."""
     headers: tuple[Parameter, ...] = ()
@@ -193,7 +193,10 @@ class HttpOperation:
     is_probe: bool = False
     """Whether the node serves it even when overloaded."""
     is_diagnostic: bool = False
-    """Whether an unfit node serves it, because it shows or mends the members. Routes without a token always are."""
+    """Whether even an unfit node serves it, because it shows or repairs the cluster's members.
+
+    This is always true for probes and for routes that need no token.
+    """
     has_large_responses: bool = False
     """Whether it is refused while unread responses use up `unread_bytes_max`."""
     publishes: bool = False
@@ -234,7 +237,7 @@ class HttpOperation:
 
     @property
     def retry_text(self) -> str:
-        """`on_retry` as a sentence, or nothing."""
+        """The sentence that describes a retry, or "" if `on_retry` is empty."""
         return f"A repeat gets {self.on_retry}." if self.on_retry else ""
 
     @property
@@ -259,7 +262,7 @@ class HttpOperation:
         if self.role != Role.EVERYBODY and not self.is_probe:
             codes += PROBLEMS_OF_SHARDS
         if self.changes and self.role in (Role.MANAGE, Role.ADMIN):
-            codes.append("precondition_failed")  # No change ignores `If-Match`.
+            codes.append("precondition_failed")  # Every such change checks `If-Match`.
         if SHARD in self.parameters:
             codes.append("shard_not_found")
         if not self.is_open:

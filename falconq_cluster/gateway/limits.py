@@ -39,7 +39,7 @@ class GatewayLimits:
 
     @property
     def token_quotas(self) -> Quotas:
-        """Of tokens that have no others."""
+        """The default quotas, which apply where a token sets none of its own."""
         return Quotas(
             publishes_per_second=self.token_publishes_per_second,
             bytes_per_second=self.token_bytes_per_second,

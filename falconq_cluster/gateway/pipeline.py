@@ -85,7 +85,7 @@ class Pipeline:
 
     @contextmanager
     def in_progress(self, connection: ClientConnection, usage: Usage | None = None) -> Iterator[None]:
-        """Counts a request during the block. `usage` is that of a request that was authorised earlier."""
+        """Counts a request during the block. Pass `usage` to resume counting it toward its token's quotas."""
         self.enter(connection)
         if usage is not None:
             self._access.usages.resume(connection, usage)
@@ -98,7 +98,7 @@ class Pipeline:
         """Returns the response to a request that is in progress. Errors become responses of its protocol."""
         try:
             if request.is_signed:
-                self._check_limits(request)  # This comes before the body is read, which names the operation.
+                self._check_limits(request)  # Check the limits before `identify` reads the body.
                 await request.identify()
             self._check(request)
             if request.hop is not None:
@@ -112,13 +112,13 @@ class Pipeline:
             response, pause_ms = request.failure(shown, self.refusal(shown)), request.pause_ms(shown)
             if request.hop is not None:
                 request.hop.note_refusal(shown)
-            detached(error)  # Many errors are values before they are raised, so a frame still refers to them.
+            detached(error)  # A frame in its traceback may refer to the error, which would be a reference cycle.
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             return self._defect(request, error)
         if self._work.is_spent:
-            await asyncio.sleep(0)  # Timeouts pass the work budget as cancellations, and many may end together.
+            await asyncio.sleep(0)  # Timeouts bypass the work budget, and many may expire together.
         if pause_ms and request.hop is None and not self.is_draining:
-            self.leave(request.connection)  # A refused request must not take the room of others.
+            self.leave(request.connection)  # While it sleeps, the request must not count toward any limit.
             await asyncio.sleep(pause_ms / 1000)
         return response
 
@@ -127,7 +127,7 @@ class Pipeline:
     ) -> Begun | None:
         """Starts a plain single publish without a task, or returns None if the request needs `serve`.
 
-        `done` is called later, once. It gets None if another shard did nothing, and the request needs `serve` as well.
+        `done` is called later, once. It gets None if a relayed publish had no effect and must go through `serve`.
         """
         render = _RENDERERS.get(request.operation.id)
         if render is None or not head.is_plain:

@@ -23,7 +23,7 @@ class Begun(Protocol):
     """Work that was begun for a client."""
 
     def cancel(self) -> object:
-        """The client is gone."""
+        """Cancels the work, because the client has disconnected."""
 
 
 class QueueManager(Protocol):
@@ -60,7 +60,7 @@ class TokenService(Protocol):
         """Returns once this node knows all tokens that exist now. Raises: not_ready, no_leader, overloaded."""
 
     async def refresh_briefly(self) -> bool:
-        """Tries the same for a moment, and returns whether it could."""
+        """Works like `confirm`, but waits only briefly, and returns whether it succeeded."""
 
     async def create_token(self, request: TokenRequest) -> tuple[Token, int]:
         """The new token, and the log index from which on it is valid. Raises: already_exists, overloaded."""
@@ -70,7 +70,7 @@ class TokenService(Protocol):
 
 
 class ClusterEvent(msgspec.Struct, frozen=True, order=True, gc=False):
-    """Something that happened to the cluster; every node has the same fields for it, and sorts by them."""
+    """Something that happened to the cluster. Its fields are equal on all nodes, so all sort events alike."""
 
     at_ms: int
     node: str
@@ -83,7 +83,7 @@ class ClusterEvent(msgspec.Struct, frozen=True, order=True, gc=False):
     text: str
     """A sentence for people."""
     topic: str = ""
-    """Only who may see this topic may see the event."""
+    """If this is set, only callers that may see this topic are shown the event."""
 
 
 class NodeStatus(Protocol):
@@ -121,19 +121,19 @@ class NodeStatus(Protocol):
         """Whether the node accepts requests, and if not, the reasons, one sentence each."""
 
     def backup(self) -> tuple[int, Generator[bytes]]:
-        """(log index, parts) of a backup of the node's present state; the caller closes `parts`. Raises: not_ready."""
+        """Returns the log index and the parts of a new backup. The caller closes the generator. Raises: not_ready."""
 
     async def move_leader(self, to: str) -> bool:
-        """Whether `to` became the leader in time. Raises: bad_request if it is not a member."""
+        """Hands leadership to `to`, and returns whether it took over in time. Raises: bad_request for a non-member."""
 
     async def add_member(self, name: str, address: str, *, replaced: str | None, deadline_ms: int) -> None:
-        """Returns once the cluster is to have this member, and after that no longer the one that it replaces.
+        """Returns once the cluster has accepted the request to add this member, and then to remove `replaced`.
 
         Raises: already_exists, member_not_found, precondition_failed, operation_unknown, overloaded.
         """
 
     async def remove_member(self, name: str, *, deadline_ms: int) -> None:
-        """Returns once the cluster is to be without this member. Raises: member_not_found, precondition_failed."""
+        """Returns once the cluster has accepted the removal. Raises: member_not_found, precondition_failed."""
 
     async def reset_clock(self, *, deadline_ms: int) -> None:
         """Returns once log time is not far ahead of the members' clocks. Raises: not_ready, precondition_failed."""

@@ -59,10 +59,10 @@ log = structlog.get_logger(__name__)
 LEAVE_MS = 300
 """How long a stopping node still serves open connections. A busy client's next request arrives sooner."""
 CROWDED_PROBE_SECONDS = 10
-"""The least time between a waiting client's probes while each needs a new connection."""
+"""The least `Retry-After` for a waiting client's probes while over half of the connections are in use."""
 LEAVE_POLL_S = 0.02
 PUBLISHED = "published"
-"""The kind of work that responds to a publish without a task."""
+"""The work budget's queue for responding to the publishes that the lane serves without a task."""
 LINGER_SECONDS = 2.0
 """How long the rest of a refused body is read and dropped, so that the client sees the refusal and not a reset."""
 
@@ -167,7 +167,7 @@ class Gateway:
         return 0 if self._server is None else len(self._server.connections)
 
     async def start_for_operators(self, address: Address) -> Address:
-        """Serves all routes at this address, and only the clients' routes at the other one. Raises: OSError."""
+        """Listens for operators. The client address then refuses the operators' routes. Raises: OSError."""
         self._pipeline.has_operators_address = True
         return await self._listen(address, self._shared_server().operators_connection, self._tls)
 
@@ -371,7 +371,7 @@ class Gateway:
         return begun or asyncio.get_running_loop().create_task(self._respond(connection, request))
 
     def _published(self, connection: LaneConnection, request: Request, response: Response | None) -> None:
-        """Writes the response to a publish that has no task. Without a response, a task routes it again."""
+        """Writes the response to a publish that has no task. If `response` is None, a new task serves the request."""
         if response is None and connection.transport is not None:
             connection.continue_with(asyncio.create_task(self._respond(connection, request)))
             return
@@ -421,7 +421,7 @@ class Gateway:
             if shards.local.has_shards:
                 head += shards.naming_lines()
         for name, value in response.headers.items():
-            if name != "Connection" or connection.hop is not None:  # Whoever closes the connection writes this one.
+            if name != "Connection" or connection.hop is not None:  # The response's writer adds `Connection`.
                 head += f"{name}: {value}\r\n"
         if connection.hop is not None:
             return shards.hop_line(connection.hop.placement) + head

@@ -37,7 +37,7 @@ KNOWN_MAX = 4096
 REFUSALS = ("unauthenticated", "forbidden")
 """A handler refuses access with these codes, for a topic in the body or a token that was revoked while it waited."""
 _EVERYBODY = Role.EVERYBODY
-"""Every request needs this, and the members of an enum are slow to look up."""
+"""This alias saves every request the slow lookup of an enum member."""
 _AUDITED = (Role.TRACK, Role.MANAGE, Role.ADMIN)
 
 
@@ -116,7 +116,7 @@ class Access:
         return caller
 
     def caller_of(self, digest: bytes) -> Caller | None:
-        """Returns the caller of the valid token with this digest. The request must have proved that it holds it."""
+        """Returns the caller of the valid token with this digest. The request must have proved it has the token."""
         caller = self._current().get(digest)
         if caller is None or (caller.expires_ms and caller.expires_ms <= self._now_ms()):
             return None
@@ -154,7 +154,7 @@ class Access:
         return self.caller(headers)
 
     def is_known(self, digest: bytes) -> bool:
-        """Whether this is the digest of the admin token or of another one, even if that has expired."""
+        """Whether the digest belongs to an admin token or a stored token, including an expired one."""
         return digest in self._current()
 
     def _is_revoked(self, digest: bytes, roles: Sequence[str], role: str, topic: str) -> bool:
@@ -165,7 +165,9 @@ class Access:
         return caller.roles is not roles and not caller.may(role, topic) and Caller("", roles).may(role, topic)
 
     def authorize_at_once(self, request: Request) -> bool:
-        """Authorises and counts a request, once. Returns False if it needs `authorize`, which also refuses.
+        """Authorises and counts a request without waiting, unless that is done already.
+
+        Returns False if the token is unknown or lacks the role. `authorize` must then check further, or refuse.
 
         Raises: quota_exceeded, overloaded.
         """
@@ -209,7 +211,7 @@ class Access:
         return admission is None or admission.enter(request.connection, request.caller.usage, body_bytes)
 
     async def handle(self, request: Request, handler: Handler | None = None) -> Response:
-        """Runs the handler of an authorised request, or for a read or pull the given one.
+        """Runs the handler of an authorised request. For a read or a pull, `handler` can replace the route's own.
 
         The request is logged if it is administrative, or if the handler refuses access.
         """

@@ -1,4 +1,4 @@
-"""A connection's side of the request budget: what it holds, and how it drops a request for which there is no room.
+"""Counts a connection's memory toward the request budget, and drops a request for which there is no room.
 
 Rules:
 - A refused request is never completed, so no handler sees a part of a body. Its handler responds with 429.
@@ -56,9 +56,9 @@ class BudgetedConnection(ClientConnection):
         self._head_bytes = 0
         """The memory of the last head if it was large, because aiohttp keeps it until it has parsed the next one."""
         self._kept_bytes = 0
-        """What the budget has allowed this connection to keep between requests."""
+        """The bytes that the budget has allowed this connection to keep between requests."""
         self._is_counted = False
-        """Whether the budget knows the present request."""
+        """Whether the current request counts toward the budget."""
         self._unanswered: list[tuple[object, StreamReader]] = []
         """The head and the body of each request that aiohttp has parsed and not answered, oldest first."""
         self._dropped_body: StreamReader | None = None
@@ -66,7 +66,7 @@ class BudgetedConnection(ClientConnection):
         self._is_at_blank_line = False
         self.is_refused = False
         self.body_timeout: asyncio.Timeout | None = None
-        """It is set while a handler waits for the body."""
+        """The timeout of a handler's wait for the body, or None while no handler waits."""
 
     @property
     def has_whole_request(self) -> bool:
@@ -76,7 +76,10 @@ class BudgetedConnection(ClientConnection):
     # Counting.
 
     def _admits(self, data: bytes) -> bool:
-        """Counts a read that `_request_bytes` includes already. Returns whether to process it, or else refuses."""
+        """Reports a read to the budget, and returns whether to process it. Refuses the request if there is no room.
+
+        `_request_bytes` must already include `data`.
+        """
         if not data:
             return not self.is_refused  # This is how aiohttp resumes its parser.
         if self.has_tls and len(data) > UNCOUNTED_BYTES:
@@ -121,14 +124,14 @@ class BudgetedConnection(ClientConnection):
         self._budget.hold(self, self._request_bytes + parsed_bytes + self._tls_bytes + self._head_bytes)
 
     def _parsed_bytes(self, size: int) -> int:
-        """Estimates what aiohttp needs for the `size` bytes that it has got, in addition to these bytes."""
+        """Estimates the extra memory that aiohttp uses after parsing `size` bytes, beyond those bytes themselves."""
         head_bytes = max(size - sum(body.total_bytes for _, body in self._unanswered), 0)
         return (HEAD_COPIES - 1) * head_bytes + HEADER_BYTES * sum(len(_headers(head)) for head, _ in self._unanswered)
 
     # Refusing.
 
     def refuse(self, data: bytes = b"") -> None:
-        """Drops the request that is arriving. `data` are its bytes that aiohttp has not got."""
+        """Drops the request that is arriving. `data` holds its bytes that were not yet passed to aiohttp."""
         self.is_refused = True
         self._budget.end(self)
         if not self.has_whole_request:
@@ -219,12 +222,12 @@ class BudgetedConnection(ClientConnection):
 
 def _empty(body: StreamReader) -> None:
     if body.exception() is None:
-        with suppress(RuntimeError):  # It is raised if a handler waits for bytes, and so none are buffered.
+        with suppress(RuntimeError):  # aiohttp raises this while a handler waits, so the buffer is empty.
             body.read_nowait()
 
 
 def _headers(head: object) -> tuple[tuple[bytes, bytes], ...]:
-    """An invalid request has an error in place of its head."""
+    """Returns the raw headers, or () for an invalid request, whose head aiohttp replaces with an error."""
     return head.raw_headers if isinstance(head, RawRequestMessage) else ()
 
 

@@ -28,11 +28,11 @@ from falconq_cluster.shards.transport.hop import Hop
 log = structlog.get_logger(__name__)
 
 SPARE_PLACES = 64
-"""This equals the number of connections that one loop iteration accepts."""
+"""The limit on spare connections. It equals the number of connections that one loop iteration accepts."""
 OPERATORS_MAX = 256
 """The operators' address has its own limit, so clients cannot use up its connections."""
 SPARE_SECONDS = 2.0
-"""How long a connection beyond the limit may take to send its request, and a dismissed one stays open."""
+"""How long a spare connection may take to send its request, and how long a connection stays open after `dismiss`."""
 QUOTED_BYTES = re.compile(r"[:\s]*(bytearray\(|\bb['\"]).*", re.DOTALL)
 """The parser's errors quote the line that it refused, which may hold a token."""
 
@@ -61,7 +61,7 @@ class BoundedServer(web.Server):
         self._handler_arguments = kwargs
         self.respond_to_unparsed = respond_to_unparsed
         self._free = {False: connections_max, True: OPERATORS_MAX}
-        """The number of connections that may still be opened, by whether they are for operators."""
+        """The number of connections that may still be opened. The key is True for operators, and otherwise False."""
         self._connections_max = connections_max
         self._spare: dict[ClientConnection, asyncio.TimerHandle] = {}
         """The spare connections that have sent no request yet, oldest first, with the timers that close them."""
@@ -81,7 +81,7 @@ class BoundedServer(web.Server):
         return connection
 
     def connection_of(self, make: Any) -> RequestHandler:
-        """Creates the handler of a new connection with another function than the server's own `make`."""
+        """Creates the handler of a new connection with the given factory instead of the server's own."""
         return cast(RequestHandler, make(self, **self._handler_arguments))
 
     def made(self, connection: ClientConnection) -> None:
@@ -138,17 +138,17 @@ class ClientConnection(RequestHandler):
         self.is_spare = False
         """Whether the connection is beyond the limit."""
         self.is_stale = False
-        """Whether it was closed after a long pause of the process, so that a request which was read must not begin."""
+        """Whether it was closed after a long pause of the process. A request that was already read must not start."""
         self.is_half_closed = False
         """Whether the client has closed its sending side."""
         self.needs_open_client = False
-        """Whether the request in progress takes messages or is a stream. It ends as soon as the client may be gone."""
+        """Whether the current request takes messages or is a stream, and so must end when the client half-closes."""
         self.usage: Usage | None = None
         """The usage of the token whose request is in progress."""
         self.owner: Usage | None = None
         self.hop: Hop | None = None
         self.wait: Wait | None = None
-        """These two describe the request that another node has relayed on this connection."""
+        """`hop` and `wait` describe the request that another node has relayed on this connection."""
         self._dismissal: asyncio.TimerHandle | None = None
         self._closing: select.poll | None = None
 
@@ -177,13 +177,13 @@ class ClientConnection(RequestHandler):
 
     @property
     def is_for_endpoint(self) -> bool:
-        """Whether its request is of another protocol than the native one."""
+        """Whether the current request uses another protocol, such as SQS, instead of the native API."""
         return self.source is Source.ENDPOINT or (self.hop is not None and self.hop.signer is not None)
 
     def has_client_closed(self) -> bool:
         """Returns whether the client has closed its sending side, even if the loop has not read that far yet.
 
-        A client that has left a paused or busy node would never learn of the messages that its request takes there.
+        A client may have given up on a paused or busy node. It would never receive messages that are taken for it.
         """
         if self._closing is None:
             connected = None if self.transport is None else self.transport.get_extra_info("socket")
@@ -198,7 +198,7 @@ class ClientConnection(RequestHandler):
         await self._drain_helper()
 
     def has_asked(self) -> None:
-        """Reports the request of a spare connection."""
+        """Tells the server that this spare connection has sent its request, which cancels its time limit."""
         self._bounded.asked(self)
 
     def dismiss(self) -> None:

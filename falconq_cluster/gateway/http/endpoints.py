@@ -23,7 +23,7 @@ class Exchange(WrappedRequest):
     def __init__(self, inner: Request) -> None:
         super().__init__(inner)
         self.signer = b""
-        """The digest of the caller's token. A relay passes it on, since it may change what a signature covers."""
+        """The digest of the caller's token. A relay passes it on, because relaying may invalidate the signature."""
 
     @abstractmethod
     def asked_wait_ms(self) -> int | None:
@@ -35,7 +35,7 @@ class Endpoint(Protocol):
 
     route: Route
     response_headers: Sequence[str]
-    """The headers that its clients read, and that pages of admitted origins may therefore read too."""
+    """The response headers that this protocol's clients read. CORS exposes them to pages of allowed origins."""
 
     def exchange(self, request: Request) -> Exchange: ...
 

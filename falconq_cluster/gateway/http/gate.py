@@ -35,7 +35,7 @@ class LoadGate:
 
     @asynccontextmanager
     async def passed(self, units: int, *, deadline_ms: int) -> AsyncIterator[None]:
-        """Waits for free units and holds them for the block; at most all units are taken. Raises: overloaded."""
+        """Waits for `units`, capped at the gate's size, and holds them during the block. Raises: overloaded."""
         units = min(units, self._units)
         if self._waiting or units > self._free:
             await self._wait(units, deadline_ms)

@@ -32,7 +32,7 @@ CACHED_MAX = 4096
 CACHED_CHARS_MAX = 2048
 """A longer request line or list of names is left to aiohttp, so each cache holds about 16 MiB at most."""
 RECENT_MAX = 128
-"""This many whole heads are remembered, in 4 MiB and their parsed forms at most."""
+"""This many whole heads are cached. They take at most 4 MiB, plus their parsed forms."""
 LENGTH_DIGITS_MAX = 9
 
 _PRINTABLE = bytes(range(0x20, 0x7F))
@@ -47,7 +47,7 @@ _LEFT_TO_AIOHTTP = frozenset(
 _SINGLE = SINGLETON_HEADERS | {"connection"}
 _OF_BROWSERS = frozenset(("origin", "sec-fetch-site"))
 _PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate", "falconq-use-reserve"))
-"""Routes read these headers, but the lane's own publish handles them too."""
+"""These headers leave a request plain (`Head.is_plain`), because the lane's fast publish can handle them."""
 
 
 @dataclass(slots=True)

@@ -91,7 +91,7 @@ class _State(IntEnum):
 
 
 _IDLE, _SERVING = _State.IDLE, _State.SERVING
-"""Every request needs these two, and the members of an enum are slow to look up."""
+"""These aliases save every request the slow lookup of enum members."""
 
 
 class LaneConnection(BudgetedConnection):
@@ -231,7 +231,7 @@ class LaneConnection(BudgetedConnection):
         super().refuse(data)
 
     def continue_with(self, work: Work) -> None:
-        """Passes the request in progress to other work."""
+        """Replaces the work that serves the current request, so that a disconnect cancels the new work."""
         self._work = work
 
     def responded(self, *, closes: bool) -> None:

@@ -28,8 +28,8 @@ HANDSHAKES_MAX = 1024
 HANDSHAKE_SECONDS = 10.0
 SHUTDOWN_SECONDS = 2.0
 UNSENT_BYTES_MAX = 65_536
-"""The kernel takes only this much beyond what it can send. By default it would hold up to 4 MB for each client that
-does not read, which no budget sees, but a container's memory limit does."""
+"""The limit on a socket's unsent bytes in the kernel. By default the kernel holds up to 4 MB for each client that
+does not read. No budget of ours counts that memory, but a container's memory limit does."""
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 """Builds of Python for old Linux systems, such as those of conda-forge, lack the name of this option."""
 

@@ -25,12 +25,18 @@ def check_may_move(caller: Caller, source: str, destination: str, *, is_shared: 
 
 
 def check_may_return(caller: Caller, dead_letters: str, origin: str) -> None:
-    """Checks a move of dead letters back to their origin, which gives its consumers only what they have had before."""
+    """Checks a move of dead letters back to their origin.
+
+    It needs no check of the role `consume`, because the origin's consumers have had these messages before.
+    """
     _require(caller, Role.PUBLISH, origin, because_of=dead_letters)
 
 
 def _require(caller: Caller, role: Role, topic: str, *, because_of: str | None) -> None:
-    """Requires the role for the topic if the caller has it for the other end, which is any topic if it is None."""
+    """Requires `role` for `topic` if the caller has that role for `because_of`, the other end of the move.
+
+    If `because_of` is None, having the role for any topic triggers the requirement.
+    """
     has_other_end = bool(caller.topics(role)) if because_of is None else caller.may(role, because_of)
     if has_other_end and not caller.may(role, topic):
         raise forbidden(caller, role, topic)

@@ -28,7 +28,10 @@ class PauseGuard:
         self._pause_ms = max(request_timeout_ms, PAUSE_MS_MIN)
         self._timer: Timer | None = None
         self.late_after_ns: int | None = None
-        """Whoever reads a later monotonic time must call `check`. It is None while the gateway does not listen."""
+        """A monotonic time beyond this value means that the process was paused, and `check` must be called.
+
+        It is None while the gateway does not listen.
+        """
 
     def check(self) -> None:
         """Drops all connections if the process was paused, and watches for the next pause."""

@@ -28,7 +28,7 @@ class Holder(Protocol):
         """Whether a whole request is in progress, so that a refusal would free nothing."""
 
     def refuse(self) -> None:
-        """Drops the request that is arriving, and reports the rest to `RequestBudget.hold`."""
+        """Drops the request that is arriving, and reports the bytes that it still holds to `RequestBudget.hold`."""
 
     def take_turn(self) -> None:
         """Goes on reading the body for which `RequestBudget.expect` had no room."""
@@ -54,11 +54,11 @@ class RequestBudget:
 
     @property
     def is_overdrawn(self) -> bool:
-        """Whether even the connections of refused requests hold too much, and must close at once."""
+        """Whether the budget is exceeded by more than an eighth. Refusing is then not enough: connections close."""
         return self.held_bytes > self.bytes_max + self.bytes_max // 8
 
     def hold(self, holder: Holder, size: int) -> None:
-        """Records all that the connection holds now."""
+        """Records the total number of bytes that the connection holds now."""
         self.held_bytes += size - self._held.pop(holder, 0)
         if size:
             self._held[holder] = size
@@ -92,7 +92,7 @@ class RequestBudget:
         self.end_turn(holder)
 
     def end_turn(self, holder: Holder) -> None:
-        """Passes the request's turn on. The bytes that it holds still count."""
+        """Ends the request's turn, and lets waiting requests be read. The bytes that it holds still count."""
         if self._waiting.pop(holder, None) is not None:
             self._arriving.pop(holder, None)  # The time that it has waited is not its client's fault.
         self._expected_bytes -= self._expected.pop(holder, 0)
@@ -113,7 +113,11 @@ class RequestBudget:
         return True
 
     def _fits(self, size: int) -> bool:
-        """Half of the budget is left for the first bytes of those that wait, and for all other requests."""
+        """Returns whether a request of this size can take its turn now.
+
+        Turns use at most half of the budget, unless there is only one. The other half is for the first bytes of waiting
+        requests, and for all other requests.
+        """
         return not self._expected or self._expected_bytes + size <= self.bytes_max // 2
 
     def _begin_turn(self, holder: Holder, size: int) -> None:

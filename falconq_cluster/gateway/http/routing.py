@@ -33,11 +33,11 @@ _OF_OPERATORS = Role.MANAGE, Role.ADMIN
 _CHANGES = ("PUT", "PATCH", "DELETE")
 _NAMES = frozenset(name for name, variable in VARIABLES.items() if isinstance(variable, Name))
 _header_key = cache(istr)
-"""A lookup with such a key need not convert it to lower case. Only declared names get here."""
+"""Caches header names as `istr`, so that lookups need not lower their case. Only declared names are cached."""
 
 
 class Request(ABC):
-    """One request and its context, which every listener builds alike. Subclasses know where its bytes are."""
+    """One request and its context, in the same form for every listener. Subclasses supply its raw parts and body."""
 
     __slots__ = (
         "all_headers",
@@ -59,9 +59,9 @@ class Request(ABC):
         "wait",
     )
     is_signed: ClassVar[bool] = False
-    """Whether its operation, topic and caller are known only after `identify`, in place of its path and token."""
+    """Whether `identify` finds its operation, topic and caller, as for SQS. Otherwise its path and token give them."""
     has_whole_body: ClassVar[bool] = False
-    """Whether its body has always arrived by the time that it exists."""
+    """Whether requests of this class are created only after their whole body has arrived."""
     parameters: Query
     """The parsed query, which `handle` sets."""
 
@@ -82,13 +82,13 @@ class Request(ABC):
         """The role that the caller needs for the topic."""
         self.variables = variables
         self.topic = variables.get("topic", "")
-        """The path's variables are decoded, and `handle` validates them. The topic is empty without a variable."""
+        """The decoded topic from the path, or "" if the path has none. It is not validated before `handle`."""
         self.query = query
         """The raw query string."""
         self.all_headers = headers
         """Handlers use `header` instead, which admits only those that the operation declares."""
         self.hop = hop = connection.hop
-        """It is None unless another node has relayed the request."""
+        """What the relaying node has sent along with the request, or None if the request was not relayed."""
         self.wait = connection.wait
         self.started_ns = started_ns
         self.deadline_ms = started_ns // 1_000_000 + (timeout_ms if hop is None else min(timeout_ms, hop.remaining_ms))
@@ -96,7 +96,7 @@ class Request(ABC):
         self.caller = ANYONE
         self.is_authorized = False
         self.span: str | None = None
-        """The `traceparent` of its span, or "" for none, if that had to be decided before the request was relayed."""
+        """The `traceparent` chosen for its span before a relay. It is "" if untraced, and None if undecided."""
 
     @property
     @abstractmethod
@@ -145,7 +145,7 @@ class Request(ABC):
         named = ((name.lower(), value) for name, value in self.all_headers.items())
         return [(name, value) for name, value in named if name.startswith(prefix)]
 
-    # Another protocol overrides the rest.
+    # Requests of another protocol, such as SQS, override the methods below.
 
     @property
     def kind(self) -> str:
@@ -156,7 +156,7 @@ class Request(ABC):
         """Sets the caller, route, operation, role and topic of a signed request. Raises: FalconQError."""
 
     def failure(self, _error: FalconQError, native: Response) -> Response:
-        """Returns the response to an error, given that of the native API."""
+        """Returns the error's response in this request's protocol. `native` is the native API's response."""
         return native
 
     def pause_ms(self, _error: FalconQError) -> int:

@@ -21,9 +21,12 @@ from falconq_cluster.tls import RECORD_BYTES
 LEAST_BYTES = 65_536
 """A client that reads fewer bytes than this within the stall time counts as stalled."""
 CHECKS_PER_STALL, CHECKS_WHEN_FULL = 20, 2
-"""One check would not do, because the node itself may have been too busy to write since the last one."""
+"""A client is disconnected after this many checks without progress: normally, and while the budget is nearly full.
+
+One check is not enough, because the node itself may have been too busy to write since the previous one.
+"""
 STREAM_COPIES, STREAM_SOURCE_BYTES = 3, 393_216
-"""The source of a stream holds the part that is being written in other forms, and a relay has read ahead."""
+"""These estimate a blocked stream's memory: its source holds copies of the current part, and a relay reads ahead."""
 
 
 class Sender:
@@ -52,13 +55,13 @@ class Sender:
                 await self._finish(connection, unwritten, sum(map(len, parts)))
 
     async def write_part(self, connection: ClientConnection, part: bytes) -> None:
-        """Writes a part of a stream, which is in progress already. Raises: as `write`."""
+        """Writes a part of a stream, whose request already counts as in progress. Raises: as `write`."""
         unwritten = _begin(connection, (part,))
         if connection.writing_paused:
             await self._finish(connection, unwritten, STREAM_COPIES * len(part) + STREAM_SOURCE_BYTES)
 
     async def _finish(self, connection: ClientConnection, unwritten: deque[memoryview], held_bytes: int) -> None:
-        """`held_bytes` stay in memory until the whole response is read."""
+        """Writes the rest as the client reads it. `held_bytes` count toward the response budget until then."""
         transport = _transport_of(connection)
         if self._budget.is_overdrawn:
             transport.abort()

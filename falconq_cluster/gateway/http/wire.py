@@ -100,7 +100,7 @@ class AiohttpRequest(Request):
             connection.body_timeout = None
 
     async def _read(self) -> bytes:
-        """Keeps the body in parts, because buffers that grow side by side leave gaps of twice their size."""
+        """Reads the body into a list of parts, because many growing buffers would fragment the memory."""
         parts, size = [b""], 0
         try:
             while chunk := await self._request.content.readany():
@@ -113,7 +113,7 @@ class AiohttpRequest(Request):
                 del chunk
             return b"".join(parts)
         finally:
-            parts.clear()  # The traceback of an error would keep it.
+            parts.clear()  # An error's traceback would keep the parts in memory.
 
     def _check_size(self, size: int) -> None:
         if size > self._body_bytes_max:
@@ -219,7 +219,7 @@ class WireStream(WireResponse):
 
     async def write_eof(self, data: bytes = b"") -> None:  # noqa: ARG002 (aiohttp's signature)
         assert self._response.stream is not None
-        # The stream is closed here, because a cancellation may come before the first turn.
+        # The stream is closed here, because the task may be cancelled before `paced` starts `_write_parts`.
         async with aclosing(self._response.stream) as parts:
             await paced(self._work, "streams", self._write_parts(parts))
 

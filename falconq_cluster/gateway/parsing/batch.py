@@ -25,7 +25,7 @@ AT_ONCE_BYTES_MAX = 1024 * 1024
 AT_ONCE_CHECKS_MAX, AT_ONCE_HEADERS_BYTES_MAX = 1_000, 131_072
 """This many distinct headers, or runs of messages with the same options, are validated in about 4 ms."""
 MESSAGES_PER_ITERATION, BYTES_PER_ITERATION = 100, 65_536
-"""Reading message by message takes about 1 ms for either, so heartbeats continue in between."""
+"""`read_in_steps` yields to the loop after this many messages or bytes (about 1 ms), so that heartbeats go on."""
 
 _STRING_QUOTES = 2
 _array_decoder = msgspec.json.Decoder(list[PublishBody])
@@ -61,7 +61,7 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
     headers = [bytes(each.headers) if each.headers else None for each in bodies]
     given = list(filter(None, headers))
     texts = b"".join(messages + given)
-    # The decoder accepts a repeated field. Its name would be one more string than the decoded values account for.
+    # The decoder accepts repeated fields. They show as quotes in the body that no decoded field accounts for.
     key_count = len(keys) - keys.count(None)
     string_count = len(bodies) + _string_count(priorities) + 2 * key_count + len(given)
     surplus = body.count(b'"') - texts.count(b'"') - _STRING_QUOTES * string_count
@@ -93,7 +93,7 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
 
 
 def _runs_of_options(bodies: list[PublishBody]) -> list[range]:
-    """Returns the indexes of successive messages that have the same options, unless they have none."""
+    """Returns an index range for each run of messages with equal options. Messages without options are left out."""
     runs, start = [], 0
     for kind, same in groupby(map(_options_and_producer, bodies)):
         run = range(start, start := start + len(list(same)))

@@ -33,7 +33,7 @@ async def read_compact(batch: PublishBatch, body: bytes, priority: Priority, *, 
             texts = b"".join(reader.read_some())
         except FalconQError as error:
             raise error.at_place(len(reader.records)) from error
-        # A body in JSON has an object around each message, which counts.
+        # The limit is one lower, because in a JSON body the object around each message uses up one level.
         if await _is_too_deep(texts, depth_max - 1):
             raise bad_field("message", f"a message is nested deeper than {depth_max - 1} levels; flatten it")
         count = len(reader.records)

@@ -47,7 +47,7 @@ def read_condition(if_match: str | None, if_none_match: str | None, *, may_creat
 
 
 def check_untagged(method: str, headers: Mapping[str, str]) -> None:
-    """Judges the conditions of an operation that creates nothing, and whose resource has no `ETag`.
+    """Checks the conditional headers of an operation that creates nothing, and whose resource has no `ETag`.
 
     Raises: precondition_failed. If the resource is missing, the operation fails by itself.
     """

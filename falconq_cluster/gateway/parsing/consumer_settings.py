@@ -96,7 +96,7 @@ _LATER = (
         _show_rate,
     ),
 )
-"""The body, the response and their schemas follow from this table."""
+"""`_later_struct` generates the request's and the response's fields, with their schemas, from this table."""
 
 
 def _later_struct(name: str, *, is_body: bool) -> Any:
@@ -164,7 +164,7 @@ def read_consumer_settings(body: ConsumerBody) -> ConsumerSettings:
 
 
 def read_later_settings(body: ConsumerBody) -> LaterConsumerSettings:
-    """Returns the later settings that a body names."""
+    """Returns the `LaterConsumerSettings` with the fields that the body sets."""
     named = (each for each in _LATER if getattr(body, each.field) is not msgspec.UNSET)
     return LaterConsumerSettings(**{each.field: each.read(getattr(body, each.field)) for each in named})
 
@@ -175,7 +175,7 @@ def shown_later_settings(settings: LaterConsumerSettings) -> dict[str, Any]:
 
 
 def _given(value: int | msgspec.UnsetType | None, of_topic: int) -> int | None:
-    """Converts a setting, where omitting it keeps its value and null selects the topic's value."""
+    """Returns None for an omitted setting, which stays unchanged, and `of_topic` for null, which means the topic's."""
     if value is msgspec.UNSET:
         return None
     return of_topic if value is None else value

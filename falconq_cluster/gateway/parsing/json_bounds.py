@@ -65,7 +65,9 @@ def depth_exceeds(data: bytes, depth_max: int) -> bool:
 
 
 async def check_large(data: bytes, depth_max: int) -> int:
-    """The depth limit for the reader of this body; a large body is checked here, so its limit no longer binds.
+    """Checks the depth of a large body in steps, and returns the depth limit that its parser must still apply.
+
+    That is `depth_max` for a small body. A large body has been checked, so it gets a limit that it can't reach.
 
     Raises: bad_request if a large body nests deeper than `depth_max`.
     """
@@ -97,7 +99,7 @@ _BETWEEN_OBJECTS = re.compile(rb"\}[ \t\r\n]*(,)")
 _COMMA = re.compile(rb"(,)")
 _BYTE = re.compile(r"\(byte (\d+)\)")
 _FOLLOWING = b"[0,"
-"""Prefix that makes an array of every later piece; a trailing comma in the body is still an error then."""
+"""This prefix opens the array for each piece after the first. Its dummy element keeps a trailing comma an error."""
 
 _array_decoder: msgspec.json.Decoder[list[msgspec.Raw]] = msgspec.json.Decoder(list[msgspec.Raw])
 
@@ -125,7 +127,7 @@ async def split_array(body: bytes, count_max: int) -> list[bytes]:
             size *= 2
         else:
             if cut is not None and not read:
-                size *= 2  # A comma before the first element: a larger piece, or the whole body, is refused for it.
+                size *= 2  # A comma precedes the first element. Decoding a larger piece reports that error.
                 continue
             parts += [bytes(part) for part in read[1 if opening else 0 : count_max + 2]]
             if cut is None:

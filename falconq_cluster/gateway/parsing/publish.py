@@ -40,7 +40,7 @@ _COUNTED_BYTES = 4096
 _MESSAGE_BYTES, _PRIORITY_BYTES, _KEY_BYTES, _HEADERS_BYTES, _DELAY_BYTES, _TTL_BYTES = map(
     len, ('{"message":}', ',"priority":0', ',"partitionKey":""', ',"headers":', ',"delayMs":0', ',"ttlMs":1')
 )
-"""The least that each of these fields adds to a body. No field is shorter than the last."""
+"""The fewest bytes that each of these fields adds to a body. No field of a publish is shorter than `ttlMs`."""
 _KEEP_BYTES = len(',"keepOutcomeMs":0')
 _PAIR_QUOTES = 4
 """Quotes around one header's name and value."""
@@ -338,7 +338,7 @@ def _explain(error: str) -> FalconQError:
 
 def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     """Raises: bad_request if a field of the body is repeated; repeats inside the message are allowed."""
-    # Fast path: beside its most common fields, the body has no room for another one.
+    # Fast path: the common fields account for so much of the body's length that no further field fits.
     priority, key = body.priority, body.partition_key
     spare = len(data) - len(body.message) - _MESSAGE_BYTES
     if priority is not None:
@@ -392,7 +392,7 @@ def stored_headers(raw: bytes) -> bytes:
     if raw in (b"", b"null"):
         return raw
     quote_count = raw.replace(b"\\\\", b"").replace(b'\\"', b"").count(b'"')
-    if quote_count > HEADER_COUNT_MAX * _PAIR_QUOTES:  # First: decoding 300,000 names would block the loop for 0.2 s.
+    if quote_count > HEADER_COUNT_MAX * _PAIR_QUOTES:  # Checked first: decoding 300,000 names would take 0.2 s.
         count = -(-quote_count // _PAIR_QUOTES)
         raise bad_field("headers", f"field 'headers' has {count} names; at most {HEADER_COUNT_MAX} are kept")
     try:
@@ -435,7 +435,7 @@ def read_traceparent(values: Sequence[str]) -> str | None:
 
 
 def read_tracestate(values: Sequence[str]) -> str | None:
-    """Joins the `tracestate` headers, and drops the entries beyond the limit. Returns None for other than ASCII."""
+    """Joins the `tracestate` headers, and drops entries beyond the limit. Returns None if empty or not plain ASCII."""
     state = ",".join(filter(None, values))
     if len(state) > TRACESTATE_CHARS_MAX:
         state = state[: TRACESTATE_CHARS_MAX + 1].rpartition(",")[0]

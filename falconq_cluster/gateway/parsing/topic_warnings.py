@@ -1,4 +1,4 @@
-"""Finds what in a change of a topic is valid, but hardly means what was wanted."""
+"""Warns about changes to a topic's settings that are valid, but probably not what the user intended."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from falconq_cluster.units import DAY_MS
 
 
 def warnings_of(request: TopicRequest, before: TopicBefore, after: TopicInfo) -> list[str]:
-    """Returns one text for each such thing. `after` is the topic as the request has left it."""
+    """Returns the warnings about a change. `after` is the topic with the change applied."""
     config, default_priority = after.config, after.later.default_priority
     if after.is_dead_letters:
         warnings = _of_dead_letters(request.given, before.retention, config)

@@ -1,6 +1,6 @@
 """Reads the header with which a worker names itself.
 
-Its name does not begin with `FalconQ-`, because nodes refuse such headers if they don't know them.
+The header's name does not begin with `FalconQ-`, because older nodes refuse unknown headers with that prefix.
 """
 
 from __future__ import annotations

@@ -50,7 +50,10 @@ class Lists:
         self._work = work
 
     async def merged(self, request: Request) -> Response:
-        """Raises: wrong_shard if topics moved meanwhile, so that the list may lack them, and other FalconQErrors."""
+        """Returns the merged list of all shards.
+
+        Raises: wrong_shard if topics moved meanwhile and may be missing from the list, and other FalconQErrors.
+        """
         position, start = self._local.position, request.query + "&" if request.query else ""
         budget = self._peers.responses
 
@@ -58,7 +61,7 @@ class Lists:
             part = Variant(request, query=f"{start}{SHARD.name}={shard.name}")
             response = await paced(self._work, request.kind, self._sending.send(shard, part))  # It has its own task.
             budget.check()
-            held.enter_context(budget.holding(len(response.body)))  # It waits for the slowest shard.
+            held.enter_context(budget.holding(len(response.body)))  # It is held until all shards respond.
             return response
 
         with ExitStack() as held:

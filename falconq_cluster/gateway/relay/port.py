@@ -107,7 +107,11 @@ class ShardConnection(LaneConnection):
             self._end_request()
 
     def refuse(self, data: bytes = b"") -> None:
-        """Refuses a relayed request by its headers, like a client's. A call is safe to retry, so it is disconnected."""
+        """Drops the frame that is arriving.
+
+        A relayed request is refused with a response, like a client's. For a call between shards, which is safe to
+        retry, the connection is closed instead.
+        """
         if self._counted_bytes:
             begun, self._buffer, self._counted_bytes = self._buffer + data, bytearray(), 0
             kind, meta_size, _ = FRAME.unpack_from(begun)
@@ -173,7 +177,10 @@ class ShardConnection(LaneConnection):
         return False
 
     def _process_keepalive(self) -> None:
-        """The dialler closes idle connections. If this side did, a request in flight would have an unknown outcome."""
+        """Does nothing, because only the dialler closes idle connections.
+
+        If this side closed one, a request that was just sent would have an unknown outcome.
+        """
 
     def connection_lost(self, exc: BaseException | None) -> None:
         for pending in (self._handshake, self._call):

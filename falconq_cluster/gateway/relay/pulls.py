@@ -46,7 +46,7 @@ from falconq_cluster.shards.transport.peers import Peers
 LOOK_MS = 2000
 """The timeout for a shard to report whether it has messages now."""
 ORDER_MS = 250
-"""Once one shard has messages, the others get this long to report messages that go first."""
+"""Once one shard has messages, the others get this long to report theirs, which may come earlier in the order."""
 
 Consumer = tuple[str, str]
 
@@ -82,7 +82,7 @@ class ShardedPull:
         self._failure: FalconQError | Response | None = None
 
     async def respond(self, limits: GatewayLimits) -> Response:
-        """Raises: wrong_shard if nothing was taken and a topic has another home, and other FalconQErrors."""
+        """Runs the pull. Raises: wrong_shard if nothing was leased and a topic has moved, and other FalconQErrors."""
         request, clock = self._request, self._local.clock
         body = await read_topics_pull(request, limits.json_depth_max)
         check_wait(body.wait_ms, limits.long_poll_ms_max)
@@ -146,7 +146,7 @@ class ShardedPull:
         return sorted(names)
 
     def _leave_out_failing(self, shards: Sequence[Shard]) -> list[Shard]:
-        """Returns the shards that are not known to be failing."""
+        """Excludes the shards that are known to be failing from this pull, and returns the others."""
         for shard in shards:
             if (failure := self._health.failure(shard)) is not None:
                 self._fail(shard, failure)
@@ -170,7 +170,7 @@ class ShardedPull:
         return is_passing and not _is_misplaced(failure) and self._local.raft.unfit is None
 
     def _is_unsure(self) -> bool:
-        """Whether a topic may have leased messages that this pull has not got."""
+        """Whether a shard's outcome is unknown (504), so that it may have leased messages that never arrived here."""
         return self._failure is not None and _status_of(self._failure) == HTTPStatus.GATEWAY_TIMEOUT
 
     def _groups(self) -> list[list[Consumer]]:
@@ -235,8 +235,9 @@ class ShardedPull:
     async def _take(self, body: TopicsPullBody, found: Mapping[Consumer, int | None]) -> list[msgspec.Raw]:
         """Leases from the topics in turn, as long as there is room in the response.
 
-        A number in `found` is that of an earlier try's leases. They have fitted into one response, in whichever order.
-        Each gets a request of its own, because a response with messages would hide the unknown outcome of another one.
+        `found` maps a consumer to the number of leases that an earlier try holds, or to None for a new pull. Such
+        leases have fitted into one response before, so their size is not checked again.
+        Each topic gets its own request, because one topic's messages would hide another topic's unknown outcome.
         """
         deliveries: list[msgspec.Raw] = []
         budget = PullBudget(body.count, body.bytes_max, node_bytes_max=self._local.pull_bytes_max)

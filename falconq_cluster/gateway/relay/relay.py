@@ -70,7 +70,10 @@ class Relay:
         self._on_record = {"", *(shard.cluster_id for shard in self._local.directory.shards.values())}
 
     def route_of(self, topic: str, hop: Hop | None) -> Pool | bool:
-        """Returns the pool of the topic's home, True if this node serves it, or False if it needs `serve`."""
+        """Returns the connection pool of the topic's home shard, or True if this node serves the topic.
+
+        False means that the request must take the general path through `serve`.
+        """
         if not self._local.has_shards:
             return True
         if hop is not None and hop.origin not in self._on_record:
@@ -97,7 +100,7 @@ class Relay:
         return pool.begin(hop, data, done)
 
     async def catch_up(self, request: Request, hop: Hop) -> None:
-        """Waits for the directory by which another node has routed and authorised a request. Raises: FalconQError."""
+        """Waits until this node's directory is as new as the one that the relaying node used. Raises: FalconQError."""
         local = self._local
         if request.operation.scope is not Scope.SHARD:
             until_ms = min(request.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
@@ -214,7 +217,7 @@ class Relay:
                 local.check_home(topic)  # The handler may have caught up with a leader that has placed the topic.
             raise
         if topic and not request.operation.changes and response.stream is None:
-            local.check_home(topic)  # A read that waited for the leader may have read a family that has left.
+            local.check_home(topic)  # The family may have moved away while the read waited for the leader.
         elif request.operation.scope is Scope.DIRECTORY and tokens is not None and tokens is not local.state.tokens:
             late = await self._late_shards()
             return replace(response, headers={**response.headers, LATE_SHARDS: ",".join(late)}) if late else response
@@ -236,7 +239,7 @@ class Relay:
         return self._local.auto_create and self._placer.is_due(topic)
 
     async def _join(self, refusal: FalconQError, deadline_ms: int) -> None:
-        """Asks shard 0 to bring the refusal's two topics into one shard. Raises: other_shard if it can't."""
+        """Asks shard 0 to put the two topics that `refusal` names into one shard. Raises: other_shard if it can't."""
         local = self._local
         join = Join(topic=str(refusal.details["topic"]), other=str(refusal.details["other"]), position=local.position)
         try:

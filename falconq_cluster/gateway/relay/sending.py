@@ -26,7 +26,7 @@ _OF_ONE_HOP = frozenset(
 
 
 class Variant(WrappedRequest):
-    """An authorised request with another query and body."""
+    """A copy of an authorised request in which the query and the body are replaced."""
 
     __slots__ = ("_body",)
 

@@ -60,7 +60,7 @@ def _json_objects(delivered: DeliveredSlice, names: bytes, *, shows_leases: bool
     common = stored.log_index, delivered.priority, stored.level, stored.partition, stored.timestamp_ms
     template = _template(*common, delivered.delivery_count, expires_ms, names, shows_leases)
     messages, metadata = _json_parts(stored.records)
-    if stored.count == 1:  # Turns give most messages a slice of their own.
+    if stored.count == 1:  # Fast path: when keys or priorities take turns, most slices have one message.
         own = (stored.offset, hexlify(delivered.nonce)) if expires_ms else ()
         return (template % (stored.first_id, messages[0], stored.offset, metadata[0], *own),)
     offsets = range(stored.offset, stored.offset + stored.count)
@@ -80,7 +80,10 @@ def _template(
     names: bytes,
     shows_leases: bool,  # noqa: FBT001
 ) -> bytes:
-    """Fills in what a slice has in common. The pulls that have shared an operation mostly share the result too."""
+    """Returns the template with the fields that all messages of a slice share.
+
+    It is cached, because pulls that were merged into one operation mostly need the same template.
+    """
     lease = b',"lease":null' if shows_leases else b""
     if expires_ms:
         lease = _LEASE % (partition, rfc3339(expires_ms).encode())

@@ -137,7 +137,10 @@ def job_fields(
 
 
 def duration_ms(state: JobState) -> int | None:
-    """Only a success is sure to be the end of the last delivery: a job can be given up while it waits for a retry."""
+    """Returns how long the successful delivery took, or None if the job is not `acked` or the times are unknown.
+
+    Other endings may come long after the last delivery: a job can be given up while it waits for a retry.
+    """
     return (
         max(state.ended_ms - state.started_ms, 0)
         if state.status == "acked" and state.started_ms and state.ended_ms
@@ -149,12 +152,12 @@ _FOR_PUBLISHER = (
     *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "forwarded"),
     *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired", "successor"),
 )
-"""Errors and reasons are not among these, because they quote messages."""
+"""The fields that a token without the role `consume` may see. Errors and reasons are hidden: they quote messages."""
 
 
 def for_publisher(job: JobReport) -> JobReport:
     """Keeps only what a token without the role `consume` may learn."""
-    reason = job.state.reason if job.state.status == "unknown" else ""  # This one is the node's own.
+    reason = job.state.reason if job.state.status == "unknown" else ""  # The node writes this reason, not a worker.
     state = JobState(consumer="", reason=reason, **{name: getattr(job.state, name) for name in _FOR_PUBLISHER})
     return JobReport(state, job.result, job.result_error)
 

@@ -84,7 +84,7 @@ class Routes(ABC):
             yield
 
     def _check_page(self, page: Sized) -> None:
-        """An unfit node may show what it has, but must not say that there is nothing. Raises: not_ready, no_leader."""
+        """Refuses an empty page on an unfit node, whose data may be out of date. Raises: not_ready, no_leader."""
         if not page and (refusal := self._service.refusal()) is not None:
             raise refusal
 
@@ -96,7 +96,7 @@ class Routes(ABC):
             check_token(request)
 
     async def _check_existence(self, request: Request, read: Callable[[], Awaitable[object]]) -> None:
-        """Judges the conditions of a PUT whose resource has no `ETag`, and is missing if `read` raises a 404.
+        """Checks the conditional headers of a PUT whose resource has no `ETag`. A 404 from `read` means it is missing.
 
         Another request may come between this check and the change. Raises: bad_request, precondition_failed.
         """
@@ -164,6 +164,9 @@ def link_to(request: Request, parameters: Mapping[str, int | str]) -> dict[str, 
 
 
 def check_token(request: Request) -> None:
-    """A node that was behind may have learned of a revocation during the wait."""
+    """Checks the token again after a wait, in which the node may have learned of its revocation.
+
+    Raises: unauthenticated.
+    """
     if request.caller.is_revoked is not None and request.caller.is_revoked(request.role, request.topic):
         raise FalconQError("unauthenticated", "the token was revoked, or has lost its role; nothing was done")

@@ -215,7 +215,7 @@ def _response(replies: Sequence[HttpReply], codes: Sequence[str]) -> dict[str, o
         reply.content_type: {"schema": schema_of(reply.body)} for reply in replies if reply.body is not None
     }
     if codes:
-        # Generators need the types too, and an `enum` of one where `const` would do.
+        # Client generators need explicit types, and an `enum` with one value instead of `const`.
         only = {
             "type": "object",
             "properties": {

@@ -322,7 +322,11 @@ def traced_batch(request: Request) -> PublishBatch:
 
 
 def _read_reserve(batch: PublishBatch, values: Sequence[str], request: Request) -> None:
-    """A wait is shown for the job's consumer, so only a token that may consume there can name it."""
+    """Applies the `Use-Reserve` header to the batch.
+
+    A wait for room is shown on the consumer that the header names. So that name is used only if the token may consume
+    from its topic.
+    """
     topic, _, consumer = values[0].partition("/")
     if len(values) > 1 or not (values[0] == "true" or (is_name(topic) and is_name(consumer))):
         text = f"header '{USE_RESERVE.name}' must be given once, as a job's topic and consumer such as a/b, or as true"

@@ -77,7 +77,7 @@ KEY_CHARS_MAX = IDEMPOTENCY_KEY_CHARS_MAX - 6
 ATOMIC_KEY_SUFFIX = " all"
 
 ADMITTED_BYTES = 4 * 1024 * 1024
-"""The bodies of the batches in progress have at most this size together. Each counts as half of it at most."""
+"""The limit on the total body size of the batches in progress. One batch counts as at most half of this limit."""
 IN_FLIGHT_UNITS = 1_000
 """The batches at the broker have at most this many units together; a larger batch passes alone. Applying them can take
 10 ms in one loop iteration, which is the longest that a single publish waits behind them."""
@@ -88,7 +88,7 @@ BYTES_PER_UNIT = 131_072
 RANGES_PER_ITERATION = 200
 """The results of this many short ranges are encoded in 0.5 ms."""
 ENCODE_MS = 60_000
-"""Stored messages get their response even after the deadline. The load gate never takes this long."""
+"""Extra time to wait for the load gate, so that a batch that was stored gets its response even after its deadline."""
 
 PREFER = Text(
     name="Prefer",

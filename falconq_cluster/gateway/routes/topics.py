@@ -321,8 +321,8 @@ class TopicRoutes(Routes):
     async def _may_name(self, request: Request, topic: str, name: str) -> bool:
         """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.
 
-        Messages then move in both directions. Returns False if the caller lacks a role but the dead letters already go
-        there.
+        Both directions are checked, because a redrive moves messages back. Returns False if the caller lacks a role but
+        the dead letters already go there.
         """
         if name == topic + DEAD_SUFFIX:
             return True

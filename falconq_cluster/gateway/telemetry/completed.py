@@ -46,7 +46,7 @@ class CompletedRequest(msgspec.Struct, frozen=True):
 
     @property
     def may_have_waited(self) -> bool:
-        """Whether it may have waited for messages. A failure of the cluster counts with all its time."""
+        """Whether it may have waited for messages. This is false for a 5xx response, so all of its time counts."""
         request, operation = self.request, self.request.operation
         is_plain_read = not operation.changes and not request.is_signed and "waitMs" not in request.query
         return operation.may_wait and not is_plain_read and self.response.status < HTTPStatus.INTERNAL_SERVER_ERROR

@@ -29,11 +29,11 @@ log = structlog.get_logger(__name__)
 
 NEVER_NS = 1 << 62
 TIMED_EVERY_NS = 100_000_000
-"""The stages of only one publish are measured in this time. Measuring all would cost more than all other metrics."""
+"""One publish per such interval has its stages timed. Timing every publish would cost more than all other metrics."""
 FAST, GENERAL = "fast", "general"
 """The values of the label `lane`: the lane parsed the request, or aiohttp did."""
 RELAYED = "relayed"
-"""This stands in for the lane of a request that another node has relayed. Only that node counts it."""
+"""The `lane` of a request that another node has relayed. Only the relaying node exports metrics for it."""
 
 _TRACEPARENT = istr(TRACEPARENT.name)
 _Key = tuple[str, str, int, str]

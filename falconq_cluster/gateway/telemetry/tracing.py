@@ -54,13 +54,13 @@ from falconq_cluster.gateway.telemetry.completed import CompletedRequest, taken_
 SYSTEM = "falconq"
 SEND_TIMEOUT_S = 5.0
 ENTRY_OPEN_MS = 100
-"""The requests of one log entry complete within a few loop iterations."""
+"""How long a log entry's span stays open for links. The entry's requests complete within a few loop iterations."""
 DELIVERIES_MAX = 100
 """The limit on traced messages in one response. Each costs about 20 µs."""
 LEASES_MAX = 10_000
 """The limit on traced deliveries that wait for their settlement."""
 CLOCK_STEP_NS = 2_000_000
-"""The wall clock is read in milliseconds, so a smaller difference does not mean that it was set."""
+"""A smaller change of the offset between the two clocks is ignored, because the wall clock is read in whole ms."""
 SETTLEMENTS = {
     ActionKind.ACK: "ack",
     ActionKind.NACK: "nack",
@@ -276,7 +276,10 @@ class Tracing:
 
 
 class _Ids(RandomIdGenerator):
-    """Spans are created when their request is complete, but a relay has to name its span before that."""
+    """Lets a span use ids that were chosen earlier.
+
+    Spans are created when their request is complete, but a relaying node must send its span's id before that.
+    """
 
     _chosen: SpanContext | None = None
 
@@ -315,7 +318,7 @@ def context_of(traceparent: str | None, tracestate: str | None = None) -> SpanCo
 
 
 def _state_of(header: str) -> TraceState | None:
-    """Returns None for an invalid header, about which the library would log a line with the client's text."""
+    """Parses a `tracestate`, or returns None if it is invalid. The library's parser would log the client's text."""
     members = [member for each in header.split(",") if (member := each.strip(" \t"))]
     pairs = dict(member.partition("=")[::2] for member in members if _STATE_MEMBER.fullmatch(member))
     return TraceState(list(pairs.items())) if len(pairs) == len(members) <= STATE_MEMBERS_MAX else None
@@ -352,7 +355,7 @@ def _actions_of(response: Response) -> Iterator[tuple[tuple[str, str], Sequence[
 
 
 def _settled_ns(completed: CompletedRequest) -> int:
-    """Returns when the settlement ended. A pull may wait for messages so long that this time is forgotten."""
+    """Returns when the settlement ended, or the request's start if a long poll has outlasted that record."""
     if not completed.may_have_waited:
         return completed.ended_ns
     return max(completed.started_ns, 0 if completed.settled_entry is None else completed.settled_entry.applied_ns)

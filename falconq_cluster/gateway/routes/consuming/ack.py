@@ -289,14 +289,17 @@ class AckRoutes(Routes):
 
 
 def _progress(body: ProgressBody) -> LeaseAction:
-    """The value is stored without white space, because it stands in the lines of event streams."""
+    """Returns the action for a progress report. Its JSON is minified, because event streams are split into lines."""
     return LeaseAction(
         kind=ActionKind.PROGRESS, lease_id=body.id, progress=msgspec.json.format(body.progress, indent=-1)
     )
 
 
 def _completion(body: CompleteBody, caller: Caller, topic: str, left_out: Callable[[], None]) -> LeaseAction:
-    """Charges the result to the caller's quotas, which can't refuse the acknowledgement. Raises: bad_request."""
+    """Returns the acknowledgement with its result, and charges the result to the caller's quotas.
+
+    A result that exceeds a quota is dropped, and the job is still acknowledged. Raises: bad_request.
+    """
     result, error = bytes(body.result), shortened(body.result_error or "")
     if result and error:
         raise bad_field("resultError", "fields 'result' and 'resultError' exclude each other; send one of them")
@@ -333,7 +336,7 @@ def _actions(body: AckBody) -> list[LeaseAction]:
         ),
         *(LeaseAction(kind=ActionKind.EXTEND, lease_id=extend.id, ms=extend.lease_ms) for extend in body.extend),
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=name) for name in body.release),
-        # A release without a delay would go before all other messages, again and again.
+        # The delay is at least 1 ms. With 0, the job would be redelivered before all others, again and again.
         *(
             LeaseAction(
                 kind=_POSTPONEMENTS[each.pause], lease_id=each.id, ms=max(each.delay_ms, 1), reason=each.reason or ""

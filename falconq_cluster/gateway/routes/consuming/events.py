@@ -105,7 +105,7 @@ class EventRoutes(Routes):
         """Opens the stream. Errors are returned before the first event.
 
         `EventSource` gives up for good after any status but 200 (WHATWG HTML, section 9.2.3). So while this node can't
-        serve, it gets a stream that ends at once.
+        serve, such a client gets a stream that ends at once, which makes it reconnect.
         """
         topic, consumer = request.topic, request.variable("consumer")
         query = request.parameters

@@ -388,7 +388,8 @@ class PullRoutes(Routes):
         pull_id, is_retry = read_pull_id(request, auto_commit=body.auto_commit)
         await self._wait_min_index(request)
         acks = _acknowledging(request, topic, consumer, body.ack) if body.ack else None
-        # The ack goes first, and into the same log entry as the pull unless a quota must see its result.
+        # The ack is submitted first, and can share the pull's log entry. With an in-flight quota, the pull waits for
+        # the ack, which frees part of that quota.
         settling = None if acks is None else self._service.settle(acks)
         if settling is not None and request.caller.has_in_flight_quota:
             with suppress(FalconQError):  # `_settlement` reports it.
@@ -411,7 +412,7 @@ class PullRoutes(Routes):
             settlement = None if acks is None or settling is None else await _settlement(acks, settling)
         failed = failed_leases(settlement[1]) if settlement and settlement[1].failed else []
         if not taken.slices and (not failed or form is not Form.JSON):
-            form = Form.RAW  # An empty pull gets the 204 of that form, whichever form it accepts.
+            form = Form.RAW  # The raw form renders an empty pull as 204, whatever `Accept` says.
         elif form is Form.JSON and not failed and prefers(request, "compact") and _fits_compact(taken):
             form = Form.COMPACT
 
@@ -466,13 +467,13 @@ class PullRoutes(Routes):
         def sees(name: str) -> bool:
             return name.startswith(start) and caller.may(Role.CONSUME, name)
 
-        # A topic has at most one dead-letter topic.
+        # Fetch twice the limit, because each topic may have a dead-letter topic, which is filtered out.
         found = self._service.topics_after("", 2 * TOPICS_MAX + 2, sees)
         return [topic.topic for topic in found if not topic.is_dead_letters]
 
 
 def _fits_compact(taken: Deliveries) -> bool:
-    """The compact form has no place for `ordering`, `keepsOutcome`, `progress` and `crashes`."""
+    """Whether the compact form fits. It has no place for `ordering`, `keepsOutcome`, `progress` and `crashes`."""
     return taken.ordering is None and not any(
         each.keeps_outcome or each.progress or each.crashes for each in taken.slices
     )

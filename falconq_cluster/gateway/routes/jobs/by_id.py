@@ -238,7 +238,7 @@ _FOR_PUBLISHER = (
 
 
 def _for_publisher(message: JobLookup) -> JobLookup:
-    """Ids can be guessed, so the job may be another publisher's."""
+    """Keeps only what a token without the role `consume` may see, because it could guess another publisher's ids."""
     shown = JobLookup(job=for_publisher(message.job), **{name: getattr(message, name) for name in _FOR_PUBLISHER})
     if (pause := (wait := shown.delivery.wait).pause) is None:
         return shown
@@ -328,7 +328,10 @@ def wait_parameter(most: int) -> Number:
 
 
 def check_may_learn(request: Request, error: FalconQError) -> None:
-    """Raises: forbidden in place of a lookup's error, to tell the role `publish` that it sees only kept jobs."""
+    """Replaces a lookup's "not found" error for a caller that has only the role `publish`.
+
+    Raises: forbidden, with a text that explains that this role can look up only kept jobs.
+    """
     caller, topic = request.caller, request.topic
     if any(caller.may(role, topic) for role in (Role.CONSUME, Role.TRACK, Role.MANAGE) if _admits(request, role)):
         return
@@ -378,7 +381,10 @@ class SingleMessageRoutes(Routes):
         return await self._look_up(request, request.parameters, topic, message, KEY)
 
     async def _cancel_waiting(self, request: Request, topic: str, key: str, messages: list[MessageId]) -> Response:
-        """Cancels those that still wait, and names the last of them. Raises: message_not_found, already_delivered."""
+        """Cancels each of the messages that still waits, and returns the response for the last one cancelled.
+
+        Raises: message_not_found, already_delivered.
+        """
         response = None
         for message in messages:
             try:

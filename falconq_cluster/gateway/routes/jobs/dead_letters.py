@@ -300,7 +300,7 @@ class DeadLetterRoutes(Routes):
                 request.caller, replace(asked, topic=info.dead_letter_queue, count_max=count_max)
             )
         except FalconQError as error:
-            # A refusal would hide what has been done to the dead-letter topic. The next redrive reports it.
+            # Raising would hide that the dead-letter topic was redriven. The next redrive reports the refusal.
             is_refusal = error.code.status < HTTPStatus.INTERNAL_SERVER_ERROR or error.code.code == "operation_unknown"
             if (info.count or asked.count_max == 0) and is_refusal:
                 return 0, None
@@ -342,7 +342,7 @@ class DeadLetterRoutes(Routes):
         return action_response(_of_one(await self._service.selections.delete(selection)))
 
     async def _check_may_delete(self, request: Request) -> None:
-        """Raises: forbidden. A dead-letter topic with a name of its own may hold the dead letters of other topics."""
+        """Requires the role `manage` for a custom dead-letter topic, which others may share. Raises: forbidden."""
         await self._wait_min_index(request)
         await self._service.confirm_read(request.deadline_ms)
         named = (await self._service.topic(request.topic)).config.dead_letter_topic
@@ -356,7 +356,7 @@ class DeadLetterRoutes(Routes):
 
 
 def _of_one(result: ActionResult) -> ActionResult:
-    """Raises: the error of the only id, if it has one."""
+    """Returns the result of an action on a single id. Raises: that id's error, if the action failed."""
     for failure in result.failed:
         raise failure.error
     return result

@@ -1,4 +1,4 @@
-"""What the routes that list jobs or dead letters, and act on a selection of them, have in common."""
+"""Shared parts of the routes that list jobs or dead letters, or act on a selection of them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.machine.views.job_lists import JobFilter
 
 PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})(q)?|q")
-"""A page token is an offset and a partition. With `q`, they are those of the SQS dead-letter queue, or its start."""
+"""A page token is `offset-partition`. The suffix `q` means the SQS dead-letter queue, and `q` alone is its start."""
 
 KEY = Text(name="key", text="Show only messages with exactly this partition key.")
 ERROR = Text(
@@ -72,7 +72,10 @@ def read_ids(texts: Sequence[str]) -> list[MessageId]:
 
 
 def read_filter(request: Request) -> JobFilter:
-    """Raises: bad_request for an empty text, as from an unset variable, since a caller may delete what matches."""
+    """Returns the filter in the query. Raises: bad_request if `error` is empty.
+
+    An empty text, as from an unset shell variable, would match every job, and the caller may delete what matches.
+    """
     if (error := request.parameters.text(ERROR)) == "":
         raise bad_field(ERROR.name, "parameter 'error' is empty, and would match everything; give a text, or omit it")
     return JobFilter(request.parameters.text(KEY), error or "")

@@ -207,7 +207,7 @@ class StepRoutes(Routes):
             limit=limit,
         )
         found = await self._asked(request, self._service.steps.look_up, asked)
-        # Hundreds of steps may have forwarded the same hundreds of ids.
+        # The cache helps because hundreds of steps may share one forward with hundreds of ids.
         show = partial(_shown, request.caller, cache(shown_forward))
         steps: list[StepAnswer] = []
         for start in range(0, len(found.steps), RENDERED_AT_ONCE):
@@ -265,7 +265,7 @@ def _check_topic(caller: Caller, roles: Sequence[Role], topic: str) -> None:
 
 
 def _unless_tracking(request: Request, roles: Sequence[Role]) -> Callable[[str], None]:
-    """Whoever may track a job may count and cancel its steps, in whichever topics they are."""
+    """Returns the role check for each step's topic. It checks nothing if the caller may `track` the job's topic."""
     if request.caller.may(Role.TRACK, request.topic):
         return lambda _: None
     return partial(_check_topic, request.caller, roles)

@@ -312,10 +312,10 @@ class ActivityRoutes(Routes):
     def __init__(self, backend: Backend) -> None:
         super().__init__(backend)
         self._turn = asyncio.Lock()
-        """Without it, the steps of all waiting requests would add up in each loop iteration."""
+        """Lets one request read at a time. Otherwise the steps of all requests would add up in each loop iteration."""
         self._sample: Activity | None = None
         self._responses: dict[tuple[Caller, str, str], bytes] = {}
-        """(caller, operation, query) -> the body for `_sample`."""
+        """Caches the response bodies built from `_sample`, by caller, operation and query."""
 
     def routes(self) -> list[Route]:
         return [
@@ -425,14 +425,14 @@ async def _topics(sample: Activity, caller: Caller, query: Query) -> TopicActivi
 
 
 def _attention(topic: TopicActivity, caller: Caller) -> Sequence[TopicAttention]:
-    """Losses are among the numbers of consumers."""
+    """Returns why the topic needs attention. `lost_messages` is about consumers, so it needs the role `consume`."""
     if not topic.new_lost_messages or caller.may(Role.CONSUME, topic.name[0]):
         return topic.attention
     return [reason for reason in topic.attention if reason != "lost_messages"]
 
 
 def _shown_wait(wait: RoomWait | None, caller: Caller) -> RoomWaitAnswer | None:
-    """A refusal tells of the topic that is written, or of the writer's token, which the caller may have no role for."""
+    """Converts a wait for room, and hides its target topic and its refusal from a caller who may not see them."""
     if wait is None:
         return None
     sees_topic = caller.sees(wait.target)
@@ -483,7 +483,7 @@ def _point(interval: Interval, flow: Flow, backlog: int) -> ActivityPoint:
 
 
 async def _visible_flow(interval: Interval, caller: Caller, topic: str | None, consumer: str | None) -> Flow:
-    """The flow of one series, or that of all topics, as far as the caller may see it."""
+    """Returns the interval's counts for one topic or consumer, or for all topics, as far as the caller may see them."""
     names = list(interval.flows) if topic is None else [(topic, consumer or "")]
     total = NO_FLOW
     async for step in _steps(names):

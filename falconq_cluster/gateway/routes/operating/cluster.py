@@ -236,7 +236,7 @@ class ClusterRoutes(Routes):
         super().__init__(backend)
         self._metrics, self._advice_to_probes = metrics, backend.advice_to_probes
         self._scrapes: SharedReads[bytes] = SharedReads()
-        """Two scrapes at a time would mix their consumer metrics."""
+        """Concurrent scrapes share one read, because two at a time would mix up their consumer metrics."""
 
     def routes(self) -> list[Route]:
         return [

@@ -1,6 +1,6 @@
 """Builds the overview: members, events, and a page of topics with their consumers.
 
-Its parts are the responses of other routes, and need the same roles. Each topic is read once for all who watch it, in
+Its parts are the responses of other routes, and need the same roles. Each topic is read once for all watchers, in
 a loop iteration of its own.
 """
 

@@ -421,7 +421,7 @@ class ShardRoutes(Routes):
         return 0 if layout is None else layout.family_dots
 
     def _own(self) -> Shard:
-        """Describes this node's group without the directory."""
+        """Returns a `Shard` for this node's Raft group, built from local state because there may be no directory."""
         local = self._local
         state = ShardState.ACTIVE if local.why_unavailable() is None else ShardState.LOST
         return Shard(0, local.name, FIRST, state, local.state.cluster.cluster_id, local.is_first, (local.member,))

@@ -286,7 +286,10 @@ class TokenRoutes(Routes):
         return Response(encode(response), status=201, index=index, headers=headers)
 
     def _check_own_secret(self, asked: TokenRequest) -> None:
-        """Refuses another token's secret, and a repeat that differs, which the machine would accept and ignore."""
+        """Refuses a secret that another token has, and a repeated creation with other roles, quotas or expiry.
+
+        The state machine would report success for such a repeat, and change nothing.
+        """
         known = self._tokens.tokens().get(asked.name)
         if known is None or known.digest != asked.digest:
             if self._is_known(asked.digest):
@@ -335,7 +338,7 @@ class TokenRoutes(Routes):
         if name in self._tokens.tokens():  # Any other name may be a secret that was sent by mistake.
             acts_on(token_name=name)
         index = await self._tokens.revoke_token(name, deadline_ms=request.deadline_ms)
-        acts_on(token_name=name)  # This node may not have known it before.
+        acts_on(token_name=name)  # The token existed, even if this node did not know it above.
         return Response(encode(TokenRevokedAnswer(REVOKED, name)), index=index)
 
 

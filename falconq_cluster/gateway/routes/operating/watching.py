@@ -1,6 +1,6 @@
 """Routes that show the cluster's events and its overview, as JSON or as Server-Sent Events.
 
-The number of streams is bounded, and all of them wake together. A token gets another stream only while it has fewer
+The number of streams is bounded, and all wake together. A token gets another stream only while it holds fewer slots
 than are free, so one token can take at most half of them. A stream ends when the node stops. A stream with a token also
 ends after a minute, so that the token is checked again.
 """
