@@ -38,7 +38,7 @@ class Erased(msgspec.Struct, frozen=True, gc=False):
     """An EraseDeleted, ApplyRetention, RemoveSettled or DropOverflow was applied."""
 
     ranges: tuple[tuple[bytes, bytes], ...]
-    """(start, stop) of the keys that it deleted. Little else is left between them."""
+    """Each range is the (start, stop) of keys that the command deleted. Few live keys remain within a range."""
     size_bytes: int
     """Size of the values that were deleted."""
     is_over: bool
@@ -50,7 +50,7 @@ class Erased(msgspec.Struct, frozen=True, gc=False):
     hole_count: int = 0
     """Keys that it deleted between live ones. Scans step over each of them until the store is compacted."""
     keeps_up: bool = False
-    """Whether it has only trimmed settled messages, and has used less than half of what one command may."""
+    """Whether the command trimmed only settled messages, and used less than half of its budget."""
 
 
 class TopicPurged(msgspec.Struct, frozen=True, gc=False):
@@ -103,7 +103,7 @@ class UniqueKeysChanged(msgspec.Struct, frozen=True, gc=False):
     """An entry has created or replaced the jobs of these unique keys."""
 
     keys: list[tuple[str, str]]
-    """Each has its topic first."""
+    """Each item is a (topic, unique key) pair."""
 
 
 class FlowTaskAdded(msgspec.Struct, frozen=True, gc=False):
@@ -182,7 +182,7 @@ class DelayedReleased(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True, gc=False):
-    """A schedule was set, paused or resumed, so the next run of all may be earlier."""
+    """A schedule was set, paused or resumed, so the earliest run among all schedules may now be sooner."""
 
 
 class SchedulesRan(msgspec.Struct, frozen=True, gc=False):

@@ -80,7 +80,7 @@ class LaterSettings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
         return max((self.declared()[field].since for field in self.named), default=FIRST_VERSION)
 
     def updated(self, given: Self) -> Self:
-        """Returns these settings with those of the request in their place."""
+        """Returns a copy in which each field that is set in `given` replaces the present value."""
         return replace(self, **given.named)
 
     def without_defaults(self, after_version: int = 0) -> Self:

@@ -63,7 +63,10 @@ def is_legacy_meta(value: bytes | None) -> bool:
 
 
 def is_legacy_entry(entry: bytes) -> bool:
-    """Today's entry has a version byte where an old one has a high byte of its epoch, which is zero."""
+    """Whether a build before 0.1.0 wrote this entry.
+
+    Today's entry has a version byte where an old one has a high byte of its epoch, which is zero.
+    """
     return entry[_NEW_COMMAND_AT : _NEW_COMMAND_AT + 1] == b"\0"
 
 
@@ -231,7 +234,10 @@ def _redrive_by_cursor(tx: Transaction, operations: list[AnyOperation]) -> Itera
 
 
 def _command(data: bytes) -> Command:
-    """An append has gained the field `routed_by`, which now stands before the id of a deduplicated one."""
+    """Decodes an old command.
+
+    Deduplicated appends have since gained the field `routed_by` before their id, so it is inserted as 0.
+    """
     _, position = split_command(data)
     try:
         operations = msgspec.msgpack.decode(data[position:], type=list[list[object]])
@@ -282,7 +288,10 @@ def _create_reserved_topics(
 
 
 def _name_dead_letter_topic(state: State, topic: TopicState, name: str) -> list[TopicState]:
-    """Those builds accepted any topic for dead letters, even one that had messages of its own."""
+    """Sets the topic's dead-letter topic, and returns the topics that changed.
+
+    Old builds accepted any topic for dead letters, even one that had messages of its own.
+    """
     topic.configure(replace(topic.config, dead_letter_topic=name), topic.version)
     if name not in state.topics:
         return [topic]

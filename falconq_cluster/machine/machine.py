@@ -168,7 +168,7 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
 
 
 def read_meta(reader: Reader) -> MetaRow:
-    """How far a store has come; all zero for an empty one. Raises: CorruptionError."""
+    """Returns the last entry that the store has applied, or all zeros if it is empty. Raises: CorruptionError."""
     value = reader.get(keys.META)
     return MetaRow(0, 0, 0, bytes(DIGEST_BYTES), 0) if value is None else decode_row(value, MetaRow)
 
@@ -222,7 +222,7 @@ class Machine:
 
     @property
     def stamp_ms(self) -> int:
-        """The highest stamp so far. It is above log time by all steps back (P11)."""
+        """The highest stamp so far. It exceeds log time by the sum of all steps back of the clock (P11)."""
         return self._meta.log_time_ms + self.state.clock.offset_ms
 
     @property
@@ -232,7 +232,7 @@ class Machine:
 
     @property
     def ahead_ms(self) -> int:
-        """Log time minus elapsed time: what turns the end of a promise into a time that people read."""
+        """Log time minus elapsed time. Adding it to an elapsed time, such as a lease's end, gives a log time."""
         return self._meta.log_time_ms - self._meta.elapsed_ms
 
     @property
@@ -247,7 +247,7 @@ class Machine:
 
     @property
     def cluster(self) -> ClusterRow:
-        """The record of the cluster: another object after each change."""
+        """The cluster's replicated record. Each change replaces it with a new object."""
         return self.state.cluster
 
     @property

@@ -21,7 +21,10 @@ from falconq_cluster.storage.store import Reader
 DIGEST_BYTES = 16
 
 _HASHED_BYTES_MAX = 1024
-"""Larger values enter the hash by their CRC-32, which is four times as fast; members differ by bugs, not by design."""
+"""Larger values are hashed by their CRC-32, which is four times as fast.
+
+A checksum is enough, because the hash has to detect bugs and not deliberate collisions.
+"""
 _HEAD = struct.Struct("<QQQ")
 _LENGTHS = struct.Struct("<II")
 

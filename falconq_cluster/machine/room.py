@@ -26,9 +26,12 @@ import msgspec
 NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
 """The codes of the refusals that end once there is room."""
 NEARLY_EMPTY_SHARE = 16
-"""A topic is nearly empty if its messages take at most this share of the limit."""
+"""A topic is nearly empty if its messages take at most 1/NEARLY_EMPTY_SHARE of the limit."""
 OVERRUN_FACTOR_MAX = 4
-"""Accepted work waits once remains take this many times the limit, and gets no credit once its jobs do."""
+"""Accepted work waits once `Usage.remains` exceeds this multiple of the limit.
+
+Once the jobs themselves exceed that multiple, accepted work gets no credit for what it frees.
+"""
 
 
 class Depth(IntEnum):
@@ -59,28 +62,28 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
     reserve_percent: int = 0
     """The size of a limit's reserve. It is 0 for new work."""
     source: str = ""
-    """The topic of the jobs that need the write, or that it replaces."""
+    """The topic of the jobs that need this write, or that this write replaces."""
     is_circular: bool = False
-    """Whether the written topic is that one, or waits for room in it. Waiting would then free nothing."""
+    """Whether the written topic is `source`, or waits for room in `source`. Waiting would then free nothing."""
     freed_count: int = 0
     freed_bytes: int = 0
-    """These messages of that topic are certain to leave it."""
+    """The number and the size of the messages that are certain to leave `source` by this write."""
 
     @property
     def is_accepted(self) -> bool:
         return self.reserve_percent > 0
 
     def under(self, *, covers_source: bool) -> Claim:
-        """Returns the claim under one limit. It frees nothing there unless the limit covers its source."""
+        """Returns the claim for one limit. What the write frees counts only if that limit covers its source topic."""
         return self if covers_source else Claim(self.reserve_percent, is_circular=self.is_circular)
 
     @property
     def ordinary(self) -> Claim:
-        """The claim without a credit and without a circle. A write that fits with it removes the mark."""
+        """This claim without what it frees and without `is_circular`. A write that fits with it removes the mark."""
         return Claim(self.reserve_percent, self.source)
 
     def freeing(self, source: str, count: int, size: int) -> Claim:
-        """Returns the claim of a write by which these messages leave that topic."""
+        """Returns this claim for a write that removes `count` messages of `size` bytes from the topic `source`."""
         return Claim(self.reserve_percent, source, self.is_circular, count, size)
 
     def depth_allowed(self, most: int, backlog: int, added: int, freed: int) -> Depth:
@@ -106,7 +109,7 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     above = usage.above_mark if claim.is_circular and claim.is_accepted else None
     if above is not None and (above - freed + added <= half or (above <= 0 and count == 1)):
         return True
-    # Jobs can leave more than they took, and that must not stop the other jobs which the same limit has accepted.
+    # Outcomes and dead letters can outgrow their jobs, and must not block other jobs that the limit has accepted.
     used -= freed + (usage.remains if claim.is_accepted and claim.source else 0)
     if used <= most or used + added <= most + half:
         depth = Depth.RESERVE
@@ -122,9 +125,9 @@ def count_that_fits(most: int, used: int, claim: Claim) -> int:
 
 
 def leases_that_fit(most: int, used: int, claim: Claim, own_count: int) -> int:
-    """Returns the same for messages in flight, under a limit that consumers share. One of them holds `own_count`.
+    """Returns how many more leases fit under a limit that consumers share, for a consumer that holds `own_count`.
 
-    Jobs that wait for room keep their leases. So the consumer that can free that room always gets one.
+    Jobs that wait for room keep their leases. So the consumer that can free that room always gets one lease.
     """
     count = count_that_fits(most, used, claim)
     return max(count, 1) if claim.is_accepted and not own_count else count

@@ -79,7 +79,7 @@ class Retry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @staticmethod
     def wait_within(range_ms: tuple[int, int], failed_count: int, partition: int, offset: int) -> int:
-        """The same for a known range."""
+        """Returns the same delay as `wait_ms`, for a caller that already has the result of `range_ms`."""
         least_ms, most_ms = range_ms
         seed = offset ^ partition << 40 ^ failed_count << 52
         return least_ms + ((seed * _HASH_FACTOR & _MASK_64) * (most_ms - least_ms + 1) >> 64)
@@ -108,24 +108,24 @@ class Retention(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Total size of the packed records."""
     messages: int = 0
     acked: bool = False
-    """Keep only messages that some consumer has not settled; without consumers, all (P15)."""
+    """If set, the topic keeps only messages that some consumer has not settled, or all if it has no consumers (P15)."""
 
 
 class Quotas(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a topic or an access token may use; 0 is no limit."""
 
     publishes_per_second: int = 0
-    """Messages, at each node (broker/quotas/rate_limits.py)."""
+    """The messages that may be published in a second, at each node (broker/quotas/rate_limits.py)."""
     bytes_per_second: int = 0
-    """Of published messages, at each node."""
+    """The bytes of messages that may be published in a second, at each node."""
     requests: int = 0
-    """Of a token: in progress at a time, at each node."""
+    """The requests of a token that may be in progress at once, at each node."""
     stored_bytes: int = 0
-    """Packed records; of a token: in all topics to which it may publish."""
+    """The size of the packed records. For a token, it is the total of all topics to which it may publish."""
     remembered_keys: int = 0
-    """Idempotency keys and producers; of a token: in all topics to which it may publish."""
+    """The idempotency keys and producers. For a token, it is the total of all topics to which it may publish."""
     in_flight: int = 0
-    """Messages in flight of all consumers; of a token: in all topics from which it may consume."""
+    """The messages in flight of all consumers. For a token, it is the total of all topics from which it may consume."""
 
 
 NO_QUOTAS = Quotas()
@@ -148,7 +148,10 @@ class Rate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     messages: int = 0
     per_ms: DurationMs = 0
     burst: int = 0
-    """The most deliveries at once after a pause. With 0, that is one, or those of a tenth of a second."""
+    """The most deliveries that may happen at once after an idle time.
+
+    With 0, the burst is what the rate allows in a tenth of a second, and at least one.
+    """
 
 
 NO_RATE = Rate()
@@ -177,7 +180,7 @@ class TopicConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
     auto_create_consumers: bool = True
     """A pull or event stream creates a missing consumer; otherwise it is refused."""
     consumer_start: str = EARLIEST
-    """Start position of the consumers that they create."""
+    """The start position of a consumer that a pull or event stream creates."""
 
 
 class TopicSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -209,7 +212,7 @@ def dead_letter_config(levels: tuple[str, ...]) -> TopicConfig:
 
 
 def with_default_names(topic: str, config: TopicConfig) -> TopicConfig:
-    """The same configuration, with an empty name for what is named as by default."""
+    """Returns the configuration with `dead_letter_topic` emptied if it equals the default name."""
     default = msgspec.structs.replace(config, dead_letter_topic="")
     return default if config.dead_letter_topic == dead_letter_topic(topic, default) else config
 

@@ -157,11 +157,14 @@ class Transaction:
         self.edit_bytes = 0
         """Bytes of the batches rewritten to edit single messages (P12)."""
         self.retention_default_ms = RETENTION_DEFAULT_MS
-        """What new topics keep, unless their settings say it."""
+        """The retention of a new topic whose settings name none."""
         self.claim = NEW_WORK
         """What the current operation may take beyond the room that is free."""
         self.remembered: dict[tuple[int, str, bool], Remembered | None] = {}
-        """(topic number, name, whether it is a producer's) -> what is remembered of it, as read or written so far."""
+        """Caches the deduplicated appends that the entry has read or written.
+
+        The key is (topic number, name, whether the name is a producer's).
+        """
         self.grown: dict[int, TopicState] = {}
         """By number, the topics that have grown enough to be indexed at the end of the entry."""
         self.timer_counts: dict[str, int] = {}
@@ -291,7 +294,7 @@ class Transaction:
         return value
 
     def latest(self, key: bytes) -> bytes:
-        """The same for a key that this entry may have overwritten. Raises: CorruptionError."""
+        """Like `stored`, but for a key that this entry may have overwritten. Raises: CorruptionError."""
         value = next((value for changed, value in reversed(self.changes) if changed == key), None)
         return self.stored(key) if value is None else value
 
@@ -316,14 +319,14 @@ class Transaction:
         return self.last_key(start, stop) if self.edit_bytes else self.last_stored_key(start, stop)
 
     def last_stored_key(self, start: bytes, stop: bytes) -> bytes | None:
-        """The same without the changes of this entry."""
+        """Like `last_key`, but ignores the changes of this entry."""
         return next(iter(self.reader.scan_keys(start, stop, reverse=True)), None)
 
     def delete(self, key: bytes) -> None:
         self.changes.append((key, None))
 
     def topic_changed(self, topic: TopicState) -> None:
-        """Has the topic's row written at the end of the entry."""
+        """Marks the topic's row to be written at the end of the entry."""
         self._topics[topic.number] = topic
 
     def count_outcomes(self, topic: TopicState, message_count: int, size_bytes: int) -> None:
@@ -344,11 +347,11 @@ class Transaction:
         store.delete(key)
         if key.startswith(keys.KEPT):
             topic.result_bytes = max(topic.result_bytes + size, 0)
-        if size and not key.startswith(keys.UNIQUE):  # Those rows are small, and their keys are scattered.
+        if size and not key.startswith(keys.UNIQUE):  # The rows of unique keys are small and scattered.
             self.note_erased(key, -size)
 
     def note_erased(self, key: bytes, size: int) -> None:
-        """Has the nodes reclaim the disk space of a value that the entry has deleted."""
+        """Notes a value that the entry has deleted, so that the nodes reclaim its disk space."""
         self._erased = self._erased or []
         self._erased.append((key, size))
 
@@ -372,7 +375,7 @@ class Transaction:
         self._runs[keys.lease_run_key(topic.number, consumer.number, run.partition, run.base)] = run
 
     def generations_changed(self, topic: int) -> None:
-        """For the topic's number: its row in the dedupe table has changed."""
+        """Marks the dedupe generations of the topic with this number to be written at the end of the entry."""
         self._generations[topic] = None
 
     def finish(self) -> None:
@@ -386,7 +389,7 @@ class Transaction:
             if self.state.topics.get(of.name) is of:
                 self.put(keys.topic_key(of.name), of.row())
         for of, consumer in self._consumers.values():
-            # The entry may have deleted it, or reused its name.
+            # The entry may have deleted the topic or the consumer, or reused its name.
             if self.state.topics.get(of.name) is of and of.consumers.get(consumer.name) is consumer:
                 self.put(keys.consumer_key(of.number, consumer.name), consumer.row())
         if self._key_store is not None:

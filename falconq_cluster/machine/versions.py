@@ -142,7 +142,7 @@ UNIQUE_JOBS_VERSION = 11
 LARGE_MOVES_VERSION = 11
 """The leases of a large family are extended while they are copied, and are loaded by several entries."""
 SHORT_REJECTS_VERSION = 11
-"""Once a dead message has found no room in the entry, its operation leaves all further ones to later entries."""
+"""Once the entry has no room to move a dead message, the operation leaves all further ones to later entries."""
 READ_LETTERS_VERSION = 11
 """A dead letter can be redriven or deleted although a consumer of its topic has received it."""
 DEFAULT_PRIORITY_VERSION = 11
@@ -156,7 +156,7 @@ WORK_QUEUES_VERSION = 12
 RESERVE_VERSION = 12
 """Accepted work may use the reserve of a limit, a replacement is credited, and a schedule's run waits for room."""
 OWN_TIMES_VERSION = 12
-"""An outcome and an expired message free their room at their own time, whatever lies beside them."""
+"""An outcome or an expired message frees its room at its own time, even if its neighbours stay longer."""
 IDLE_CONSUMERS_VERSION = 12
 """With `retention.acked`, an unused consumer expires only after another one has worked for a week without it."""
 CRASHES_VERSION = 12

@@ -34,12 +34,12 @@ from falconq_cluster.machine.versions import IDLE_CONSUMERS_VERSION, JOINED_GAPS
 USED_GRAIN_MS = 60_000
 """Precision of a consumer's last use, since each update writes a key."""
 PAUSE_MS_MIN = 3 * 86_400_000
-"""A consumer has paused its work if it was unused for this long, which is more than a weekend."""
+"""A consumer that was unused for this long, which is more than a weekend, counts as having paused its work."""
 _AT_ONCE = Retry(0, 0)
 
 
 def refusal_of_new(tx: Transaction, topic: TopicState, name: str) -> Refused | None:
-    """Why the topic can't have another consumer with this name."""
+    """Returns why the topic can't have a new consumer with this name, or None if it can."""
     if not is_name(name):
         return Refused("bad_request", f"{name[:200]!r} can't be the name of a consumer")
     most = tx.limits.consumers_per_topic_max
@@ -50,7 +50,7 @@ def refusal_of_new(tx: Transaction, topic: TopicState, name: str) -> Refused | N
 
 
 def refusal_of_pulled(tx: Transaction, topic: TopicState, name: str) -> Refused | None:
-    """Why a pull or event stream can't create the consumer."""
+    """Returns why a pull or event stream can't create the consumer, or None if it can."""
     if not topic.config.auto_create_consumers:
         text = f"topic {topic.name!r} has no consumer {name[:200]!r}, and 'autoCreateConsumers' of the topic is false"
         return Refused("consumer_not_found", f"{text}; check the name, or create the consumer with PUT")
@@ -129,7 +129,7 @@ def add_in_flight(
 def put_in_flight(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: int, offset: int, row: InFlightRow
 ) -> None:
-    """The same for a message that is in no lease run."""
+    """Like `add_in_flight`, but the message must not be in a lease run."""
     consumer.in_flight.put(partition, offset, row)
     tx.put(keys.lease_key(topic.number, consumer.number, partition, offset), row)
 
@@ -167,7 +167,7 @@ def acknowledge(
 def acknowledge_members(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, leases: LeaseRange, results: Sequence[bytes] = ()
 ) -> int:
-    """Acknowledges the first of these leases at the cost of one, as far as one lease run holds them. Returns how many.
+    """Acknowledges in one step as many of the leading leases as lie in one lease run, and returns their number.
 
     `results` is empty, or has one for each lease. The caller reports `InFlightChanged`.
     """
@@ -198,7 +198,10 @@ def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> 
 
 
 def note_expired(tx: Transaction, topic: TopicState, cursor: Cursor, skipped: Range, batch: keys.RecordBatch) -> None:
-    """Reports that a consumer has skipped these messages, which are expired, cancelled, a gap or for another one."""
+    """Reports that a consumer has skipped these messages.
+
+    They are expired, cancelled, part of a gap, or meant for another consumer.
+    """
     note_ranges(tx, topic, [skipped])  # The cursor may have kept two gaps from being joined.
     if batch.is_gap:
         cursor.gaps_ahead = max(cursor.gaps_ahead - skipped.count, 0)

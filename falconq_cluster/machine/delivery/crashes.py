@@ -29,7 +29,7 @@ SUSPECT_AFTER_LOST = 2
 
 
 def before_delivery(tx: Transaction, topic: TopicState, consumer: ConsumerState, row: InFlightRow) -> Crashes | None:
-    """Returns the evidence of a message that no worker holds. It counts the lease that has expired, if there is one."""
+    """Returns the crash evidence of a message that no worker holds, including its expired lease if it has one."""
     known = row.crashes or NO_CRASHES
     if row.nonce and tx.state.cluster.version >= CRASHES_VERSION and not topic.is_queue(consumer.name):
         if known.is_alone:
@@ -83,7 +83,10 @@ def is_last_try(row: InFlightRow) -> bool:
 
 
 def running_alone(topic: TopicState, row: InFlightRow) -> InFlightRow:
-    """Returns the row of a lease whose end is the job's own fault, and may therefore be its last."""
+    """Returns the lease's row for a job that now runs alone.
+
+    If the lease expires, the job is to blame, so this may be its last delivery.
+    """
     crashes = replace(row.crashes or NO_CRASHES, is_alone=True, is_last_try=is_last_try(row))
     most = TOPIC_DEFAULTS.crashes_max if topic.later.crashes_max is None else topic.later.crashes_max
     is_limited = topic.config.deliveries_max > 0 and not topic.is_dead_letters
@@ -92,14 +95,14 @@ def running_alone(topic: TopicState, row: InFlightRow) -> InFlightRow:
 
 
 def stopping(row: InFlightRow) -> InFlightRow:
-    """Returns the row of a lease whose end is no longer the job's fault."""
+    """Returns the lease's row once its worker is stopping, so that the job is not blamed if the lease expires."""
     if row.crashes is None or not row.crashes.is_alone:
         return row
     return replace(row, crashes=replace(row.crashes, is_alone=False), is_last=row.is_cancelled)
 
 
 def reason_of_crash(row: InFlightRow) -> str:
-    """Returns why a message dies with its process, or nothing if it has just used up its tries."""
+    """Returns the dead letter's reason if the job dies of its crashes, or "" if it has only used up its tries."""
     crashes = row.crashes or NO_CRASHES
     if not crashes.is_alone or crashes.is_last_try:
         return ""

@@ -117,7 +117,7 @@ def note_worker(
 def note_reported(
     tx: Transaction, topic: TopicState, consumer: str, position: tuple[int, int], row: InFlightRow, progress: bytes
 ) -> None:
-    """Records what the workers have reported of a job that goes on."""
+    """Records the progress and the last error that workers have reported for a job that has not ended."""
     for job in kept_at(tx, topic, (*position, 1)):
         notes = replace(_notes(tx, topic, consumer, job), progress=progress)
         if row.error or row.traceback:
@@ -131,7 +131,7 @@ def note_success(
 ) -> None:
     """Keeps only the last error of acknowledged jobs, with their last progress.
 
-    `error` is that of the lease, which has no notes if it was reported before cluster version 11.
+    `error` comes from the lease's row, because an error from before cluster version 11 is not in the notes.
     """
     noted = (tx.job_pages.read(key, TriesRow).noted & each for key, each in _pages(tx, topic, consumer, messages))
     for job in kept_at(tx, topic, messages) if progress or error or any(noted) else ():
@@ -167,7 +167,10 @@ def drop_notes(tx: Transaction, topic: TopicState, consumer: str, position: tupl
 
 
 def kept_at(tx: Transaction, topic: TopicState, messages: Messages) -> Iterator[JobRun]:
-    """Yields each of these messages whose outcome is kept, as a run of its own. A purged one has ended already."""
+    """Yields each of these messages whose outcome is kept, as a run of one.
+
+    Purged messages are left out, because their jobs have ended already.
+    """
     for run, skipped, count in _runs(tx, topic, messages):
         for index in range(skipped, skipped + count):
             yield run.part(index, 1)

@@ -42,7 +42,10 @@ def count_failures(
     error: str = "",
     position: tuple[int, int] | None = None,
 ) -> None:
-    """Counts deliveries that ended in a nack, a rejection or an expired lease. `position` is that of the error."""
+    """Counts deliveries that ended in a nack, a rejection or an expired lease, and remembers the error.
+
+    `position` is the partition and offset of the message that had the error.
+    """
     if not count or tx.state.cluster.version < FAILURE_DETAILS_VERSION:
         return
     consumer.failed_count += count

@@ -55,7 +55,7 @@ def task_key(topic: TopicState, job: JobRef) -> bytes:
 
 
 def published_as(tx: Transaction, topic: TopicState, log_index: int, number: int) -> JobRef:
-    """Returns the id of the job's publish, which is another one than its own after a redrive."""
+    """Returns the id that the job got when it was published. After a redrive, its message has another id."""
     facts = tx.job_pages.read(facts_key(topic, log_index, number), FactsRow)
     if (job_id := dict(facts.job_ids).get(number % PAGE_SIZE)) is not None:
         log_index, number = map(int, job_id.split("."))
@@ -63,7 +63,7 @@ def published_as(tx: Transaction, topic: TopicState, log_index: int, number: int
 
 
 def flow_of_step(tx: Transaction, topic: TopicState, log_index: int, number: int) -> Flow | None:
-    """Returns None for a job that is no step of another one."""
+    """Returns the flow of which this job is a step, or None if it is not a step."""
     return tx.job_pages.read(facts_key(topic, log_index, number), FactsRow).flow_of(number)
 
 
@@ -89,7 +89,7 @@ def state_of(tx: Transaction, first: JobRef) -> FlowState:
 
 
 def put_state(tx: Transaction, first: JobRef, state: FlowState) -> bool:
-    """Returns False, and stores nothing, if the first job's outcome is gone."""
+    """Stores the flow's state with its first job. Returns False, and stores nothing, if that outcome is gone."""
     if (topic := topic_of(tx.state, first)) is None:
         return False
     key, member = facts_key(topic, first.log_index, first.number), first.number % PAGE_SIZE
@@ -134,5 +134,5 @@ def note_step_redriven(tx: Transaction, topic: TopicState, dead: Stored, copy: S
     first = first_of(tx, topic, dead.log_index, dead.number)
     if (state := state_of(tx, first)) is not NO_STATE:
         put_state(tx, first, replace(state, revision=state.revision + 1))
-        if state.is_cancelled:  # Only a move task of SQS takes no notice of that.
+        if state.is_cancelled:  # Only an SQS move task redrives a job of a cancelled flow.
             add_task(tx, FlowTaskRow(first, first, None))

@@ -43,7 +43,7 @@ from falconq_cluster.machine.versions import (
 INDEX_AFTER_COUNT = 256
 """Appends check the indexes of their topic once for this many messages."""
 INDEX_BACKLOG_MIN = 1500
-"""They index for a consumer once this many messages wait for it, so that a key's row is written once for several."""
+"""Appends index for a consumer once this many messages wait, so that one write of a key's row covers several."""
 EAGER_CONSUMERS_MAX = 16
 """Consumers of a topic that an append indexes for. Pulls and the leader's Expire index for the others."""
 BATCH_READS = 10
@@ -52,7 +52,7 @@ BYTES_PER_READ = 512
 RUNS_PER_ROW = 16
 """Adding this many runs to queues costs about as much as writing a row."""
 STALE_RETRIES_MIN = 1000
-"""Turns skip up to this many dropped retries, however small the index is."""
+"""Turns may have to skip this many dropped retries before the index is rebuilt, however small the index is."""
 
 
 def is_keyed(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -99,7 +99,7 @@ def update_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) ->
         return left
     for _, number, level, cursor in levels:
         left[number] += cursor.unindexed_count(level)
-    # The levels share the work, so that no backlog keeps another level waiting. What a small one leaves goes on.
+    # The levels share the budget, so no backlog starves another level. Larger ones get what smaller ones leave.
     waiting = sorted((count, number) for number, count in enumerate(left) if count)
     for position, (_, number) in enumerate(waiting):
         left[number] -= _Indexing(tx, topic, consumer, number, len(waiting) - position).run()
@@ -129,7 +129,7 @@ def open_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> K
 
 
 def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
-    """Has the rows of the consumer's key queues erased later (P12)."""
+    """Schedules the rows of the consumer's key queues to be erased later (P12)."""
     index = consumer.key_index
     if index is None:
         return
@@ -217,7 +217,7 @@ class _Indexing:
         self._rows_end = work.rows_left - work.rows_left // parts
         self._runs: dict[bytes | None, list[bytes]] = {}
         self._counts: dict[bytes | None, int] = {}
-        """Both are by the key of the messages, or by `partition_hash`."""
+        """Both are keyed by the messages' key, or by `partition_hash` if the consumer orders by partition."""
         self._run_count = 0
 
     @property
@@ -249,7 +249,10 @@ class _Indexing:
         return count
 
     def _rank(self, partition: int, batch: RecordBatch) -> tuple[int, int]:
-        """Sorts by log time. If that was set back, the number of earlier additions of partitions goes first."""
+        """Returns a sort key that orders batches by log time.
+
+        If the clock was ever set back, it first orders them by how often partitions had been added before the batch.
+        """
         if not self._tx.state.clock.set_back_ms:
             return 0, batch.stamp_ms
         all_ends = (self._topic.additions[first] for first in self._topic.additions)

@@ -38,12 +38,12 @@ _LEVEL = attrgetter("level")
 
 
 def key_hash(key: bytes | None) -> bytes:
-    """Returns what stands for a message's key. Two keys with the same hash share one queue, and nothing worse."""
+    """Returns the hash of a message's key. If two keys collide, they merely share one queue."""
     return NO_KEY if key is None else blake2b(key, digest_size=KEY_HASH_BYTES).digest()
 
 
 def partition_hash(partition: int) -> bytes:
-    """Returns what stands for the key of a partition's messages, if the consumer orders by partition."""
+    """Returns the stand-in for a key hash that a partition's messages share if the consumer orders by partition."""
     return partition.to_bytes(KEY_HASH_BYTES, "big")
 
 
@@ -117,7 +117,7 @@ class KeyQueues:
             self._link(entry, queue)
 
     def remove_retry(self, entry: KeyEntry, retries: KeyQueue) -> None:
-        """Removes the first retry of the queue, and the queue with its last one."""
+        """Removes the first retry of the queue, and removes the queue itself once it is empty."""
         self._consumer.retries[retries.level - RETRY_LEVELS].queued_count -= 1
         self._consumer.forget_empty_retries()
         self.remove_first(entry, retries, 1, RUN.unpack_from(retries.head)[_COUNT])

@@ -44,7 +44,7 @@ from falconq_cluster.machine.versions import (
 )
 
 TURNS_PER_PULL = 10
-"""A large pull has about this many turns, because each reads and writes rows of its own, whatever it delivers."""
+"""A large pull is split into about this many turns, because each turn costs rows however little it delivers."""
 AGES_MAX = 32
 """The policy `aged` looks at the first message of this many keys of a level, those whose turns come next."""
 _NO_BATCH = RecordBatch(-1, 0, 0, 0)
@@ -95,7 +95,7 @@ class KeyTurns:
         """The most messages that a key without an order delivers in one turn."""
         tx.key_work.allow(room.count_left)
         self._skips, self._skips_apart, self._steps_end = tx.skips, tx.skips_apart, 0
-        """The present turn may skip until only `_steps_end` steps are left."""
+        """The present turn may skip messages until the entry has only `_steps_end` steps left."""
         self._left_levels: set[int] = set()
         """The levels that the pull has given up on, because it could skip no more."""
         self._unindexed = update_index(tx, topic, consumer)
@@ -166,7 +166,7 @@ class KeyTurns:
             is_new_first = bool(queue.count) and RUN.unpack_from(queue.head)[_STAMP] == stamps[position]
         if self._tx.state.cluster.version >= AGED_TURNS_VERSION and not self._queues.is_ordered(entry.key):
             end_ms = min([before_ms, *stamps[:position], *stamps[position + 1 :], *self._retry_stamps(entry, level)])
-            # On a fair topic, an older message of the level ends no turn, and keeps the level first during all of it.
+            # On a fair topic, an older message in this level doesn't end the turn, since it keeps the level first.
             self._turn_end_ms = None if is_fair and end_ms < before_ms else end_ms
         count = self._turn(level, self._room.count_left, is_alone=False, is_new_first=is_new_first)
         self._turn_end_ms = None
@@ -303,7 +303,7 @@ class KeyTurns:
     def _take_from(self, entry: KeyEntry, queue: KeyQueue, count_max: int) -> int:
         """Takes up to `count_max` messages from the front of the queue, and skips those that are gone.
 
-        Most runs have one message, so this loop leaves whatever it can until a run has another partition or batch.
+        Most runs have one message, so the loop repeats its lookups only when the partition or the batch changes.
         """
         topic, consumer, room, queues, number = self._topic, self._consumer, self._room, self._queues, queue.level
         if self.rates is not None:
@@ -349,7 +349,10 @@ class KeyTurns:
         return taken_count
 
     def _deliverable(self, run: tuple[int, ...], number: int, first_left: int) -> tuple[int, RecordBatch]:
-        """Returns how many messages at the run's front are alike, with their batch, or `_NO_BATCH` if they are gone."""
+        """Returns a number of messages at the run's front, with their batch if they are deliverable.
+
+        If they are gone and must be skipped, the batch is `_NO_BATCH`.
+        """
         tx, topic, consumer = self._tx, self._topic, self._consumer
         partition, offset, ordinal, count, base, size, stamp_ms, expires_ms = run
         level, cursor = topic.partitions[partition].levels[number], consumer.cursors[partition][number]
@@ -372,7 +375,7 @@ class KeyTurns:
         return count, _NO_BATCH
 
     def _mark(self, partition: int, number: int, spans: list[tuple[int, int]]) -> None:
-        """Marks the messages of each ordinal and count as taken, and empties the list."""
+        """Marks the messages of each (ordinal, count) span as taken, and empties the list."""
         if not spans:
             return
         bits = self._bits.get((partition, number))

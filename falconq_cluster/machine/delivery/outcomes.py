@@ -46,7 +46,7 @@ from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
 
 
 def keep_outcomes(tx: Transaction, topic: TopicState, run: JobRun) -> None:
-    """Begins to follow messages that this entry has appended or delayed."""
+    """Starts to track the outcomes of messages that this entry has appended or delayed."""
     for page, part in _by_page(run, run.number):
         _jobs_page(tx, topic, run.log_index, page).runs.append(part)
     _add_positions(tx, topic, run)
@@ -66,7 +66,7 @@ def keep_longer(tx: Transaction, topic: TopicState, wanted: JobRun) -> bool:
 
 
 def note_moved(tx: Transaction, topic: TopicState, first_id: tuple[int, int], to: BatchPosition) -> None:
-    """Follows messages that have entered a level when they were due, or that an edit has moved or delayed."""
+    """Updates the positions of kept messages that have become due, or that an edit has moved or delayed."""
     for run in _runs_of_ids(tx, topic, *first_id, to.count):
         _take_positions(tx, topic, run)
         offset = -1 if to.base_offset < 0 else to.base_offset + run.number - first_id[1]
@@ -82,7 +82,11 @@ def note_acked(
     tries: int,
     results: Sequence[bytes] = (),
 ) -> None:
-    """`messages` are a partition, an offset and a count. `results` is empty, or has one for each, which may be b""."""
+    """Records that the consumer has acknowledged these messages, and stores their results.
+
+    `messages` is a partition, an offset and a count. `results` is empty, or has an item for each message, which is b""
+    if it has no result.
+    """
     for run, skipped, count in runs_at(tx, topic, *messages):
         number, until_ms, start = run.number + skipped, tx.elapsed_ms + run.keep_ms, run.offset + skipped - messages[1]
         endings = [(Ending.ACKED, count)]
@@ -159,7 +163,10 @@ def count_dead(tx: Transaction, topic: TopicState, log_index: int, number: int, 
 def runs_at(
     tx: Transaction, topic: TopicState, partition: int, offset: int, count: int
 ) -> list[tuple[JobRun, int, int]]:
-    """Returns each run that has some of these offsets, with the number of its messages before them and among them."""
+    """Returns the runs of kept jobs that overlap these offsets.
+
+    Each item is (run, how many of its messages lie before the offsets, how many lie among them).
+    """
     found, end = [], offset + count
     for page in range(offset >> PAGE_BITS, (end - 1 >> PAGE_BITS) + 1) if topic.outcomes.message_count else ():
         for run in tx.job_pages.read(keys.job_positions_key(topic.number, partition, page), PositionsRow).runs:
@@ -204,7 +211,7 @@ def _store_results(tx: Transaction, topic: TopicState, first: Kept, results: Seq
             endings.append(Ending.ACKED)
             continue
         key = keys.kept_key(topic.number, Kept(first.until_ms, first.kind, first.log_index, number, first.consumer))
-        replaced = rows.get(key)  # Only a seek in the same millisecond leads to one.
+        replaced = rows.get(key)  # It exists only after a seek and a second ack in the same millisecond.
         size = len(result) + OUTCOME_BYTES if replaced is None else len(result) - len(replaced)
         if 0 < quota < used_bytes + added_bytes + size or (is_limited and not has_room_for_results(topic, added_bytes)):
             endings.append(Ending.OVER_QUOTA)
@@ -231,7 +238,7 @@ def _note_timers(tx: Transaction, topic: TopicState, until_ms: int, count: int) 
 
 
 def _forget_singly(tx: Transaction, topic: TopicState, row: JobsRow, run: JobRun, until_ms: int) -> None:
-    """Gives removed messages a time of their own, because others in their page may stay for much longer."""
+    """Gives removed messages their own expiry time, because others in their page may stay much longer."""
     if row.expiries and row.expiries[-1][1] == until_ms:
         row.expiries = (*row.expiries[:-1], (row.expiries[-1][0] | run.members, until_ms))
     else:
@@ -251,7 +258,7 @@ def _jobs_page(tx: Transaction, topic: TopicState, log_index: int, page: int) ->
 
 
 def pages_of(first: int, count: int) -> list[tuple[int, int, int]]:
-    """Cuts successive ids or offsets at the borders of pages, and returns each page with its first one and count."""
+    """Splits successive ids or offsets at page borders, and returns (page, first id or offset, count) for each."""
     pages = []
     while count > (room := PAGE_SIZE - first % PAGE_SIZE):
         pages.append((first >> PAGE_BITS, first, room))
@@ -277,7 +284,10 @@ def _cut(run: JobRun, start: int, first: int, end: int) -> tuple[JobRun | None, 
 
 
 def _runs_of_ids(tx: Transaction, topic: TopicState, log_index: int, number: int, count: int) -> list[JobRun]:
-    """Gives those of the messages that the topic still has runs of their own, which the caller changes in place."""
+    """Splits off and returns the runs of those messages that are still in the topic.
+
+    The caller changes the returned runs in place.
+    """
     found: list[JobRun] = []
     for page, _, _ in pages_of(number, count) if topic.outcomes.message_count else ():
         runs, found_count = [], len(found)

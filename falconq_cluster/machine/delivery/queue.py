@@ -166,7 +166,7 @@ class Queue:
         self._batch = cursor.known_batch(self._level)
         """The batch at the cursor, once it is read."""
         self._is_left = False
-        """Whether the pull has given up on it, because it could skip no more."""
+        """Whether the pull has given up on this queue, because it could skip no more."""
 
     @property
     def left_count(self) -> int:
@@ -244,7 +244,7 @@ class Queue:
     def take_in_order_before_v8(
         self, taken: Taken, count_max: int, gate: OrderingGate, *, is_one_batch: bool = False
     ) -> int:
-        """The same for a consumer with an order: messages whose ordering key is taken are blocked."""
+        """Like `take`, but for a consumer with an order. Messages whose ordering key is taken are blocked."""
         room, taken_count, partition = self._room, 0, self.partition.number
         first = self._find_batch() if is_one_batch else None
         while taken_count < count_max and room.fresh_left > 0 and not room.is_full:

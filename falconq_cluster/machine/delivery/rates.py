@@ -31,7 +31,10 @@ from falconq_cluster.machine.transaction import Transaction
 MESSAGE = 1_000_000
 """The usage of one delivery."""
 SLACK_MS = 100
-"""A pull comes a little after its delivery is allowed. This much of the delay is made up, to reach the rate."""
+"""A pull arrives a little after its delivery is allowed.
+
+Up to this much of that delay is credited to later deliveries, so that the consumer still reaches its rate.
+"""
 SLACK_MAX = MESSAGE * 3 // 4
 """The slack stays below one message, so that no period has more deliveries than the rate and the burst.
 
@@ -79,7 +82,10 @@ def _charged(rate: Rate, usage: UsageRow, now_ms: int, count: int) -> UsageRow:
 
 
 def _paused_usage(rate: Rate, usage: UsageRow, now_ms: int, until_ms: int) -> UsageRow:
-    """A pause saves up no burst, so one delivery fits at its end. If it ends now, the usage drains from now on."""
+    """Returns the usage for a pause until `until_ms`.
+
+    A pause saves up no burst, so only one delivery fits at its end. If it ends now, the usage drains from now on.
+    """
     if not rate.messages or until_ms <= now_ms:
         return UsageRow(min(usage.at_ms, now_ms), usage.amount)
     return UsageRow(until_ms, max(_used(rate, usage, until_ms), _capacity(rate) - MESSAGE))
@@ -104,14 +110,14 @@ def set_pause(tx: Transaction, topic: TopicState, consumer: ConsumerState, pause
 
 
 def _store_limits(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
-    """A consumer without rates and pauses has no `rates`, so that its pulls check nothing."""
+    """Marks the consumer as changed. If it has no rate or pause, this clears `rates` so pulls skip the checks."""
     if consumer.rates == DeliveryLimits() and consumer.pause is None and not consumer.keys_paused_ms:
         consumer.rates = None
     tx.consumer_changed(topic, consumer)
 
 
 def charge_total(tx: Transaction, topic: TopicState, consumer: ConsumerState, count: int) -> None:
-    """Ends a pull, and forgets the pauses that are over."""
+    """Charges a pull's deliveries to the total rate, and forgets the pauses that are over."""
     if (rates := consumer.rates) is None:
         return
     if count and rates.total.messages:
@@ -126,7 +132,10 @@ def charge_total(tx: Transaction, topic: TopicState, consumer: ConsumerState, co
 
 
 def set_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, total: Rate, per_key: Rate) -> None:
-    """Keeps the usage. The caller drops the key queues if `per_key` is new, so that the old rate throttles no key."""
+    """Sets the consumer's rates, and keeps what it has used of them.
+
+    The caller drops the key queues if `per_key` is new, so that the old rate throttles no key.
+    """
     rates = consumer.rates or DeliveryLimits()
     if total != rates.total:
         is_kept = total.messages and rates.total.messages
@@ -137,7 +146,7 @@ def set_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, total
 
 
 def waits_for_rate(topic: TopicState, consumer: ConsumerState, now_ms: int) -> bool:
-    """Whether the total rate or that of a key keeps messages back at this elapsed time, and no pause. Reads only."""
+    """Whether a rate, and not a pause, keeps messages back at this elapsed time. Reads only."""
     if (rates := consumer.rates) is None or consumer.pause_at(now_ms):
         return False
     if total_allowed(consumer, now_ms):
@@ -192,7 +201,7 @@ def key_usage(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, ke
 
 
 def throttle_before_adding(tx: Transaction, topic: TopicState, consumer: ConsumerState, entry: KeyEntry) -> bool:
-    """Keeps a key that is about to get a message out of the rings if it has no rate left; returns whether it did."""
+    """Throttles a key that is about to get a message if it has used up its rate. Returns whether it did."""
     return consumer.limits_keys and tx.skips_apart and KeyRates(tx, topic, consumer).throttle_if_exhausted(entry)
 
 
@@ -226,7 +235,10 @@ class KeyRates:
             self._put(key, before, usage, None)
 
     def set_pause(self, key: bytes, pause: Pause | None) -> None:
-        """Pauses the key, or ends its pause. It takes turns again, and its next turn finds out if it must wait."""
+        """Pauses the key, or ends its pause.
+
+        A throttled key takes turns again, and its next turn finds out whether it must still wait.
+        """
         before, consumer = self._usage(key), self._consumer
         if pause is None and before.pause is None:
             return
@@ -255,7 +267,10 @@ class KeyRates:
             _wake(queues, queues.entry(key))
 
     def throttle_if_exhausted(self, entry: KeyEntry) -> bool:
-        """Parks a key that has more to deliver, unless it may; returns whether it did. The caller ends its turn."""
+        """Throttles a key with waiting messages if its rate or pause allows no delivery.
+
+        Returns whether it did. The caller ends the key's turn.
+        """
         if entry.is_throttled or self.allowed_count(entry.key):
             return False
         entry.is_throttled = entry.is_changed = True
@@ -284,7 +299,7 @@ class KeyRates:
                 self._rows.delete(keys.KEY_USAGE + self._owner + key)
 
     def _throttle_prefix(self) -> bytes:
-        """These timers belong to the key queues, and are erased with them."""
+        """Returns the key prefix of the throttle timers, which belong to the key queues and are erased with them."""
         assert self._consumer.key_index is not None
         return keys.THROTTLE_TIMER + keys.owner(self._topic.number, self._consumer.key_index.number)
 

@@ -44,7 +44,10 @@ def has_over(consumer: ConsumerState, now_ms: int) -> bool:
 
 
 def refusal_of_attempt(tx: Transaction, consumer: ConsumerState | None, attempt: str, worker: str) -> Refused | None:
-    """Why the attempt can't be made or repeated. `consumer` is None before it exists, `worker` may be empty."""
+    """Returns why the attempt can't be made or repeated, or None if it can.
+
+    `consumer` is None if it does not exist yet, and `worker` may be empty.
+    """
     if len(attempt) > NAME_CHARS_MAX or len(worker) > NAME_CHARS_MAX:
         return Refused("bad_request", f"an attempt and a worker have at most {NAME_CHARS_MAX} characters each")
     if worker and not is_number(attempt):

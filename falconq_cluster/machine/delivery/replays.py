@@ -34,7 +34,10 @@ def note_replayed(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
 
 
 def note_edited(tx: Transaction, topic: TopicState, log_index: int, number: int) -> None:
-    """An edit gives a message a later offset, at which no pull would check it. All consumers have yet to receive it."""
+    """Marks all histories of an edited message as replayed.
+
+    An edit gives the message a later offset, at which no pull would check it. All consumers have yet to receive it.
+    """
     if not topic.history_count:
         return
     start, end = keys.job_range(keys.DEAD_JOB, topic.number, log_index, number)
@@ -44,7 +47,10 @@ def note_edited(tx: Transaction, topic: TopicState, log_index: int, number: int)
 
 
 def _next(tx: Transaction, topic: TopicState, start: bytes, end: bytes) -> bytes | None:
-    """The scan has the same stop each time, so that successive calls share it."""
+    """Returns the first key of a dead job from `start` on and before `end`, or None.
+
+    Each call scans to the end of the topic, so that successive calls share one open scan.
+    """
     key = tx.key_store.rows.first_key(start, keys.topic_range(keys.DEAD_JOB, topic.number)[1])
     return key if key is not None and key < end else None
 

@@ -58,7 +58,7 @@ def lowest_retry(
 
 
 def due_retry_count(consumer: ConsumerState, level_min: int, now_ms: int) -> int:
-    """Returns at least the number of stored retries from this priority on that are ready at this time."""
+    """Returns an upper bound for the number of stored retries from this priority on that are ready at this time."""
     summaries = consumer.retries[level_min:]
     if consumer.key_index is None or not consumer.key_index.number:
         return sum(summary.count for summary in summaries if summary.first is not None and summary.first[0] <= now_ms)
@@ -154,7 +154,10 @@ def _store(tx: Transaction, topic: TopicState, consumer: ConsumerState, group: S
 
 
 def recall(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> InFlightMessage:
-    """Brings the message into memory if it is stored. The caller settles it, unless it is the first of its key."""
+    """Brings the message into memory if it is stored, and returns it.
+
+    The caller must settle it, unless it is the first message of its key.
+    """
     if not held.is_stored:
         return held
     rows, key = tx.key_store.rows, held.row.order_key[:KEY_HASH_BYTES]

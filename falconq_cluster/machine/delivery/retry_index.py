@@ -89,7 +89,7 @@ class KeyFinder:
 
 
 def with_key(held: InFlightMessage, key: bytes) -> InFlightMessage:
-    """Notes the key in a stored retry that is about to be recalled, so that its next failure need not read it."""
+    """Notes the key hash in a retry that is about to be recalled, so that a later retry need not read its batch."""
     if not held.row.order_key:
         held.row = replace(held.row, key_hash=key)
     return held

@@ -35,7 +35,10 @@ def due_key_of(topic: TopicState, consumer: ConsumerState, held: InFlightMessage
 
 
 def make_due(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> bool:
-    """Gives a stored retry its due key. Returns False if sorting has passed that key, and so will not find it."""
+    """Gives a stored retry its due key.
+
+    Returns False if the sorting into key queues has already passed that key, and so will not find the retry.
+    """
     summary, due = consumer.retries[held.row.priority], held.entry
     tx.key_store.rows.add(due_key_of(topic, consumer, held), b"")
     tx.consumer_changed(topic, consumer)

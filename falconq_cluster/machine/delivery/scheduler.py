@@ -65,7 +65,7 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
     """Limit for messages that are not in memory yet; None for new messages only, without redeliveries."""
     is_leased: bool = False
     is_for_one_worker: bool = True
-    """Otherwise each message goes to another worker, so no two may have the same ordering key."""
+    """If this is false, each message goes to a different worker, so no two may have the same ordering key."""
 
 
 def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, demand: Demand) -> Taken:
@@ -265,7 +265,7 @@ class _Choice:
         return count
 
     def _take_held(self, held: InFlightMessage, number: int, count_max: int) -> int:  # noqa: ARG002
-        """Redelivers the message, and returns how many messages that took."""
+        """Redelivers the message, and returns the number of messages that were delivered."""
         return int(not self._drop_if_gone(held := self._in_memory(held)) and self._redeliver(held))
 
     def _in_memory(self, held: InFlightMessage) -> InFlightMessage:
@@ -441,7 +441,10 @@ class _KeyChoice(_Choice):
         return is_queue and self.consumer.config.ordering is not Ordering.NONE
 
     def _take_group(self, level: _Level, count_max: int) -> int:
-        """Takes a group that was waiting when the next redelivery became ready, or that redelivery, in turns."""
+        """Takes either the next redelivery or a group that was already waiting when that became ready.
+
+        The two alternate. Returns the number of messages.
+        """
         consumer, bit = self.consumer, 1 << level.number
         held = self.first_ready(level.number)
         if held is not None and level.has_fresh and not consumer.returned_levels & bit:
@@ -463,7 +466,10 @@ class _KeyChoice(_Choice):
         return self._take_rest_of_key(held.row.order_key[:KEY_HASH_BYTES], number, count_max)
 
     def _take_rest_of_key(self, key: bytes, number: int, count_max: int) -> int:
-        """Continues a key whose first message is redelivered, up to one that must wait; returns the count with it."""
+        """Delivers the messages that follow a key's redelivered first message, until one must wait.
+
+        The returned count includes the first message.
+        """
         in_flight, count, count_max = self.consumer.in_flight, 1, min(count_max, self.turns.per_key_max)
         for _, partition, offset in in_flight.holders.of(key)[1:]:
             held = in_flight.get(partition, offset)
@@ -484,7 +490,7 @@ class _KeyChoice(_Choice):
         return count + self.turns.take_after(key, count_max - count, number)
 
     def _take_stored(self, stored: StoredKey, number: int, count_max: int) -> tuple[int, bool]:
-        """Redelivers the stored rest of an ordered key. Returns how many messages, and whether none of it is left."""
+        """Redelivers an ordered key's stored retries. Returns how many, and whether no stored retry is left."""
         count, room = 0, self.room
         while (held := stored.first()) is not None:
             has_room = count < count_max and room.fresh_left > 0 and not room.is_full
@@ -499,7 +505,7 @@ class _KeyChoice(_Choice):
         return count, True
 
     def _postpone(self, held: InFlightMessage, until_ms: int) -> None:
-        """Sends a message that was to go out of turn, such as a released one, to the retries of its key."""
+        """Postpones a message that would have gone out of turn, such as a released one, as a retry of its key."""
         row = held.row
         count_failures(self.tx, self.topic, self.consumer, bool(row.nonce))
         later = replace(row, crashes=before_delivery(self.tx, self.topic, self.consumer, row))
@@ -515,7 +521,7 @@ class _KeyChoice(_Choice):
             self.room.is_full = self.tx.skips.steps_left < 1
 
     def _redeliver(self, held: InFlightMessage, *, may_postpone: bool = False) -> bool:
-        """The rate of the message's key must allow it too."""
+        """Redelivers the message if the rate of its key allows that too. Returns whether it did."""
         rates = self.turns.rates
         if rates is None or is_gone(self.topic, held, self.tx.log_time_ms):
             return super()._redeliver(held)

@@ -52,7 +52,7 @@ def skip_undeliverable(tx: Transaction, topic: TopicState, consumer: ConsumerSta
         for number in levels:
             for partition in topic.partitions:
                 Queue(tx, topic, consumer, room, partition, number, consumer.cursors_of(partition)[number]).skip()
-    # Retries that are not due are in no queue, but they keep their keys locked and their room taken.
+    # Retries that are not due are in no queue, but expired ones would still lock their keys and take up room.
     while skips.steps_left > 0 and (held := first_expired(tx, topic, consumer)) is not None:
         drop_gone(tx, topic, consumer, held)
     if skips.steps_left < steps_before:
@@ -111,7 +111,10 @@ class Fronts:
         return self._has_gone_head(topic, consumer)
 
     def _has_gone_head(self, topic: TopicState, consumer: ConsumerState) -> bool:
-        """Looks at the batches at the cursors. If that takes many reads, the next calls go on where this one ends."""
+        """Whether the batch at any cursor must be skipped.
+
+        If the check takes many reads, it returns False, and the next call goes on where this one ended.
+        """
         change_count, expires_ms, start = consumer.live_heads
         if not start and change_count == topic.change_count:
             return expires_ms <= self._log_time_ms
@@ -145,7 +148,7 @@ class Fronts:
         return held is not None and is_gone(topic, held, self._log_time_ms)
 
     def _heads(self, consumer: ConsumerState, partition: PartitionState) -> Iterator[RecordBatch]:
-        """Yields the batch at each cursor. A consumer that has no cursors in the partition is given none."""
+        """Yields the batch at each cursor. It creates no cursors for a consumer that has none in the partition."""
         has_cursors = partition.number in consumer.cursors
         cursors = consumer.cursors_of(partition) if has_cursors else [level.start() for level in partition.levels]
         for level, cursor in zip(partition.levels, cursors, strict=True):

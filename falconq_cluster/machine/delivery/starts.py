@@ -14,7 +14,10 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 RANGES_MAX = 4
-"""A level remembers this many skipped ranges. A message of an earlier one is then reported by why it was removed."""
+"""A level remembers this many skipped ranges.
+
+For a message in an older range, a lookup reports why it was removed instead.
+"""
 
 
 def note_start(
@@ -53,7 +56,7 @@ def _first_starts(tx: Transaction, topic: TopicState, before: ConsumerState) -> 
 
 
 def was_owed(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, position: tuple[int, int, int]) -> bool:
-    """Whether the consumer began before this partition, level and offset, and a seek has moved it since."""
+    """Whether a seek has moved the consumer, and it first started at or before this (partition, level, offset)."""
     starts = _row(rows, topic, consumer).first_starts
     return starts is not None and not any(each[:2] == position[:2] and position[2] < each[2] for each in starts)
 

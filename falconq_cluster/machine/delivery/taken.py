@@ -54,7 +54,7 @@ class TakenBits:
         return self.change_all(((ordinal, count),), is_taken=is_taken)
 
     def change_all(self, spans: Iterable[tuple[int, int]], *, is_taken: bool) -> int:
-        """Does the same for each ordinal and count, and touches each page once."""
+        """Like `change`, but for several (ordinal, count) spans. It touches each page only once."""
         masks: dict[int, int] = {}
         for ordinal, count in spans:
             page, bit = divmod(ordinal, TAKEN_PAGE_BITS)

@@ -24,9 +24,9 @@ ROW_STEPS = 4
 """Skipping a record batch is one step. Writing a row, such as that of a key whose turn was wasted, is this many."""
 DROP_STEPS = 5
 PULL_STEPS_MIN = 16
-"""Each pull has this many steps, so that the operations before it can't keep it from passing a dead key."""
+"""Each pull gets at least this many steps, so it can skip undeliverable messages whatever ran before it."""
 TURN_SHARE = 8
-"""A turn may use this fraction of the steps that are left."""
+"""A turn may use 1/TURN_SHARE of the steps that are left."""
 
 
 def is_gone(topic: TopicState, held: InFlightMessage, log_time_ms: int) -> bool:
@@ -38,7 +38,7 @@ def is_gone(topic: TopicState, held: InFlightMessage, log_time_ms: int) -> bool:
 def drop_gone(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, steps_end: int = 0
 ) -> None:
-    """Drops a message that is gone. The stored retries of its ordered key follow while they are gone too."""
+    """Drops a message that is gone, and then the following stored retries of its ordered key that are gone too."""
     held = recall(tx, topic, consumer, held)
     key = held.row.order_key[:KEY_HASH_BYTES]
     if consumer.retries and is_ranked(held.row.order_key) and len(consumer.in_flight.holders.of(key)) == 1:

@@ -25,7 +25,7 @@ HISTORY_BYTES = 160
 UNIQUE_BYTES = 96
 """This much counts for a `UniqueRow` and its timer, beside their keys."""
 NO_RESULT = b"\0"
-"""This begins a stored result that is a sentence about why there is none. No JSON begins with it."""
+"""A stored result that begins with this byte is a sentence on why there is no result. No JSON begins with it."""
 
 
 class Removal(IntEnum):
@@ -78,9 +78,9 @@ class JobsRow(Row, frozen=False):  # type: ignore[misc]
     dead_count: int = 0
     """The page also stays as long as any of this many `DeadRow`s of its messages does."""
     expiries: tuple[tuple[int, ElapsedMs], ...] = ()
-    """Each has the members that were removed without the others, and the time until which their outcomes are kept."""
+    """Each pair has members that were removed before the rest of the page, and the time until which they are kept."""
     uncounted: int = 0
-    """The members whose outcomes have had their time. They stay, and count with their messages from then on."""
+    """The members whose keep time is over while their messages stay. They count only as messages from then on."""
     forgotten: int = 0
     """The members that have left `runs`. The ends and tries of some consumers may still name them."""
 
@@ -105,7 +105,7 @@ class JobsRow(Row, frozen=False):  # type: ignore[misc]
 
     @property
     def is_finished(self) -> bool:
-        """Whether the page waits for nothing but its time."""
+        """Whether all its messages are removed and have no `DeadRow`, so that only its keep time has yet to pass."""
         return not self.dead_count and all(run.removal for run in self.runs)
 
     def job(self, number: int) -> JobRun | None:
@@ -151,7 +151,7 @@ class EndsRow(Row, frozen=True):
 
 
 class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What each step knows of its flow."""
+    """What each step stores about its flow."""
 
     first: JobRef
     """The id of the first job's publish."""
@@ -165,14 +165,14 @@ class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keep_ms: DurationMs = 0
     """This is `Flow.keep_ms` from the first final job on, and 0 before."""
     step_count: int = 0
-    """The steps that were forwarded since then."""
+    """The number of steps that were forwarded since the flow got its first final job."""
     revision: int = 0
     """This rises when a step that had ended is redriven."""
     is_cancelled: bool = False
 
 
 class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The steps for which a final job waits, or a caller."""
+    """The steps for which a final job or a caller waits."""
 
     steps: Steps | None
     order: tuple[int, ...]
@@ -227,7 +227,7 @@ class TriesRow(Row, frozen=False):  # type: ignore[misc]
 
     tries: list[Try] = msgspec.field(default_factory=list)
     workers: list[tuple[bytes, WorkerName]] = msgspec.field(default_factory=list)
-    """Each has its tag. A worker that has settled nothing in this page is missing."""
+    """Each pair is a worker's tag and its name. A worker that has settled nothing in this page is missing."""
     noted: int = 0
     """The members that may have a `NotesRow`."""
 
@@ -254,7 +254,7 @@ class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Links(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the ids of a job's steps don't tell."""
+    """What a forward stores beside the ids of its steps: their order, and its final job."""
 
     order: tuple[int, ...] = ()
     """The places of the job's own steps among the `Steps`, in the order of the forward. Empty means all, by id."""
@@ -284,7 +284,7 @@ class NotesRow(Row, frozen=True):
     progress: bytes = b""
     steps: Steps | None = None
     is_counted: bool = True
-    """It is false once the outcome has had its time. Only the steps are left then, which count with the message."""
+    """It is false once the outcome's keep time is over. Only the steps are left then, and count with the message."""
     links: Links = NO_LINKS
 
     @property
@@ -372,7 +372,7 @@ def notes_size(key: bytes, value: bytes) -> int:
 
 
 def within_page(_key: bytes, _value: bytes) -> int:
-    """The size of a page of jobs stands for this pair too."""
+    """Returns 0, because this pair is already included in the size of its page of jobs."""
     return 0
 
 
@@ -384,7 +384,7 @@ class UniqueRow(Row, frozen=True):
     number: int
     partition: int
     offset: int
-    """Where its last publish has put it, or -1 for a delay. An edit or its due time may have moved it since."""
+    """The offset from its last publish, or -1 if that was delayed. An edit or its due time may have moved it since."""
     published_ms: LogTimeMs
     first_ms: ElapsedMs
     """The earliest time at which a publish has made it due."""
@@ -399,10 +399,10 @@ class UniqueRow(Row, frozen=True):
     older_count: int = 0
     """The number of the key's older jobs that have rows. This row stays as long as they do."""
     received: tuple[tuple[int, int, int], ...] = ()
-    """While there are such rows, the number of each consumer with the id of the newest job that it has received."""
+    """While `older_count` is not 0, this has each consumer's number with the id of the newest job that it received."""
 
     def of_earlier(self) -> UniqueRow | None:
-        """Returns a row by which that job can be located."""
+        """Returns a row by which the job in `earlier` can be located, or None if there is no such job."""
         if not self.earlier:
             return None
         log_index, number, partition, offset, due_ms = self.earlier
@@ -417,7 +417,7 @@ def unique_size(key: bytes, _value: bytes) -> int:
 
 
 def result_size(_key: bytes, value: bytes) -> int:
-    """A timer has no value, and counts with its page or history."""
+    """Returns the counted size of a result. A timer has no value, and counts with its page or history instead."""
     return OUTCOME_BYTES + len(value) if value else 0
 
 

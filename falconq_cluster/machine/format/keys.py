@@ -320,7 +320,7 @@ class RecordBatch(NamedTuple):
         return self.only_for > 0 and self.only_for != consumer_hash(consumer)
 
     def size_of(self, first: int, end: int) -> int:
-        """Bytes of the records from `first` on, before `end`: all parts of a batch together have its size."""
+        """Returns the bytes of the records from `first` up to `end`, rounded so that all parts add up to `size`."""
         return self.size * end // self.record_count - self.size * first // self.record_count
 
 
@@ -442,7 +442,7 @@ def addition_key(topic: int, partition: int) -> bytes:
 
 
 def read_partition_key(key: bytes) -> tuple[int, int]:
-    """(topic number, partition), also of an addition."""
+    """Returns (topic number, partition) from the key of a partition or of an addition of partitions."""
     topic, partition = _TOPIC_PART.unpack_from(key, 1)
     return topic, partition
 
@@ -452,7 +452,7 @@ def consumer_key(topic: int, name: str) -> bytes:
 
 
 def read_consumer_key(key: bytes) -> tuple[int, str]:
-    """Returns the topic's number and the name, also of a schedule."""
+    """Returns (topic number, name) from the key of a consumer or of a schedule."""
     return int.from_bytes(key[1:9], "big"), key[9:].decode()
 
 
@@ -489,7 +489,7 @@ def lease_run_key(topic: int, consumer: int, partition: int, base: int) -> bytes
 
 
 def read_lease_key(key: bytes) -> tuple[int, int, int, int]:
-    """(topic number, consumer number, partition, offset), also of a lease run and of progress."""
+    """Returns (topic number, consumer number, partition, offset) from a key of a lease, lease run or progress."""
     topic, consumer, partition, offset = _LEASE.unpack_from(key, 1)
     return topic, consumer, partition, offset
 
@@ -638,7 +638,7 @@ def read_parked_key(key: bytes) -> Waiting:
 
 
 def due_value(topic: str, size: int) -> bytes:
-    """`size` is of the records, in bytes; 0 before version 6."""
+    """Returns the value of a due key. `size` is the records' size in bytes, and is 0 before cluster version 6."""
     return (f"{topic} {size}" if size else topic).encode()
 
 
@@ -648,7 +648,7 @@ def read_due_value(value: bytes) -> tuple[str, int]:
 
 
 def ids_range(prefix: bytes, topic: int, log_index: int, number: int) -> tuple[bytes, bytes]:
-    """(start, stop) of the keys of one log index whose first number is at most this one, below DELAYED or PLACED."""
+    """Returns (start, stop) of the DELAYED or PLACED keys of one log index that begin at or before this number."""
     return prefix + _ID.pack(topic, log_index, 0), prefix + _ID.pack(topic, log_index, number + 1)
 
 

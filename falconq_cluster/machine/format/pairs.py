@@ -39,7 +39,8 @@ def read_pair(key: bytes, value: bytes) -> rows.Row | BatchHeader | None:
         if key.startswith(keys.DUE):
             keys.read_due_value(value)
         return _read_batch(keys.read_batch_key(key), value) if key.startswith(keys.BATCH) else None
-    except (RecordError, ValueError, struct.error, TypeError) as error:  # a key of another length gives the last two
+    # A key of the wrong length raises struct.error or TypeError.
+    except (RecordError, ValueError, struct.error, TypeError) as error:
         raise CorruptionError(str(error)) from error
 
 

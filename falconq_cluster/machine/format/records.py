@@ -126,7 +126,7 @@ def cut_records(records: bytes, cuts: Sequence[int]) -> list[bytes]:
 
 
 def skip_records(data: bytes, position: int, count: int) -> int:
-    """The byte after the `count` records that begin at this one. Raises: RecordError if they are not all there."""
+    """Returns the byte position after `count` records from `position` on. Raises: RecordError if any is missing."""
     unpack = LENGTHS.unpack_from
     try:
         for _ in range(count):
@@ -182,7 +182,7 @@ def iter_records(records: bytes) -> Iterator[Record]:
 
 
 def _records(data: bytes, position: int, skip: int) -> Iterator[Record]:
-    """The hot loop of every read: what does not change is looked up once."""
+    """Yields the records. This is the hot loop of every read, so it looks up its constants only once."""
     unpack, size, end_of_data, number = LENGTHS.unpack_from, LENGTHS.size, len(data), 0
     while position < end_of_data:
         start = position + size

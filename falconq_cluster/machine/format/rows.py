@@ -55,7 +55,10 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base of all stored values."""
 
     written_count: ClassVar[int] = 0
-    """This many fields are always written, or all if it is 0. It never changes, so a new field changes no old row."""
+    """This many fields are always written, or all of them if it is 0.
+
+    The number never changes, so adding a field does not change the bytes of existing rows.
+    """
 
 
 class MetaRow(Row, frozen=True):
@@ -86,7 +89,7 @@ class ClusterRow(Row, frozen=True):
 
     written_count: ClassVar[int] = 6
     cluster_id: str
-    """Empty until the cluster has formed; then there may be a row for the version of restored data."""
+    """It is empty until the cluster has formed. Before that, the row may exist to hold the version of restored data."""
     members: dict[str, str]
     """member -> disk id, "" for a vacancy."""
     record_index: int
@@ -154,7 +157,7 @@ class ClockRow(Row, frozen=True):
     ahead_ms: DurationMs | None = None
     """Log time minus elapsed time after the last step back, if that was made in cluster version 11 or later."""
     upgrade_ahead_ms: DurationMs | None = None
-    """The same when the cluster rose to version 11, if it had delayed messages then."""
+    """Log time minus elapsed time when the cluster rose to version 11, if it had delayed messages then."""
 
     def published_ms(self, stamp_ms: int, now_ms: int) -> int:
         """Returns a message's stamp, or for one in the future the latest time at which it can have been published."""
@@ -171,7 +174,7 @@ class ClockRow(Row, frozen=True):
     def trusted_ms(self, now_ms: int) -> int:
         """Returns the log time without the recent jumps, which a step back may still undo.
 
-        A jump is recent for as long as it is large, and for a week at most.
+        A jump counts as recent until as much time has passed as it skipped, and for a week at most.
         """
         spans = ((end_ms - start_ms, now_ms - end_ms) for start_ms, end_ms in self.jumps)
         return now_ms - sum(jump_ms for jump_ms, since_ms in spans if since_ms < min(jump_ms, _DOUBTED_MS_MAX))
@@ -239,11 +242,11 @@ class RedriveRow(Row, frozen=True):
     """The pace of a redrive, and its end."""
 
     until_ms: LogTimeMs = 0
-    """Log time of the redrive: what died later stays."""
+    """The log time at which the redrive was requested. Messages that died later are not redriven."""
     rate: int = 0
     """Messages a second at most; 0 for no limit."""
     credit: int = 0
-    """Thousandths of a message that might go at `at_ms`."""
+    """The unused allowance of the rate at `at_ms`, in thousandths of a message."""
     at_ms: ElapsedMsOrZero = 0
     """Elapsed time of the last move."""
 
@@ -363,7 +366,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     default_priority: str = ""
     """The level of messages without a priority, or empty for the least urgent. Their proposer looks it up."""
     messages_gone: int = 0
-    """This many of its own messages had left when the last sweep began, less those that `note_jobs_gone` counted."""
+    """The number of its own messages that had left when the last sweep began, minus those `note_jobs_gone` counted."""
     unique_count: int = 0
     """The number of its `UniqueRow`s."""
     result_bytes: int = 0
@@ -377,7 +380,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     mark: tuple[int, ...] = ()
     """The number and the size of its jobs when it began to admit only writes that close a circle (machine/room.py)."""
     superseded_count: int = 0
-    """The number of its `UniqueRow`s that are of superseded jobs. Only with some do pulls look for such jobs."""
+    """The number of its `UniqueRow`s of superseded jobs. Pulls look for such jobs only if this is not 0."""
 
     @property
     def later_settings(self) -> LaterTopicSettings:
@@ -387,7 +390,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
         return TOPIC_DEFAULTS.updated(self.later).updated(own)
 
     def store_later(self, settings: LaterTopicSettings) -> None:
-        """Takes all later settings."""
+        """Stores a complete set of later settings, each in its own field if it has one, and the rest in `later`."""
         rest = settings.without_defaults().named
         self.quotas = rest.pop("quotas", NO_QUOTAS)
         self.fairness = Fairness(rest.pop("fairness", NO_FAIRNESS.policy), rest.pop("in_flight_per_key_max", 0))
@@ -472,7 +475,10 @@ class KeyQueue(msgspec.Struct, array_like=True, gc=False):
 
 
 def shifted_retry_runs(runs: bytes, by_ms: int) -> bytes:
-    """In a queue of retries, a run has the elapsed time at which it was ready in place of a log time."""
+    """Shifts the times in a queue of retries.
+
+    There, a run holds the elapsed time at which it was ready in place of a log time.
+    """
     return b"".join(RUN.pack(*rest, at_ms + by_ms, expiry) for *rest, at_ms, expiry in RUN.iter_unpack(runs))
 
 
@@ -545,7 +551,7 @@ class LastError(msgspec.Struct, frozen=True, array_like=True, gc=False):
     at_ms: LogTimeMs
     """The log time at which it was last given."""
     count: int
-    """How often it was given since it came among the last errors."""
+    """How often workers gave it since it entered the list of last errors."""
 
 
 class ErrorsRow(Row, frozen=True):
@@ -558,7 +564,7 @@ class ErrorsRow(Row, frozen=True):
 
 
 class UsageRow(Row, frozen=True):
-    """What was used of a delivery rate, and has not returned yet (machine/delivery/rates.py)."""
+    """How much of a delivery rate is used up and has not drained yet (machine/delivery/rates.py)."""
 
     at_ms: ElapsedMsOrZero = 0
     """The elapsed time of the last delivery."""
@@ -567,7 +573,7 @@ class UsageRow(Row, frozen=True):
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Nothing is delivered before its end."""
+    """A pause of a consumer or of one key. Nothing is delivered for it before `until_ms`."""
 
     until_ms: ElapsedMs
     reason: str = ""
@@ -588,10 +594,13 @@ class DeliveryLimits(msgspec.Struct, array_like=True, gc=False):
     total: Rate = NO_RATE
     per_key: Rate = NO_RATE
     usage: UsageRow = UsageRow()
-    """This is of the total rate. That of each key is in the store."""
+    """The usage of the total rate. The usage of each key is in the store."""
     next_unthrottle: Timer | None = None
     first_usage: Timer | None = None
-    """These are the earliest timers of the two kinds, or None."""
+    """The earliest timer that ends a key's throttling, and the earliest that deletes a key's usage.
+
+    Each may be None.
+    """
 
 
 class LastRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -679,9 +688,12 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     resumed_ms: ElapsedMsOrZero = 0
     """When it was created, or was used again after a long pause, if its topic had `retention.acked` then."""
     solved_crash: int = 0
-    """The `Crashes.reported_in` of the last job that has crashed alone, which clears its neighbours of that crash."""
+    """The `Crashes.reported_in` of the last job that crashed alone. It clears the other suspects of that crash."""
     pause: Pause | None = None
-    """It may be over. The consumer has `rates` while it has this or the next field, even if it has no rate."""
+    """The pause of the whole consumer, which may be over.
+
+    While this or `keys_paused_ms` is set, the consumer has `rates` even if it has no rate.
+    """
     keys_paused_ms: ElapsedMsOrZero = 0
     """No pause of a key ends later. It is 0 once no key's row has a pause."""
     has_taken_in_turn: bool = False
@@ -695,7 +707,7 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
         return CONSUMER_DEFAULTS.updated(self.later).updated(own)
 
     def store_later(self, settings: LaterConsumerSettings) -> None:
-        """Takes all later settings but the rates, which `set_rates` stores together with their usage."""
+        """Stores all later settings except the rates, which `set_rates` stores together with their usage."""
         rest = replace(settings, rate=None, key_rate=None).without_defaults().named
         self.messages_per_key = rest.pop("messages_per_key", 1)
         self.later = LaterConsumerSettings(**rest)
@@ -764,9 +776,13 @@ class Crashes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_alone: bool = False
     """Whether it runs alone under its present lease."""
     is_last_try: bool = False
-    """Whether a nack of its present lease makes it dead. The row's `is_last` then says so only of the lease's end."""
+    """Whether a nack of its present lease makes it dead.
+
+    The row's `is_last` then applies only to the lease's expiry.
+    """
     reported_in: int = 0
-    """The entry in which a supervisor reported its first crash, with those of its neighbours. It is -1 after that."""
+    """The `id_index` of the entry in which a supervisor reported its first crash, which the other jobs of that crash
+    share. It becomes -1 after a further crash, or once the job is cleared."""
     postponed_count: int = 0
     """How often it was postponed as a suspect."""
 
@@ -903,7 +919,7 @@ class PlacedRow(Row, frozen=True):
 
 
 def unformed(version: int) -> ClusterRow:
-    """The record of data that a cluster is still to form with."""
+    """Returns the cluster record for data of this version, before a cluster has formed with it."""
     return ClusterRow("", {}, 0, version=version)
 
 

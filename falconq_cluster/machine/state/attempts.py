@@ -49,7 +49,7 @@ class Attempts:
 
     def __init__(self, total: AttemptCount) -> None:
         self._known: dict[tuple[str, str], Attempt] = {}
-        """By (worker, "") or ("", attempt id): one attempt for each worker, and every attempt without a worker."""
+        """Holds each worker's last attempt under (worker, ""), and each attempt without a worker under ("", id)."""
         self._total = total
         self.count = 0
         """Their total weight."""
@@ -69,7 +69,7 @@ class Attempts:
         return next(iter(self._known.values()), None)
 
     def add(self, attempt: Attempt) -> None:
-        """Add an attempt that expires last, under a name that `find` does not know."""
+        """Adds an attempt. It must expire after all others, and `find` must not know it yet."""
         self._known[_name(attempt.row.attempt, attempt.row.worker)] = attempt
         self._add(attempt.count)
 

@@ -21,9 +21,10 @@ class BufferedRows:
         self._new: set[bytes] = set()
         """The keys that the store does not have, so that deleting them writes nothing."""
         self._scans: dict[bytes, tuple[bytes, bytes | None, Iterator[bytes]]] = {}
-        """By its stop, the last scan: its start, the key that it has reached, and the keys after that one.
+        """The open scans by their stop key.
 
-        An entry asks for hundreds of successive keys, and a new scan costs far more than a step of an open one.
+        Each has its start, the key that it has reached, and the remaining keys. An entry asks for hundreds of
+        successive keys, and a new scan costs far more than a step of an open one.
         """
 
     def get(self, key: bytes) -> bytes | None:

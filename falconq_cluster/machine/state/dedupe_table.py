@@ -18,10 +18,13 @@ from falconq_cluster.machine.state.indexed_heap import IndexedHeap
 NEVER_MS = 2**64
 """After every elapsed time."""
 GENERATIONS_MAX = 8
-"""Two while the window stays the same; more are needed only while older rows are kept for longer than new ones."""
+"""A topic needs two generations while its dedupe window stays the same.
+
+It needs more only while older rows are kept for longer than new ones.
+"""
 
 _WEIGHT_BYTES = 256
-"""A row counts once for each of these bytes, so that the limits bound the disk too."""
+"""A row weighs one more for each this many bytes, so that the limits also bound the disk space."""
 
 
 def weight_of(name: str, row: DedupeRow) -> int:
@@ -62,7 +65,7 @@ class DedupeTable:
         """Topic numbers by the end of their first generation."""
         self._weight = 0
         self.next_ms = NEVER_MS
-        """Elapsed time from which a generation is over."""
+        """The elapsed time at which the earliest generation expires, or `NEVER_MS` if there is none."""
 
     def __len__(self) -> int:
         """Total weight of all rows."""
@@ -117,12 +120,12 @@ class DedupeTable:
             self._see_next()
 
     def first(self) -> tuple[int, Generation] | None:
-        """(topic number, generation) of all topics that is over first."""
+        """Returns the generation that expires first in any topic, as (topic number, generation), or None."""
         first = self._by_expiry.first()
         return None if first is None else (first[1], self._topics[first[1]].first())
 
     def first_of(self, topic: int) -> Generation | None:
-        """The same for one topic."""
+        """Returns the topic's generation that expires first, or None if it has none."""
         known = self._topics.get(topic)
         return None if known is None else known.first()
 

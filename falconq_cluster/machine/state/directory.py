@@ -109,7 +109,7 @@ class Directory:
         return FIRST if home is None else home.shard
 
     def last_move(self, family: str) -> Move | None:
-        """Returns the family's entry, even if that move has ended."""
+        """Returns the family's latest move, even if it has ended, or None if the directory records none."""
         entry = self.entries.get(f"move/{family}")
         return entry if isinstance(entry, Move) else None
 

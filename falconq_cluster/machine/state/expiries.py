@@ -11,7 +11,10 @@ from typing import NamedTuple
 EXPIRED_KEPT_MS = 20_000
 """Unless its topic needs room, an expired message stays this long, so that a caller who waits learns of its end."""
 SEARCH_EVERY_MS = 10_000
-"""Such a topic is searched this often. Most of a busy queue's messages have left by then, and are never read."""
+"""A topic that needs no room is searched for expired messages this often.
+
+Most of a busy queue's messages have left by then, so the search never reads them.
+"""
 SPANS_MAX = 1024
 """Beyond this number, neighbouring spans are joined. That costs the scan more reads, but loses no expiry."""
 
@@ -22,9 +25,12 @@ class Search(NamedTuple):
     term: int
     log_time_ms: int
     appended: tuple[int, int]
-    """`TopicState.appended` at that time. What has arrived since was not yet there when the others were still live."""
+    """`TopicState.appended` when the search began.
+
+    Messages that arrived later never shared the topic with the expired ones while those were live.
+    """
     is_urgent: bool = True
-    """Whether the topic needed room. Otherwise the time is `EXPIRED_KEPT_MS` earlier."""
+    """Whether the topic needed room. If not, `log_time_ms` was set `EXPIRED_KEPT_MS` into the past."""
 
 
 @dataclass(slots=True)
@@ -34,7 +40,7 @@ class Expiries:
     noted_to: int = 0
     """The scan has not seen the record batches from this base offset on."""
     spans: list[tuple[int, int, int]] = field(default_factory=list)
-    """Each has a start and a stop of base offsets, and a log time before which none of those batches expires."""
+    """Each span is (start, stop, time). No batch with a base offset from start to stop expires before that log time."""
 
     def note(self, start: int, stop: int, expires_ms: int) -> None:
         self.spans.append((start, stop, expires_ms))

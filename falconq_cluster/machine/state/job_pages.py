@@ -22,7 +22,7 @@ class JobPages:
         self._pages: dict[bytes, _AnyPage] = {}
         self._changed: dict[bytes, None] = {}
         self.announced: dict[JobsChanged, None] = {}
-        """The entry ends with these events, so it has only one for each page."""
+        """The events to emit at the end of the entry. They are collected here so that each page gets only one."""
 
     def __len__(self) -> int:
         """The number of pages that the entry has read, by which it measures its work (P12)."""

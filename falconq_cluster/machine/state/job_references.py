@@ -25,7 +25,7 @@ from falconq_cluster.storage.store import Reader
 
 
 class JobReferences:
-    """Sees the topic's pairs of `keys.OF_OUTCOMES`. It keeps only counts, however many outcomes there are."""
+    """Checks one topic's pairs of `keys.OF_OUTCOMES`. It keeps only counts, however many outcomes there are."""
 
     def __init__(self, reader: Reader, topic: TopicRow) -> None:
         self._reader, self._topic, self._totals = reader, topic.number, topic.outcomes

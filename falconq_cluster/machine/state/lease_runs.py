@@ -79,7 +79,7 @@ class LeaseRuns:
         insort(self._runs.setdefault(run.partition, []), run, key=_BASE)
 
     def remove(self, run: LeaseRun, offset: int, count: int) -> None:
-        """Remove successive members, and the run with its last one."""
+        """Removes successive members, and removes the run itself once it is empty."""
         assert 0 < count <= run.count_from(offset), "only members leave a run"
         run.members ^= (1 << count) - 1 << offset - run.base
         if not run.members:

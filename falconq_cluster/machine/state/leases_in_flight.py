@@ -45,7 +45,7 @@ class Phase(Enum):
 
 
 _LEASED = Phase.LEASED
-"""Each acknowledgement needs this, and the members of an enum are slow to look up."""
+"""This alias is for speed: each acknowledgement needs it, and the members of an enum are slow to look up."""
 
 
 class InFlightMessage:
@@ -97,7 +97,7 @@ class InFlightMessage:
 
     @property
     def idle_ms(self) -> int | None:
-        """The elapsed time from which no worker has it; None if it must stay in memory even then."""
+        """The elapsed time from which no worker holds the message, or None if it must stay in memory even then."""
         row = self.row
         if self.may_die or row.number or row.stream_before or (row.order_key and not is_held_by_key(row.order_key)):
             return None
@@ -155,7 +155,7 @@ class InFlight:
         self._dying: list[_Entry] = []
         """Heap of messages that are dead, or will be when their lease ends."""
         self._idle: list[_Entry] = []
-        """Heap of messages that may go to the store, each at its time or at an earlier one."""
+        """A heap of the messages that may move to the store. An entry's time may be earlier than the real one."""
         self._numbered: dict[int, tuple[int, int]] = {}
         """Event stream delivery number -> (partition, offset)."""
         self._offsets: dict[tuple[int, int], list[int]] = {}
@@ -285,7 +285,7 @@ class InFlight:
         return None
 
     def lowest_of_levels(self) -> Iterator[InFlightMessage]:
-        """The same for each level with messages in flight, ordered by partition and level."""
+        """Yields the message in flight with the lowest offset of each level, ordered by partition and level."""
         for level_id in sorted(self._offsets):
             held = self.lowest(*level_id)
             if held is not None:
@@ -302,7 +302,7 @@ class InFlight:
         return self._leases.now_ms
 
     def ready_counts(self) -> dict[int, int]:
-        """The same for every priority that ever had one."""
+        """Returns `ready_count` for every priority that has ever had a message that could be redelivered."""
         return {priority: returns.past_count for priority, returns in self._returns.items()}
 
     def ready_count_at(self, now_ms: int, priority_min: int) -> int:
@@ -351,7 +351,10 @@ class InFlight:
             self._see_order_key(row.order_key)
 
     def put_run(self, run: LeaseRun) -> None:
-        """Add messages that are not in flight. They have no ordering key or number, and outlive this lease."""
+        """Adds a run of messages that are not in flight yet.
+
+        They must have no ordering key or stream number, and this lease must not be their last try.
+        """
         self.runs.add(run)
         self.put(run.partition, run.first_offset, run.lease)
         self._count_implied(run.lease, run.members.bit_count() - 1)
@@ -367,7 +370,7 @@ class InFlight:
                 self.put(run.partition, run.first_offset, run.lease)
 
     def _count_implied(self, lease: InFlightRow, count: int) -> None:
-        """Count more implied members, or fewer."""
+        """Adds `count`, which may be negative, to all counts of the run members that are not in `_held`."""
         if count:
             self._implied_count += count
             self._total.add(count)
@@ -399,7 +402,7 @@ class InFlight:
             self.claim(order_key, position)
 
     def claim(self, order_key: bytes, position: tuple[int, int]) -> None:
-        """The message at this position takes the ordering key, before `put` adds it."""
+        """Lets the message at this position take the ordering key, before `put` adds the message."""
         if is_held_by_key(order_key):
             self.holders.add(order_key, *position)
         else:
@@ -407,7 +410,10 @@ class InFlight:
             self._see_order_key(order_key)
 
     def count_in(self, total: InFlightCount) -> None:
-        """Lets another total count these messages, which no total of the state has counted so far."""
+        """Adds these messages to `total`, and counts them there from now on.
+
+        No total of the state may have counted them before.
+        """
         self._total = total
         total.add(len(self))
 
@@ -429,7 +435,10 @@ class InFlight:
         self.holders.clear()
 
     def advance(self, now_ms: int) -> bool:
-        """Move to this elapsed time, at which a lease may just end; returns whether a message became ready."""
+        """Moves to this elapsed time, and returns whether a message became ready.
+
+        A lease that ends exactly at this time is over.
+        """
         self._leases.advance(now_ms)
         has_ready = [returns.advance(now_ms) for returns in self._returns.values()]
         return any(has_ready)
@@ -477,7 +486,7 @@ class InFlight:
         return row
 
     def _see_order_key(self, order_key: bytes) -> None:
-        """Makes the next blocked message of the key ready, and blocks the one that it replaces."""
+        """Makes the key's next blocked message ready, and blocks the message that was next until now."""
         before, after = self.order_keys_before_v8.changed(order_key)
         for position, is_next in ((before, False), (after, True)):
             held = None if position is None else self._held.get(position)
@@ -485,7 +494,10 @@ class InFlight:
                 self._hold_back(held, is_held_back=not is_next)
 
     def _see_holders(self, order_key: bytes) -> None:
-        """Lets the first message of an ordered key be redelivered, and holds back the one that it may have replaced."""
+        """Lets an ordered key's first message be redelivered.
+
+        It holds back the second, which may have been first until now.
+        """
         if order_key[KEY_HASH_BYTES:] == UNRANKED:
             return
         for position, (_, partition, offset) in enumerate(self.holders.of(order_key[:KEY_HASH_BYTES])[:2]):

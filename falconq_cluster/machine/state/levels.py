@@ -67,7 +67,10 @@ class Cursor:
         return count - gap_count
 
     def forget_trimmed_batch(self, level: LevelState) -> None:
-        """A cursor with taken messages stays behind trimming. Before that, only some nodes may have noted a split."""
+        """Resets `batch_offset` if trimming has passed the cursor, so that all nodes store the same row.
+
+        A cursor with taken messages stays behind trimming, and only some nodes may have noted a split of its batch.
+        """
         if self.delivered_count < level.trimmed_count:
             self.batch_offset = self.next_offset
 
@@ -77,7 +80,7 @@ class Cursor:
         return level.appended_count - max(indexed_count, self.delivered_count, level.trimmed_count)
 
     def index_position(self, level: LevelState) -> Cursor:
-        """The position of the first such message."""
+        """Returns the position of the first message that is neither delivered nor in a key queue."""
         if self.indexed is not None and self.indexed.delivered_count > max(self.delivered_count, level.trimmed_count):
             return self.indexed
         if self.delivered_count < level.trimmed_count:
@@ -110,7 +113,7 @@ class Cursor:
         return head
 
     def keep_batch(self, level: LevelState, batch: RecordBatch) -> None:
-        """Remembers the batch of the next message: a seek in the store checks a whole block on each of its levels."""
+        """Caches the batch of the next message, because a seek checks a whole block on each level of LevelDB."""
         self.head, self.head_from, self.head_splits = batch, self.next_offset, level.split_count
 
 
@@ -145,7 +148,7 @@ class LevelState:
     """Below this base offset, only batches that attempts needed are left. It is not stored, and only guides scans."""
     tail: list[RecordBatch] = field(default_factory=list)
     parts: list[RecordBatch] = field(default_factory=list)
-    """Results of the current entry's splits before `tail_from`, in order: the store does not have them yet."""
+    """The batches before `tail_from` that this entry's splits have made, in order. They are not in the store yet."""
     split_bases: set[int] = field(default_factory=set)
     """Base offsets of the batches that were split, which the store still shows."""
     split_count: int = field(default=0, compare=False)
@@ -153,9 +156,9 @@ class LevelState:
     settlements: Settlements | None = field(default=None, compare=False)
     """Where the leader looks for settled messages next. It is not stored, and only guides scans."""
     expiries: Expiries | None = field(default=None, compare=False)
-    """The same for expired and cancelled messages."""
+    """Where the leader looks for expired and cancelled messages next. It is not stored either."""
     found: RecordBatch | None = field(default=None, compare=False)
-    """A cache of the last lookup. Neighbours share its seek, which checks whole blocks of the store."""
+    """The batch that the last lookup found. Lookups of nearby offsets reuse it to save a costly seek."""
 
     @property
     def retained_count(self) -> int:
@@ -231,7 +234,10 @@ class LevelState:
         return found
 
     def _known(self, offset: int) -> RecordBatch | None:
-        """A trimmed batch may have been erased since it was found."""
+        """Returns the cached batch if it holds the offset and that is not trimmed.
+
+        A trimmed batch may have been erased since it was cached.
+        """
         found = self.found
         return found if found is not None and max(found.base, self.trimmed_to) <= offset < found.end else None
 
@@ -254,7 +260,10 @@ class LevelState:
         return part
 
     def batch_of_queued(self, reader: Reader, batch_offset: int, offset: int, ordinal: int) -> RecordBatch:
-        """The same for a message in a key queue. If it has become part of a gap, this is the gap from there on."""
+        """Like `batch_of`, but for a message in a key queue.
+
+        If the message has become part of a gap, this returns the rest of the gap from the message on.
+        """
         batch = self.last_batch(reader, offset) if self.gap_count else None
         if batch is None or not batch.is_gap:
             return self.batch_of(reader, batch_offset, offset)
@@ -284,7 +293,7 @@ class LevelState:
             insort(self.tail if batch.base >= self.tail_from else self.parts, batch)
 
     def settle(self) -> None:
-        """Drop what the entry has written to the store, except the newest batches."""
+        """Forgets the batches that the entry has written to the store, except the newest ones."""
         self.parts.clear()
         self.split_bases.clear()
         if len(self.tail) > 2 * TAIL_KEPT_COUNT:

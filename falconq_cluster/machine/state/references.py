@@ -37,7 +37,7 @@ class References:
         self._weights: Counter[tuple[int, int]] = Counter()
         """(topic number, generation) -> weight of its deduplicated appends."""
         self._generations: dict[tuple[int, int], int] = {}
-        """The same, as the topic counts it."""
+        """The weight of each generation as its topic's `GenerationsRow` records it."""
         self._deleted: set[int] = set()
         self._unlinked: set[tuple[int, int]] = set()
         self._over: set[tuple[int, int]] = set()
@@ -86,7 +86,7 @@ class References:
                         yield f"topic number {topic}, partition {number}, level {level}: {text}"
         for (topic, generation), weight in self._weights.items():
             counted = self._generations.get((topic, generation), 0)
-            # A key that is used again just when it is over counts twice, so fewer may be there than are counted.
+            # A key that is reused just as it expires is counted twice, so the count may exceed the stored weight.
             if weight > counted and (topic, generation) not in self._over:
                 text = f"generation {generation} has deduplicated appends of weight {weight}, it counts {counted}"
                 yield f"topic number {topic}: {text}"
@@ -147,7 +147,7 @@ class References:
         return any(rows.decode_row(value, rows.InFlightRow).has_progress for value in values if value is not None)
 
     def _see_schedule(self, key: bytes) -> Iterator[str]:
-        """A schedule and its message are written and deleted together."""
+        """Yields a problem if a schedule or its message is missing, since both are written and deleted together."""
         for prefix, missing in ((keys.SCHEDULE, "its schedule"), (keys.SCHEDULE_MESSAGE, "the schedule's message")):
             if prefix != key[:1] and self._reader.get(prefix + key[1:]) is None:
                 yield f"{missing} is missing"
@@ -163,7 +163,7 @@ class References:
                 yield from self._see_position(topic, partition, level, cursor.next_offset)
 
     def _see_position(self, topic: int, partition: int, level: int, offset: int) -> Iterator[str]:
-        """Whether the level holds the message, or has trimmed it."""
+        """Yields a problem unless the level holds the message or has trimmed it."""
         if offset < self._counts(topic, partition, level).trimmed_to:
             return
         prefix = keys.level_prefix(topic, partition, level)
@@ -173,7 +173,7 @@ class References:
             yield f"there is no message at offset {offset} of partition {partition}, level {level}"
 
     def _see_batch(self, key: bytes, header: BatchHeader) -> Iterator[str]:
-        """Each batch says how many messages its level had before it."""
+        """Yields a problem if batches are missing. Each header counts the level's messages before its batch."""
         prefix = key[: len(keys.level_prefix(0, 0, 0))]
         partition, level = int.from_bytes(prefix[9:13], "big"), prefix[13]
         if (keys.read_topic_number(key), partition) not in self._partitions:

@@ -17,28 +17,28 @@ from falconq_cluster.machine.state.indexed_heap import IndexedHeap
 
 @dataclass(slots=True)
 class ScheduleGroup:
-    """The schedules of one owner, or those that it has in one topic."""
+    """The schedules of one owner, either in all topics or in one topic."""
 
     count: int = 0
     next_runs: IndexedHeap[str] = field(default_factory=IndexedHeap, compare=False)
-    """The owner's topics, or the names in the topic, that have a next run, by its log time."""
+    """A heap by the log time of the next run. It holds topics in an owner's group, and schedule names in a topic's."""
 
 
 @dataclass(slots=True)
 class ScheduleIndex:
-    """A group without schedules is absent."""
+    """Groups the schedules by owner and by topic. A group without schedules is removed."""
 
     count: int = 0
     of_owners: dict[ScheduleOwner | None, ScheduleGroup] = field(default_factory=dict)
     of_topics: dict[str, dict[ScheduleOwner | None, ScheduleGroup]] = field(default_factory=dict)
     next_owners: IndexedHeap[ScheduleOwner | None] = field(default_factory=IndexedHeap, compare=False)
-    """The owners that have a next run, by its log time."""
+    """The owners that have a next run, ordered by the log time of that run."""
 
     def count_of(self, owner: ScheduleOwner | None) -> int:
         return self.of_owners[owner].count if owner in self.of_owners else 0
 
     def replace(self, topic: str, name: str, old: ScheduleRow | None, new: ScheduleRow | None) -> None:
-        """Follows a schedule that is added, changed or removed."""
+        """Updates the index for a schedule that was added, changed or removed."""
         is_kept = old is not None and new is not None and old.owner == new.owner
         if old is not None and not is_kept:
             self.of_topics[topic][old.owner].next_runs.drop(name)

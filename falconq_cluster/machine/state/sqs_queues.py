@@ -9,7 +9,10 @@ from falconq_cluster.machine.state.names import Named
 
 FIFO_SUFFIX = ".fifo"
 _BEFORE_HYPHEN = "_."
-"""A queue's name may begin with a hyphen, and a topic's may not. No queue's name begins like this."""
+"""This prefix is added to a queue name that begins with a hyphen, because a topic's name may not.
+
+No queue's name begins with the prefix.
+"""
 
 
 def topic_of(queue: str) -> str:
@@ -32,7 +35,7 @@ class SqsQueues:
 
     names: Named[None] = field(default_factory=Named)
     sources: dict[str, Named[None]] = field(default_factory=dict)
-    """For the topic of each dead-letter queue, the queues whose redrive policy names it. It need not exist."""
+    """Maps the topic of each dead-letter queue to the queues whose redrive policy names it. The topic may not exist."""
 
     def replace(self, topic: str, before: QueueRow | None, after: QueueRow | None) -> None:
         """Records that the topic's queue row has changed."""

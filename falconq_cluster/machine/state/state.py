@@ -76,8 +76,11 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
     idle_count: int = -1
     """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
     live_heads: tuple[int, int, int] = (-1, 0, 0)
-    """The `change_count` when the leader began to look for expired messages at the cursors, the log time at which the
-    first of those expires, and the next partition, which is 0 after the last. It only guides scans too."""
+    """The progress of the leader's look for expired messages at the cursors.
+
+    It is not stored, and only guides scans. It holds the topic's `change_count` when the look began, the earliest log
+    time at which a batch seen so far expires, and the partition at which the look goes on, or 0 once it is complete.
+    """
     progress_count: int = 0
     """How many reports of progress this process has applied. It is not stored, and only guides the status."""
 
@@ -116,7 +119,7 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
         return ConsumerRow(*_CONSUMER_ROW(self))
 
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
-        """One per level: at 0 in added partitions and levels (P16), and moved past trimmed messages.
+        """Returns a cursor for each level, moved past trimmed messages. Missing cursors start at 0 (P16).
 
         Moving them here keeps trimming independent of the number of consumers. The time of the move does not matter:
         two moves have the same result as one. A cursor with taken messages stays (machine/delivery/taken.py).
@@ -146,7 +149,7 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     schedules: Named[ScheduleRow] = msgspec.field(default_factory=Named)
     """Change it by `State.set_schedule`."""
     delayed_bytes: int = 0
-    """Of the delayed messages, without those from before version 6."""
+    """The size of the delayed messages, without those from before cluster version 6."""
     delayed_count: int = 0
     """Delayed messages."""
     additions: SortedTable[int, tuple[int, ...]] = msgspec.field(default_factory=SortedTable)
@@ -179,7 +182,8 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     def stored_bytes(self) -> int:
         """The size of all that counts toward the quota `storedBytes`.
 
-        Where only newer messages displace older ones and their unique keys, those could keep the quota used for ever.
+        Unique keys don't count in a topic that drops old messages to make room for new ones. Only a new publish would
+        free them there, so they could keep the quota used up for ever.
         """
         size, retention = self.retained_bytes + self.delayed_bytes + self.outcomes.size_bytes, self.config.retention
         if self.unique_bytes and (retention.bytes or retention.messages) and self.config.overflow != REJECT:
@@ -249,7 +253,10 @@ class Delays:
     """Nothing is delayed below this key, so scans start here and skip deleted keys. It affects speed only."""
 
     def added(self, count: int, key: bytes) -> bool:
-        """Count messages that were delayed under this key of `keys.due_key`; returns whether they are the next."""
+        """Counts messages that were delayed under this `keys.due_key`.
+
+        Returns whether they are due before all others.
+        """
         self.count += count
         self.front = min(self.front, key)
         due_ms = keys.read_due_key(key).due_ms
@@ -273,12 +280,12 @@ class State:
     clock: ClockRow = field(default_factory=ClockRow)
     origins: dict[str, OriginRow] = field(default_factory=dict)
     tokens: dict[str, TokenRow] = field(default_factory=dict)
-    """Access tokens by name: another mapping after each change."""
+    """The access tokens by name. Each change replaces the whole mapping with a new object."""
     topics: Named[TopicState] = field(default_factory=Named)
     directory: Directory = field(default_factory=Directory)
     arrivals: Named[ArrivalRow] = field(default_factory=Named)
     pauses: dict[str, PauseRow] = field(default_factory=dict)
-    """Both are by family."""
+    """Both `arrivals` and `pauses` are keyed by the family's name."""
     preloaded: PreloadedLeases | None = field(default=None, compare=False)
     """The leases of the next staged topic, if it has many."""
     imports: ImportsRow = field(default_factory=ImportsRow)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 
 _SLACK = 64
-"""The heap is rebuilt when it has more entries than twice the times to come, plus this."""
+"""The heap is rebuilt when its length exceeds twice the number of future times by this much."""
 
 
 class Timeline:

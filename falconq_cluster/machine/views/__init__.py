@@ -1,1 +1,1 @@
-"""Reads of the state and of stored messages; nothing here changes anything."""
+"""Reads of the state and of stored messages. Nothing here changes what is stored."""

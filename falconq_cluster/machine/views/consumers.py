@@ -30,8 +30,10 @@ from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.storage.store import Reader
 
 LOOKUPS_MAX = 1_000
-"""Oldest messages that one page looks up, one for each level and partition: about 10 ms. A page has at least one
-consumer."""
+"""One page looks up this many oldest messages, one for each level and partition, which takes about 10 ms.
+
+A page always has at least one consumer.
+"""
 DUE_COUNTED_MAX = 200
 _USED_SHARE = 8
 """A use is recorded again after this fraction of the consumer's expiry time."""
@@ -115,7 +117,10 @@ class ConsumerViews:
         return found
 
     def due_retry_count(self, topic: TopicState, consumer: ConsumerState, elapsed_ms: int) -> int:
-        """Counts the messages that could be redelivered now. If many of one priority are due, all of those count."""
+        """Counts the messages that could be redelivered now.
+
+        If a priority has `DUE_COUNTED_MAX` due retries or more, all its stored retries count as due.
+        """
         count = consumer.in_flight.ready_count_at(elapsed_ms, 0)
         for priority, summary in enumerate(consumer.retries):
             if summary.first is not None and summary.first[0] <= elapsed_ms:
@@ -155,7 +160,7 @@ class ConsumerViews:
     def offset_at(self, topic: str, partition: int, time_ms: int) -> int | None:
         """The lowest offset that was published at this time or later; None for an unknown topic or partition.
 
-        Log time never goes back (P11), so all messages before it were published earlier.
+        All messages before it were published earlier. After a step back of log time (P11), the offset may be too low.
         """
         found = self._state.topics.get(topic)
         if found is None or partition >= len(found.partitions):

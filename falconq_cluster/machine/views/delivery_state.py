@@ -48,8 +48,10 @@ class Wait(msgspec.Struct, frozen=True, gc=False):
     """The place of a ready message in a consumer's queue."""
 
     ahead: int | None = None
-    """Messages that go before it if no new ones arrive, including those that will be skipped; in its own level only
-    those of its partition. None if there are too many to count."""
+    """The number of messages that go before it if no new ones arrive, or None if there are too many to count.
+
+    It includes messages that will be skipped. In the message's own level, only its own partition counts.
+    """
     waits_for: WaitsFor | None = None
     """What its key or a rate makes it wait for."""
     pause: PauseView | None = None
@@ -78,7 +80,7 @@ class Waits:
         self._counted_left = COUNTED_MAX
 
     def of(self, consumer: ConsumerState) -> Wait:
-        """The message must be ready for this consumer."""
+        """Returns the message's wait for this consumer, for which it must be ready."""
         if pause := self._pauses.of_consumer(consumer) or self._pauses.of_key(self._topic, consumer, self._key):
             return Wait(None, "pause", pause)
         held = unsettled(self._store.rows, self._topic, consumer, self._position.partition, self._position.offset)
@@ -138,7 +140,7 @@ class Waits:
         if not is_keyed(self._state, topic, consumer):
             partition = topic.partitions[position.partition]
             cursor = consumer.cursors_of(partition)[position.level]
-            # The first number includes the messages that were removed from between the two.
+            # The first bound is too high if messages were removed between the cursor and this message.
             count = min(
                 self._before_count - cursor.delivered_count, cursor.left_count(partition.levels[position.level]) - 1
             )
@@ -171,7 +173,10 @@ class Waits:
 def has_passed(
     store: KeyStore, topic: TopicState, consumer: ConsumerState, position: MessagePosition, before_count: int
 ) -> bool:
-    """Whether the consumer has received or skipped this retained message, before which `before_count` entered."""
+    """Whether the consumer has received or skipped this retained message.
+
+    `before_count` is the number of messages that entered its level before it.
+    """
     # The cursor is read without moving it past trimmed messages, which would not change the result.
     cursors = consumer.cursors.get(position.partition, [])
     if len(cursors) <= position.level:

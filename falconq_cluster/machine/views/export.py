@@ -32,7 +32,7 @@ PAGE_BYTES_MAX = 1 << 20
 CHANGED_MAX = 1_000_000
 """The export fails if this many changed keys wait, which take about 150 MB."""
 _NO_ROW = b""
-"""This key stands for work that gives the page no row."""
+"""This key marks a step of work that adds no row to the page."""
 
 
 class Export:
@@ -97,7 +97,7 @@ class Export:
                 break
         else:
             self.is_caught_up = True
-            if self.machine.state.clock.jumps:  # The messages' ages must leave them out in the target too.
+            if self.machine.state.clock.jumps:  # The target must also leave clock jumps out of message ages.
                 rows.append((keys.CLOCK, encode_row(self.machine.state.clock)))
         head = NO_DEADLINE, self._families, self._attempt
         page = ImportRows(*head, self.page_count, self.machine.log_time_ms, elapsed_ms, rows)

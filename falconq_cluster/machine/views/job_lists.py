@@ -85,7 +85,10 @@ class _Batch:
 
 
 _Candidate = tuple[int, InFlightMessage | _Batch | None]
-"""An offset with its held message, or with the batch of its undelivered one. None only marks how far the search is."""
+"""An offset with its message in flight, or with its batch if it is undelivered.
+
+With None, the item only marks how far the search has come.
+"""
 
 
 class JobListStep:

@@ -144,7 +144,7 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Why it is dead."""
     error: str = ""
     traceback: str = ""
-    """These are of the last failure that gave them. An acknowledgement clears them."""
+    """The error and the traceback of the last failure that reported them. An acknowledgement clears both."""
     earlier_error: str = ""
     """The last error of a job that has succeeded since."""
     progress: bytes = b""
@@ -189,7 +189,7 @@ class JobFacts(msgspec.Struct, frozen=True, gc=False):
 
 class JobView(msgspec.Struct, frozen=True, gc=False):
     together: JobState
-    """The state of the consumer that was asked for, or else of one with the overall status."""
+    """The state for the requested consumer or, if none was requested, for one that has the overall status."""
     consumers: list[JobState]
     """These are sorted by name. They include deleted consumers that had settled the job."""
     keep_ms: int
@@ -212,7 +212,10 @@ class JobViews:
     """Reads a machine at an elapsed time, which may be after its last entry."""
 
     def __init__(self, machine: Machine, elapsed_ms: int, passed_ms: int = 0) -> None:
-        """A quiet cluster writes no entries, so `passed_ms` may name a log time that every later entry will exceed."""
+        """`passed_ms` is a log time that every later entry will exceed.
+
+        It lets the views see expiries in a quiet cluster, which writes no entries.
+        """
         self.machine, self.elapsed_ms = machine, max(elapsed_ms, machine.elapsed_ms)
         self.passed_ms = max(passed_ms, machine.log_time_ms)
         self.messages = MessageViews(machine.state, machine.reader)
@@ -243,12 +246,15 @@ class JobViews:
     def body(
         self, topic: str, log_index: int, number: int, position: MessagePosition | None
     ) -> DeliveredMessage | None:
-        """Returns the message even if it has expired. If it is gone, this is its dead letter or redrive, or None."""
+        """Returns the message, even if it has expired.
+
+        If it is gone, this returns its dead letter or its redriven copy, or None without either.
+        """
         message = self._message(topic, log_index, number, position)
         return None if message is None else message.body(REDRIVES_MAX)
 
     def result(self, state: JobState) -> tuple[bytes | None, str]:
-        """Returns the result as JSON, or None with the reason if the worker had one that is not there."""
+        """Returns the result as JSON, or None, and a text that says why a result that the worker sent is missing."""
         value = self.machine.reader.get(state.result_key) if state.result_key else None
         if value is not None and value.startswith(NO_RESULT):
             return None, value[1:].decode(errors="replace")
@@ -353,7 +359,7 @@ class _Message:
         return _as_skipped(state) if is_skipped else state
 
     def state_for(self, name: str) -> JobState:
-        """Follows the job through its redrives."""
+        """Returns the job's state for this consumer, following the job through its redrives."""
         message, last_death = self, None
         died = self
         for count in range(REDRIVES_MAX + 1):
@@ -398,7 +404,7 @@ class _Message:
         return state if state.error or state.reason else replace(state, error=notes.error, traceback=notes.traceback)
 
     def _was_owed(self, name: str) -> bool:
-        """Whether a consumer that never tried the message would have received it, but for a seek."""
+        """Whether a consumer that never tried the message would have received it if no seek had moved it."""
         consumer, at, (removal, removed_ms) = self._topic.consumers.get(name), self._position, self._removal
         if consumer is None or at is None or self.only_for not in (0, keys.consumer_hash(name)):
             return False
@@ -407,11 +413,11 @@ class _Message:
         if are_times_in_order and any(
             0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))
         ):
-            return False  # It came too late to change what has become of the job.
+            return False  # The consumer was created after the job had ended.
         return was_owed(self._views.store.rows, self._topic, consumer, (at.partition, at.level, at.offset))
 
     def _after_death(self, state: JobState, died: _Message, death: DeadRow) -> JobState:
-        """Completes the state of this redriven message. The death stands if the consumer will never try it."""
+        """Completes the state of this redriven message. The job stays dead if the consumer will never try it."""
         consumers, name = self._topic.consumers, state.consumer
         # Without any consumers, the message waits for the first one, as a new message does.
         is_deleted = name not in consumers and (bool(consumers) or state.status == "skipped")
@@ -503,7 +509,7 @@ class _Message:
             if end is None or dead is None or end.ending not in (Ending.DEAD, Ending.REDRIVEN, Ending.CANCELLED):
                 return None if end is None else self._of_end(name, end)
         elif dead is None:
-            # Only a message that died before cluster version 10 has this mark alone.
+            # Only a message that died before cluster version 10 has a dead-letter mark but no `DeadRow`.
             is_marked = consumer is not None and consumer.number in self._marked_dead
             return JobState(consumer=name, status="dead", id=self.id) if is_marked else None
         elif dead.is_replayed:
@@ -546,7 +552,10 @@ class _Message:
 
     @cached_property
     def _removal(self) -> tuple[Status | None, int]:
-        """Why the message is no longer delivered, and since when if that is known. It is None if it still is."""
+        """The status that says why the message is no longer delivered, and its log time or 0 if unknown.
+
+        The status is None while the message can still be delivered.
+        """
         run, batch = self._run, self._batch
         if batch is not None:
             return ("expired", batch.expires_ms) if batch.is_expired(self._views.passed_ms) else (None, 0)
@@ -557,7 +566,11 @@ class _Message:
         return STATUS_OF_REMOVAL[run.removal], run.removed_ms
 
     def _skipped(self, name: str, consumer: ConsumerState | None) -> Status | None:
-        """Returns a status if the message is for another consumer, is before this one's start, or had expired then."""
+        """Returns `skipped` or `unknown` if the consumer may never have been meant to get the message, or else None.
+
+        That is so if the message is for another consumer, lies before this consumer's start, or had expired when this
+        consumer was created.
+        """
         known, position = self._run or self._batch, self._position
         if self.only_for and self.only_for != keys.consumer_hash(name):
             return "skipped"
@@ -602,7 +615,7 @@ class _Message:
 
     @property
     def last_position(self) -> MessagePosition:
-        """The message must be known."""
+        """The position at which the message is, or last was. `is_known` must be true."""
         if self._position is not None and (self._run is not None or self.is_stored):
             return self._position
         died = next(iter(self._deaths.values())).message
@@ -670,10 +683,16 @@ def _of_death(consumer: str, dead: DeadRow) -> JobState:
 
 
 def rank_of(state: JobState) -> int:
-    """The state with the lowest rank stands for several. A job that was abandoned is no success."""
+    """Returns a rank by which the lowest of several states is the overall one.
+
+    An abandoned job ranks before `acked`, because it is no success.
+    """
     return 2 * ORDER.index("acked") - 1 if state.is_abandoned else 2 * ORDER.index(state.status)
 
 
 def _as_skipped(state: JobState) -> JobState:
-    """A seek may have passed a job that had run, so its deliveries are not known."""
+    """Turns a waiting state into a skipped one.
+
+    Its tries become unknown, because a seek may have passed a job that had already run.
+    """
     return replace(state, status="skipped", position=None, tries=None) if state.status == "waiting" else state

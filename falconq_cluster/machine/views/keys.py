@@ -65,7 +65,8 @@ class KeysView(msgspec.Struct, frozen=True, gc=False):
     """Whether the consumer sorts messages by key at all."""
     unindexed_count: int = 0
     is_exact: bool = True
-    """Otherwise there are too many keys of similar size, and an omitted one may be somewhat larger than the last."""
+    """If this is false, there were too many keys of similar size, and an omitted key may be a little larger than the
+    last one shown."""
     pauses: Sequence[PauseView] = ()
     """The paused keys, with or without a backlog."""
 
@@ -73,7 +74,7 @@ class KeysView(msgspec.Struct, frozen=True, gc=False):
 def deliverable_count(
     reader: Reader, topic: TopicState, consumer: ConsumerState, index: KeyIndex, level_min: int
 ) -> int:
-    """Returns at least the number of new messages that the keys could deliver now; 0 if all keys are full."""
+    """Returns an upper bound for the new messages that the keys could deliver now, or 0 if all keys are full."""
     key_count = sum(ring.count for ring in index.rings[level_min:])
     if index.ordering is Ordering.NONE:
         count = key_count * (index.in_flight_max or index.count)
@@ -159,7 +160,10 @@ def with_pauses(view: KeysView, pauses: PauseViews, topic: TopicState, consumer:
 
 
 def _key_view(reader: Reader, topic: TopicState, queues: KeyQueues, entry: KeyEntry) -> KeyView | None:
-    """Returns None if the messages that could tell the key's name are gone: queues hold only its hash."""
+    """Returns the key's view, or None if its messages are gone.
+
+    The queues hold only the key's hash, so its name must be read from a message.
+    """
     is_counted = queues.is_ordered(entry.key) or queues.index.in_flight_max > 0
     in_flight_count = queues.unsettled_count(entry.key) if is_counted else None
     oldest_ms = min(RUN.unpack_from(queue.head)[-2] for queue in entry.queues if queue.count)

@@ -39,7 +39,7 @@ class HolderView(msgspec.Struct, gc=False):
 
 
 class LeasesView(msgspec.Struct, frozen=True, gc=False):
-    """Who holds messages of a consumer, those whose leases end first at the front."""
+    """The holders of a consumer's messages, ordered by the earliest end of their leases."""
 
     holders: list[HolderView]
     is_complete: bool

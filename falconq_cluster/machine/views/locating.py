@@ -21,7 +21,7 @@ from falconq_cluster.machine.views.job_lists import BATCH_COST, BYTES_PER_COST, 
 from falconq_cluster.machine.views.messages import MessageViews, kept_run
 
 DENSE_OFFSETS = 16
-"""A stretch with no more offsets than this for each id is read through, this many batches at a time."""
+"""A stretch with at most this many offsets for each wanted id is read in order, this many batches at a time."""
 
 Id = tuple[int, int]
 

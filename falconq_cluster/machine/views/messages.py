@@ -184,7 +184,7 @@ class MessageViews:
 
 def kept_run(reader: Reader, topic: TopicState, log_index: int, number: int) -> JobRun | None:
     """Returns what is known of this one message, if its outcome is kept."""
-    if not topic.outcomes.message_count and not topic.outcomes.next_ms:  # Every other page has a timer.
+    if not topic.outcomes.message_count and not topic.outcomes.next_ms:  # A page without stored messages has a timer.
         return None
     value = reader.get(keys.job_key(keys.JOBS, topic.number, log_index, number >> PAGE_BITS))
     return None if value is None else decode_row(value, JobsRow).job(number)

@@ -46,7 +46,7 @@ PEEK_BYTES_MAX = 4 * 1024 * 1024
 
 Order = Literal["offset", "delivery"]
 Searched = dict[tuple[int, int], int]
-"""The offset of a time, by the numbers of the topic and the partition."""
+"""Caches the offset that a search by time has found, by (topic number, partition)."""
 
 GAP_MAX = 16
 """Largest gap, in messages, that a scan reads through: starting another scan costs as much as 16 record batches."""
@@ -59,7 +59,7 @@ SKIPPED_MAX = 2_000
 SEARCHED_LEVELS_MAX = 16
 """Levels in which one step of a peek searches for a time."""
 STRETCH_MIN = 8
-"""A stretch with fewer of them is read through each time."""
+"""A stretch with fewer cancelled batches and gaps than this is not remembered, and is read again each time."""
 STRETCHES_MAX = 20_000
 _NO_OFFSET = (1 << 64) - 1
 _BEFORE_ALL, _NO_BATCH = RecordBatch(0, 0, 0, 0), RecordBatch(_NO_OFFSET, 1, 0, 0)
@@ -95,7 +95,7 @@ class RecordSlice(msgspec.Struct, frozen=True, gc=False):
     partition: int
     level: int
     offset: int
-    """Of the first message, like `first_id`; those of the others follow."""
+    """The offset of the first message. The offsets and ids of the others follow it and `first_id`."""
     count: int
     log_index: int
     first_id: int
@@ -193,7 +193,7 @@ def _slice_of(value: bytes, wanted: Range, records: bytes) -> RecordSlice:
 
 
 def partitions_of(topic: TopicState, partition: int) -> list[PartitionState]:
-    """The one with this number, if it is there; all for -1."""
+    """Returns all partitions for -1, or else a list with that one partition, which is empty if it does not exist."""
     if partition == -1:
         return topic.partitions
     return topic.partitions[partition : partition + 1] if partition >= 0 else []
@@ -208,7 +208,10 @@ class StoredMessages:
         self.readings: dict[bytes, Reading] | None = None
         """If set, each read of a level goes on where the last one ended; the store must not change meanwhile."""
         self._stretches: dict[bytes, bytes] = {}
-        """Maps the first key of a long stretch of cancelled batches to where it goes on. None ever gets a message."""
+        """Maps the first key of a long stretch of cancelled batches to the key after the stretch.
+
+        An entry stays valid, because a cancelled batch never gets a message again.
+        """
         self._skips_left = 0
 
     def read_ranges(self, name: str, ranges: Sequence[Range]) -> list[DeliveredMessage]:
@@ -216,7 +219,7 @@ class StoredMessages:
         return [message for slices in self.read_slices(name, ranges) for each in slices for message in each.messages()]
 
     def read_slices(self, name: str, ranges: Sequence[Range]) -> list[list[RecordSlice]]:
-        """The same as they are stored, by range."""
+        """Like `read_ranges`, but returns the messages still packed, in one list for each range."""
         topic = self._machine.state.topics[name]
         found: list[list[RecordSlice]] = [[]] * len(ranges)
         readings = {} if self.readings is None else self.readings
@@ -244,7 +247,7 @@ class StoredMessages:
             for page in range(each.offset >> PAGE_BITS, (each.offset + each.count - 1 >> PAGE_BITS) + 1)
         }
         for partition, page in pages:
-            is_known = partition < len(topic.partitions)  # A lease id may name any.
+            is_known = partition < len(topic.partitions)  # A lease id may name a partition that does not exist.
             value = self._reader.get(keys.job_positions_key(topic.number, partition, page)) if is_known else None
             for run in () if value is None else decode_row(value, PositionsRow).runs:
                 found.setdefault(partition, set()).update(range(run.offset, run.offset + run.count))

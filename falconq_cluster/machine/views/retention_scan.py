@@ -67,7 +67,10 @@ class RetentionScanner:
         self._steps = self._run()
 
     def look(self, looks: int) -> int:
-        """Continue for about this number of checks; returns the number left, at most 0 if the scan is not done."""
+        """Continues for about this many checks, and returns how many are left.
+
+        The result is 0 or less if the scan is not done.
+        """
         for cost in self._steps:
             looks -= cost
             if looks <= 0:
@@ -179,7 +182,7 @@ class RetentionScanner:
 
     def _see_cursors(self, consumer: ConsumerState) -> Iterator[int]:
         for partition, acked in list(self._acked.items()):
-            # Only read: a missing cursor is at 0, so the consumer needs everything.
+            # This creates no cursors. A missing cursor is at 0, so the consumer needs everything.
             cursors = consumer.cursors.get(partition, [])
             levels = self.topic.partitions[partition].levels
             yield 1 + len(acked) // 2

@@ -82,9 +82,9 @@ class _Naming:
     budget: Budget
     batches: list[tuple[bytes, bytes]] = field(default_factory=list)
     _end_count: int = -1
-    """The level's number of messages up to the end of the last gap, which may be a future one."""
+    """The level's message count up to the end of the last gap, which may be one that the command will make."""
     _gap: _Candidate | None = None
-    """That gap, if it is stored and not named yet."""
+    """The last gap, if it is already stored and is not in `batches` yet."""
 
     def add(self, each: _Candidate, settled: int) -> None:
         count = each.batch.record_count
@@ -94,7 +94,10 @@ class _Naming:
         self._gap, self._end_count = None, each.before_count + count if settled >> count - 1 else -1
 
     def add_gap(self, gap: _Candidate) -> bool:
-        """Returns False if the gap has a neighbour, but the command has no room to join them."""
+        """Notes a stored gap.
+
+        Returns False if it touches the previous gap, but the command has no room to join them.
+        """
         is_next, has_room = gap.before_count == self._end_count, not self.budget.is_spent
         if is_next and has_room:
             self._name_gap()
@@ -124,11 +127,11 @@ class SettledScan:
     elapsed_ms: int
     found: list[SettledBatches] = field(default_factory=list)
     has_more: bool = False
-    """Whether the scan has left settlements that are due for a look."""
+    """Whether the scan has left settlements unchecked that are due to be checked."""
     budget: Budget = field(init=False)
     """What a command would have left after removing `found`."""
     unseen: tuple[int, int] = 0, 0
-    """The number and the size of all messages in the levels that have such settlements."""
+    """The number and the size of all messages in the levels that the scan has not finished."""
     search: Search | None = None
     """The search for expired messages that the scan is part of, if any."""
     _cost_left: int = _COST_MAX
@@ -150,7 +153,7 @@ class SettledScan:
         level_ids = [
             (partition, number) for partition in self.topic.partitions for number in range(len(partition.levels))
         ]
-        # A scan may end before the last level, so the first one changes.
+        # A scan may end before the last level, so each scan starts at a different level.
         first = self.index % len(level_ids)
         for partition, number in level_ids[first:] + level_ids[:first]:
             level = partition.levels[number]
@@ -195,7 +198,7 @@ class SettledScan:
         return self.machine.state.clock.trusted_ms(now_ms) - EXPIRED_KEPT_MS
 
     def awaits_entry(self, log_time_ms: int) -> bool:
-        """Whether a message has expired by this reading of the time, which a quiet cluster's state has yet to reach."""
+        """Whether a message has expired at `log_time_ms`, which the state of a quiet cluster has not reached yet."""
         if self.search is None:
             return False
         due_ms = log_time_ms if self.search.is_urgent else self._long_expired_ms(log_time_ms)
@@ -208,12 +211,15 @@ class SettledScan:
             level.expiries = Expiries(search.term)
         spans = level.expiries.take_due(level.trimmed_base, partition.next_offset, search.log_time_ms)
         if spans and least > level.trimmed_to:
-            # The scan passes over these, but they may stay after all.
+            # The scan skips the batches that are about to be trimmed, so it notes them again in case they stay.
             level.expiries.note(level.trimmed_base, least, 0)
         return [span for span in spans if span[1] > least]
 
     def _note_expiries(self, level: LevelState, messages: list[_Candidate]) -> None:
-        """Notes when these batches need another look. Those that are to be removed need one, in case they stay."""
+        """Notes when these batches must be checked again.
+
+        Batches that are about to be removed are noted too, in case they stay.
+        """
         if level.expiries is None or self.search is None:
             return
         held_ms = self.search.log_time_ms + WAIT_MS
@@ -380,7 +386,10 @@ class SettledScan:
         return self.topic.config.retention.messages > 0 or bool(self.machine.state.byte_limits_of(self.topic))
 
     def _take(self, candidate: _Candidate, budget: Budget, spans: list[_Span]) -> int:
-        """Returns the bits of those settled messages that the command has room for, and puts the rest back."""
+        """Returns the bits of the settled messages that the command has room for.
+
+        If some don't fit, the batch goes back into `spans`.
+        """
         batch, settled = candidate.batch, 0 if budget.is_spent else candidate.settled
         cuts, cuts_max = cuts_of(settled, batch.record_count), max(self.machine.limits.trim_keys_max // _PIECE_KEYS, 2)
         if len(cuts) > cuts_max:

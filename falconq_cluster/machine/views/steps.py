@@ -63,7 +63,10 @@ _FORGOTTEN = "its keepOutcomeMs is over, which counts from the end of each step,
 RowT = TypeVar("RowT", bound=Row)
 
 Path = tuple[tuple[int, int], ...]
-"""The position of a step in each forward from the first job on. Each has the number of times that it repeats."""
+"""The position of a step in each forward, from the first job on.
+
+Equal neighbours are stored as one (position, repeat count) pair.
+"""
 
 
 class Joint(NamedTuple):
@@ -161,7 +164,7 @@ class Seen(NamedTuple):
 
     branch: Branch
     state: JobState
-    """Unless there is a `job`, this has only the status, and why that is unknown."""
+    """If `job` is None, this holds only the status and, for `unknown`, the reason."""
     step_count: int = 1
     job: JobView | None = None
     forwards: Sequence[Forwarded] = ()
@@ -176,7 +179,7 @@ class Seen(NamedTuple):
 
     @property
     def rank(self) -> int:
-        """The step with the lowest rank stands for all. One that no consumer was meant to run is no success either."""
+        """The step with the lowest rank gives the overall status. A skipped step does not count as a success."""
         return rank_of(replace(self.state, is_abandoned=self.state.status == "skipped"))
 
 
@@ -185,7 +188,7 @@ class _Skimmed(NamedTuple):
 
     ended: dict[Status, int]
     open: int
-    """These have not ended, unless an expiry, a purge or a consumer's start has ended them silently."""
+    """The steps with no recorded end. An expiry, a purge or a consumer's start may still have ended them."""
     noted: int
     """These may have forwarded."""
 
@@ -199,7 +202,10 @@ class StepViews:
         self.log_time_ms = jobs.passed_ms
         self.work = 0
         self.may_guess = False
-        """Whether a step without a recorded end may pass as waiting. That is safe once any step is known to wait."""
+        """Whether a step without a recorded end may be reported as waiting without a lookup.
+
+        That is safe once any step is known to wait.
+        """
         self._skimmed: dict[Steps, _Skimmed] = {}
         self._has_succeeded: dict[JobRef, bool] = {}
 
@@ -242,7 +248,10 @@ class StepViews:
         return False
 
     def read(self, walk: Walk) -> Iterator[Seen]:
-        """Yields steps until the walk ends or this iteration's work is done. It passes each when the next is taken."""
+        """Yields steps until the walk ends or this iteration's work is used up.
+
+        The walk moves past a step only when the caller asks for the next one.
+        """
         while (branch := walk.branch) is not None and self.work < WORK_MAX:
             yield (seen := self._next(branch))
             if seen.forwards:

@@ -41,7 +41,7 @@ from falconq_cluster.machine.views.reading import StoredMessages, partitions_of
 from falconq_cluster.machine.views.sqs_queues import QueueViews
 
 MANY_DELAYED = 5_000
-"""More than five nodes have under way at a time when each publishes single delayed messages: 8 commands of 122."""
+"""This exceeds the single delayed publishes that five nodes can have under way, at 8 commands of 122 each."""
 
 
 class TopicView(msgspec.Struct, frozen=True, gc=False):
@@ -86,12 +86,12 @@ class Views(StoredMessages):
 
     @property
     def version(self) -> int:
-        """What all members can read (P18)."""
+        """The cluster version, which all members can read (P18)."""
         return self._machine.cluster.version
 
     @property
     def tokens(self) -> Mapping[str, TokenRow]:
-        """Access tokens by name: another mapping after each change."""
+        """The access tokens by name. Each change replaces the whole mapping with a new object."""
         return self._machine.state.tokens
 
     @property
@@ -133,7 +133,7 @@ class Views(StoredMessages):
         return (self._view(topics[name]) for name in seen if not is_foreign(self._machine.state, name))
 
     def may_delay_many(self, name: str, capacity: Capacity) -> bool:
-        """Whether the topic is so far from the limits of delayed messages that what is under way won't reach them."""
+        """Whether the topic is so far below the limits of delayed messages that pending publishes can't hit them."""
         topic, state, limits = self._topic(name), self._machine.state, self._machine.limits
         own_max = capacity.delayed_per_topic_max or limits.delayed_per_topic_max
         all_max = capacity.delayed_max or limits.delayed_max
@@ -297,7 +297,10 @@ class Views(StoredMessages):
         return (leased_count, most) if ready_count or any(self.pending(name, consumer)[level_min:]) else None
 
     def next_return_ms(self, name: str, consumer: str) -> int | None:
-        """Elapsed time at which the consumer's next lease or retry delay ends and its rate allows one; else None."""
+        """Returns the elapsed time at which the next lease or retry delay ends and the rate allows a delivery.
+
+        Returns None if the consumer has no such lease or delay.
+        """
         topic = self._topic(name)
         state = None if topic is None else topic.consumers.get(consumer)
         if state is None or (return_ms := next_return_ms(state)) is None:
@@ -346,7 +349,7 @@ class Views(StoredMessages):
 
 
 def _ready_count(topic: TopicState, consumer: ConsumerState, level_min: int) -> int:
-    """Returns at least the number of redeliveries that were ready at the consumer's last operation."""
+    """Returns an upper bound for the number of redeliveries that were ready at the consumer's last operation."""
     in_flight = consumer.in_flight
     count = sum(in_flight.ready_count(level) for level in range(level_min, len(topic.config.levels)))
     return count + due_retry_count(consumer, level_min, in_flight.now_ms) if consumer.retries else count
