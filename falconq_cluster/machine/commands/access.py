@@ -14,10 +14,10 @@ ROLE_BYTES = 64
 
 
 class CreateToken(Operation, frozen=True, tag=60):
-    """Let the holder of a token in. A repeat changes nothing; a name is used by one token at a time."""
+    """Create an access token. A repeat changes nothing, and a name is used by one token at a time."""
 
     keys_max: ClassVar[int] = 3
-    """The token, its own secret if that was revoked, and the secret that it replaces."""
+    """It writes the token, and the revocation records of its own secret and of the secret that it replaces."""
     topic: ClassVar[str] = ""
     """Tokens concern no topic."""
     not_after_ms: int
@@ -33,7 +33,7 @@ class CreateToken(Operation, frozen=True, tag=60):
 
 
 class CreateLimitedToken(CreateToken, frozen=True, kw_only=True, tag=62):
-    """The same for a token with quotas."""
+    """A `CreateToken` for a token with quotas."""
 
     since: ClassVar[int] = 2
     quotas: Quotas
@@ -44,7 +44,7 @@ class CreateLimitedToken(CreateToken, frozen=True, kw_only=True, tag=62):
 
 
 class SetToken(CreateLimitedToken, frozen=True, kw_only=True, tag=63):
-    """The same, with leave to do what a creation refuses."""
+    """A `CreateLimitedToken` that may replace an existing token, or reinstate a revoked secret."""
 
     since: ClassVar[int] = REVOKED_SECRETS_VERSION
     may_replace: bool

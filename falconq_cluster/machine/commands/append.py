@@ -11,19 +11,19 @@ from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refuse
 from falconq_cluster.machine.versions import APPEND_EACH_VERSION, JOBS_VERSION, UNIQUE_JOBS_VERSION
 
 DEDUPE_KEYS_MAX = 4
-"""Keys that one deduplicated append writes beside its messages: its own row, the one that it replaces, and two of a
-generation that is over."""
+"""The keys that one deduplicated append writes beside its messages: its own row, the row that it replaces, and two keys
+for dropping an expired generation."""
 DROPPED_MAX = 4
-"""Generations that are over and that an append with many keys drops to make room."""
+"""An append with many keys drops at most this many expired generations of idempotency keys to make room."""
 KEYED_COUNT_MAX = 256
-"""Messages of one append with many keys: each writes one to the store."""
+"""The most messages in one append with many keys. Each message writes its key to the store."""
 UNIQUE_KEY_CHARS_MAX = 256
 _UNIQUE_KEYS = 24
 """A replacement writes the keys of an edit, the row of its key, two timers, and the pages of a kept outcome."""
 _DEDUPE_BYTES = 128
-"""Remembered of a deduplicated append, beside its name."""
+"""The bytes that are remembered for a deduplicated append, in addition to its name."""
 _PART_BYTES = 64
-"""Of a part, beside its records."""
+"""The bytes that a part takes in addition to its records."""
 _EXPECTED_BYTES = 16
 
 
@@ -35,7 +35,7 @@ class DedupeId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sequence: int = 0
     """0 with an idempotency key; the sequence of a producer counts from 1."""
     digest: bytes = b""
-    """Of what a repeat must be equal in (`operations.dedupe.digest_of`); empty: of the level and the records."""
+    """The digest that a repeat must match (`operations.dedupe.digest_of`). If empty, the level and records are used."""
 
 
 class Append(TopicRequest, frozen=True, tag=1):
@@ -68,7 +68,7 @@ class Append(TopicRequest, frozen=True, tag=1):
 
 
 class AppendDeduped(Append, frozen=True, kw_only=True, tag=7):
-    """The same, unless it repeats an append within the dedupe window."""
+    """An `Append` that stores nothing if it repeats an earlier one within the dedupe window."""
 
     dedupe_id: DedupeId
 
@@ -94,9 +94,9 @@ class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
 
     since: ClassVar[int] = 2
     key: str
-    """The batch's; see `key_in_batch`."""
+    """The batch's idempotency key; see `key_in_batch`."""
     places: list[int]
-    """Of each message in the batch, ascending."""
+    """The position of each message in the client's batch, in ascending order."""
     sizes: list[int]
     """Bytes of each record."""
 
@@ -178,9 +178,9 @@ class AppendedKeyed(msgspec.Struct, frozen=True, tag=True):
     """Each message is appended, or has a result of its own."""
 
     appended: Appended | None
-    """The new ones, in their order; None without any."""
+    """The result for the newly stored messages, in their order, or None if there are none."""
     others: dict[int, Duplicate | Refused]
-    """By number in the operation."""
+    """The results of the messages that were not stored, by their index in the operation."""
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -192,9 +192,9 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
     records: bytes
     """`count` records, as in `Append`."""
     delay_ms: int = 0
-    """From the log time of the command until they enter their level."""
+    """The time from the command's log time until the messages enter their level."""
     ttl_ms: int = 0
-    """From entering their level until they expire; 0 never."""
+    """The time from entering their level until the messages expire, or 0 if they never do."""
     due_ms: int = 0
     """Log time at which they enter their level, instead of `delay_ms`; 0 or a past time: at once."""
     expires_ms: int = 0
@@ -211,7 +211,7 @@ class AppendMany(TopicRequest, frozen=True, tag=30):
     """Each pair is a partition and the last offset that it must have, or -1 if it must be empty. A mismatch is refused
     with `offset_conflict`."""
     dedupe_id: DedupeId | None = None
-    """Has a digest: a retry of the same messages may be cut into other parts."""
+    """It must have a digest, because a retry of the same messages may be cut into other parts."""
     routed_by: int = 0
     """As in `Append`; 0 if the client chose the partition of every message."""
 
@@ -250,7 +250,7 @@ class AppendUnique(AppendManyKept, frozen=True, kw_only=True, tag=187):
     replaces: bool
     """Whether the message takes the place of a waiting job's. Otherwise that job is kept as it is."""
     replace_within_ms: int
-    """A job that was first due this long ago is no longer put off."""
+    """A job that was first due this long ago is no longer replaced, but left to run."""
 
     def size_bytes(self) -> int:
         return AppendMany.size_bytes(self) + 8 * len(self.unique_key) + _PART_BYTES
@@ -303,5 +303,5 @@ class AppendedMany(msgspec.Struct, frozen=True, tag=True):
 
     @property
     def count(self) -> int:
-        """Messages."""
+        """The number of messages in all parts."""
         return sum(position.count for position in self.places)

@@ -30,7 +30,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
     travels_alone: ClassVar[bool] = False
     """It may write a row for each partition, so it shares its command with no other operation."""
     is_of_worker: ClassVar[bool] = False
-    """Workers send many of it, each for few messages, so it may wait a moment for others."""
+    """Workers send many such operations, each for few messages, so one may wait a moment to share a command."""
     keys_max: ClassVar[int]
     """How many keys a client's operation writes at most. If that varies, the operation overrides `keys_written`."""
 
@@ -99,7 +99,7 @@ class Refused(msgspec.Struct, frozen=True, tag=True):
     """A key of `errors.ERROR_CODES`."""
     detail: str
     details: Mapping[str, int | str] = {}
-    """For programs, by the names that HTTP answers use; `retryAfterMs` says how long a repeat is useless."""
+    """Details for programs, named as in HTTP responses. `retryAfterMs` says how long to wait before a retry."""
 
 
 class Done(msgspec.Struct, frozen=True, tag=True):

@@ -57,7 +57,7 @@ class WithinCapacity(Operation, frozen=True, tag=50):
 
     capacity: Capacity
     retention_default_ms: int = RETENTION_DEFAULT_MS
-    """For topics that they create; 0 keeps everything."""
+    """The retention of the topics that those operations create; 0 keeps everything."""
 
 
 class UseReserve(Operation, frozen=True, tag=191):

@@ -143,7 +143,7 @@ ClientOperation = (
     | ScheduleOperation
     | SqsOperation
 )
-"""Asked for by clients; these expire, and each says its size and the keys it may write."""
+"""The operations that clients request. Each has a deadline, and declares its size and how many keys it may write."""
 NodeOperation = (
     OpenOrigin
     | Tick
@@ -267,7 +267,7 @@ def split_command(data: bytes) -> tuple[Header, int]:
 _each_decoder: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _one_decoder: msgspec.msgpack.Decoder[AnyOperation] = msgspec.msgpack.Decoder(AnyOperation)
 _ERRORS = (msgspec.MsgspecError, ValueError, RecursionError)
-"""ValueError: a string that is not UTF-8."""
+"""Decoding raises ValueError for a string that is not UTF-8."""
 
 
 def read_command(data: bytes) -> Command:

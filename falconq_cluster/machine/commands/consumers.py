@@ -25,7 +25,7 @@ _MOVED_MAX = MachineLimits().move_count_max
 _PARTITIONS_MAX = MachineLimits().partitions_per_topic_max
 
 NOTHING = -1
-"""In a redrive: move no more."""
+"""As the `count_max` of a `Redrive`, this ends the redrive that is in progress."""
 EXPIRE_AFTER_MS = 604_800_000
 """A consumer that a pull created expires after a week without use, or later (machine/operations/abandoned.py)."""
 
@@ -112,7 +112,7 @@ class SetConsumer(TopicRequest, frozen=True, tag=22):
 
 
 class SetBatchingConsumer(SetConsumer, frozen=True, kw_only=True, tag=46):
-    """The same, and from now on a pull takes up to this many messages of one ordering key."""
+    """A `SetConsumer` that also sets how many messages of one ordering key a pull may take."""
 
     since: ClassVar[int] = KEY_QUEUES_VERSION
     messages_per_key: int
@@ -196,7 +196,7 @@ class PauseFor(TopicRequest, frozen=True, tag=198):
     consumer: str
     key: str | None
     duration_ms: int
-    """With 0, the pause ends now. Otherwise a later end stays."""
+    """With 0, the pause ends now. Otherwise an existing pause that ends later is kept."""
     reason: str = ""
 
     def size_bytes(self) -> int:
@@ -210,7 +210,7 @@ class Redrive(TopicRequest, frozen=True, tag=26):
     """Move dead letters of a topic back, in as many commands as it takes (P12)."""
 
     keys_max: ClassVar[int] = 2 * _MOVED_MAX + _PARTITIONS_MAX + 1
-    """A record batch and its partition for each message, the partitions that it left, and the topic."""
+    """It writes a record batch and a partition for each message, the partitions that they leave, and the topic."""
     adds_messages: ClassVar[bool] = True
     count_max: int
     """0 for all that exist when the operation is applied; NOTHING to end the redrive that is in progress."""
@@ -228,7 +228,7 @@ class RedriveToFailed(Redrive, frozen=True, tag=158):
 
 
 class Expire(Operation, frozen=True, tag=27):
-    """Expire what is due of these consumers, and continue these redrives, within P12's bounds."""
+    """Do the due work of these consumers, and continue these redrives, within P12's bounds."""
 
     consumers: list[tuple[str, str]]
     """(topic, consumer)."""
@@ -256,7 +256,7 @@ QueueOperation = OpenStream | Redrive | RedriveToFailed
 
 
 def _consumer_keys(partitions: int) -> KeysWritten:
-    """The consumer, its deletion and that of its key queues, its start, and cursors."""
+    """Counts the keys of the consumer, its deletion, the deletion of its key queues, its start, and its cursors."""
     return KeysWritten(4 + partitions)
 
 

@@ -20,14 +20,14 @@ from falconq_cluster.machine.versions import (
 )
 
 ATTEMPTS_FORGOTTEN_MAX = 16
-"""Remembered attempts that one pull removes once they are over: a key each."""
+"""One pull removes at most this many expired attempts. Each costs one key."""
 _LEASES_MAX = MachineLimits().lease_count_max
 _MOVED_MAX = MachineLimits().move_count_max
 _NO_BYTE_LIMIT = 1 << 62
 _RANGE_BYTES = 32
 """Encoded size of a range that an attempt remembers, at most."""
 LEASE_BYTES = 128
-"""A lease in an operation, and its row with its key."""
+"""The estimated size of a lease in an operation, together with its stored row and key."""
 SQS_CONSUMER = "sqs"
 """The consumer that receives the messages of an SQS queue."""
 ZERO_LEASE = -1
@@ -37,7 +37,7 @@ PAUSE_KEYS = 6
 JOBS_MAX = 100
 """One operation retries, gives up or cancels this many messages."""
 TAG_BYTES = 5
-"""The end of a pull's nonce stands for its worker (broker/api/workers.py)."""
+"""This many bytes at the end of a pull's nonce identify its worker (broker/api/workers.py)."""
 _WORKER_BYTES = 400
 DEAD_PER_ENTRY_MAX = 20
 """The pulls of one entry move at most this many messages to dead-letter queues, with up to six keys each."""
@@ -62,13 +62,13 @@ class Pull(TopicRequest, frozen=True, tag=2):
     count_max: int
     bytes_max: int
     attempt: str
-    """A repeated attempt returns the same messages; empty: at most once."""
+    """A pull that repeats this attempt id returns the same messages. If it is empty, delivery is at most once."""
     worker: str = ""
-    """With a worker, its attempts are numbers that grow."""
+    """If a worker is named, its attempt ids are rising numbers."""
 
     @property
     def reach(self) -> PullReach:
-        """Partitions with a delivered message, and as many in which only expired ones were skipped."""
+        """Allows one partition for each delivered message, and as many in which only expired ones were skipped."""
         return PullReach(self.consumer, 1 if self.partition >= 0 else 2 * self.count_max, may_use_keys=False)
 
     def size_bytes(self) -> int:
@@ -76,7 +76,7 @@ class Pull(TopicRequest, frozen=True, tag=2):
         return len(self.topic) + len(self.consumer) + len(self.attempt) + len(self.worker) + 64 + remembered
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """The consumer, an attempt and the one it replaces; and once cursors, and attempts that are over."""
+        """Counts the consumer, the new attempt and the old one. Cursors and expired attempts count once a command."""
         own = 3 if self.attempt else 1
         return KeysWritten(own, partitions + ATTEMPTS_FORGOTTEN_MAX, (self.topic, self.consumer))
 
@@ -113,7 +113,7 @@ class LeasePull(TopicRequest, frozen=True, tag=20):
         return len(self.topic) + len(self.consumer) + 96 + named
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """The consumer, and for each message its lease and the run that it leaves; and once cursors."""
+        """Counts the consumer, and each message's lease and the run that it leaves. Cursors count once a command."""
         own = 1 + 2 * min(self.count_max, _LEASES_MAX)
         # No name of a consumer begins with a slash, so a Pull of the same consumer counts apart.
         group = (self.topic, f"/{self.consumer}")
@@ -136,7 +136,7 @@ class LeasePullExisting(LeasePull, frozen=True, tag=37):
 
 
 class WorkerPull(LeasePull, frozen=True, tag=192):
-    """A `LeasePull` of a worker that runs suspects alone, so that a lost lease uses up no try."""
+    """A `LeasePull` of a worker that runs a job alone if it is suspected of a crash, so a lost lease uses up no try."""
 
     since: ClassVar[int] = CRASHES_VERSION
     may_create: bool = True
@@ -197,7 +197,7 @@ class SettleKind(IntEnum):
     PROGRESS = 6
     """The lease goes on, and the job has this progress. Only a `SettleJobs` has such items."""
     ALONE = 7
-    """The lease goes on, and its worker runs no other job meanwhile. Only a `SettleCrashes` has it and the next two."""
+    """The lease goes on, and its worker runs no other job meanwhile. This and the next two need a `SettleCrashes`."""
     CRASH = 8
     """The worker's process has ended during the job."""
     STOPPING = 9
@@ -215,8 +215,8 @@ class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offset: int
     nonce: bytes
     ms: int = 0
-    """From now. NACK: until redelivery, -1 takes the topic's retry; EXTEND: until the lease ends; RELEASE: for
-    how long the message is postponed."""
+    """A duration from now. For a NACK it is the wait until redelivery, and -1 takes the topic's retry setting. For an
+    EXTEND it is the time until the lease ends. For a RELEASE it is how long the message is postponed."""
     priority: int = -1
     """NACK: the level for redelivery; -1 leaves it."""
     reason: str = ""
@@ -235,9 +235,10 @@ class Settle(TopicRequest, frozen=True, tag=21):
         return len(self.topic) + len(self.consumer) + 64 + len(self.items) * LEASE_BYTES + reasons
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """A lease each, with its run or the cursors of a trimmed message, and the consumer.
+        """Counts the consumer, and for each item its lease and either its run or the cursors of a trimmed message.
 
-        A dead message adds a record batch, its partition and a mark; all together both topics and a consumer.
+        Each dead message adds a record batch, its partition and a mark. If there are any, both topics and a consumer
+        are added once.
         """
         del partitions
         dead_count = sum(item.kind in (SettleKind.NACK, SettleKind.REJECT, SettleKind.CRASH) for item in self.items)
@@ -273,7 +274,7 @@ class SettleJobs(SettleWithDetails, frozen=True, tag=181):
 
     since: ClassVar[int] = JOB_FACTS_VERSION
     workers: dict[bytes, WorkerName]
-    """These are by their tags."""
+    """The workers, by the tags at the end of their nonces."""
 
     def size_bytes(self) -> int:
         return SettleWithDetails.size_bytes(self) + _WORKER_BYTES * len(self.workers)
@@ -290,7 +291,7 @@ class SettleCrashes(SettleJobs, frozen=True, tag=194):
 
 
 class RetryJobs(TopicRequest, frozen=True, tag=154):
-    """End the waits of messages for their redelivery. Each succeeds or fails alone, as in a `Settle`."""
+    """Retry messages now that wait for their redelivery. Each succeeds or fails alone, as in a `Settle`."""
 
     since: ClassVar[int] = JOBS_VERSION
     topic_number: int
@@ -381,7 +382,7 @@ class AckAndAppend(TopicRequest, frozen=True, tag=32):
     leases: list[tuple[int, int, bytes]]
     """(partition, offset, nonce) of each acknowledged message."""
     append: AppendMany
-    """Has a key, by which a repeat is told from a lost lease."""
+    """The append has an idempotency key, which distinguishes a repeated request from a lost lease."""
 
     @property
     def linked_topic(self) -> str:
@@ -391,7 +392,7 @@ class AckAndAppend(TopicRequest, frozen=True, tag=32):
         return len(self.topic) + len(self.consumer) + 64 + len(self.leases) * LEASE_BYTES + self.append.size_bytes()
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """Those of the append; and for each lease its row and a cursor, and the consumer."""
+        """Counts the append's keys, the consumer, and a row and a cursor for each lease."""
         return KeysWritten(self.append.keys_written(partitions).own + 2 * len(self.leases) + 1)
 
 
@@ -461,9 +462,9 @@ class Leased(msgspec.Struct, frozen=True, tag=True):
     first_number: int = 0
     """Delivery number of the first message of an event stream; the others follow."""
     expired_count: int = 0
-    """Messages whose lease before had expired."""
+    """The number of messages whose previous lease had expired."""
     is_cut_short: bool = False
-    """It is empty because the entry had no room for all skipping or sorting, so the same pull may get further."""
+    """Whether it is empty because the entry's budget for skipping or sorting ran out. A repeat may get further."""
 
 
 class LeasedEach(msgspec.Struct, frozen=True, tag=True):
@@ -494,10 +495,10 @@ class OpenStream(TopicRequest, frozen=True, tag=29):
     """16 random bytes of the origin."""
     stream: StreamKind
     acked_number: int = 0
-    """Of the last delivery that the client has seen; 0 for none."""
+    """The number of the last delivery that the client has seen, or 0 for none."""
     acked_nonce: bytes = b""
-    """SHARED: of the stream that delivered it. ALONE: that stream's lineage, its nonce's first bytes; empty resumes
-    whatever stream was the last."""
+    """For SHARED, the nonce of the stream that made that delivery. For ALONE, that stream's lineage, which is the first
+    bytes of its nonce; if empty, the latest stream is resumed."""
 
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.consumer) + 96 + _LEASES_MAX * LEASE_BYTES
@@ -511,4 +512,5 @@ class StreamOpened(msgspec.Struct, frozen=True, tag=True):
     is_done: bool
     """Whether all leases of earlier streams are settled; otherwise the operation has to be repeated."""
     is_replaced: bool = False
-    """Another client's stream took over since: this one was not opened, only its last deliveries are acknowledged."""
+    """Whether another client's stream has taken over. Then this one was not opened, and only the deliveries that its
+    client has seen are acknowledged."""

@@ -31,11 +31,11 @@ class ChangeMessage(TopicRequest, frozen=True, tag=42):
     offset: int = -1
     """Where the proposing node has it stored; -1 while it is delayed."""
     level: int = -1
-    """-1 leaves it."""
+    """The new level, or -1 to keep the present one."""
     due_ms: int = -1
     """Log time from which it is delivered; -1 leaves it. A time in the past counts as now."""
     delay_ms: int = -1
-    """The same, from the log time of the command. At most one of the two is set."""
+    """Like `due_ms`, but as a delay from the command's log time. At most one of the two is set."""
 
     def size_bytes(self) -> int:
         return len(self.topic) + 96
@@ -88,7 +88,7 @@ class RedriveFromQueue(RedriveMessage, frozen=True, tag=118):
 
 
 class RedriveInOrder(TopicRequest, frozen=True, tag=184):
-    """Apply single redrives of one topic. After one that the entry has no room for, none is applied."""
+    """Apply single redrives of one topic in order, and stop at the first that the entry has no room for."""
 
     since: ClassVar[int] = JOB_FACTS_VERSION
     adds_messages: ClassVar[bool] = True

@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.edit import CancelMessage
 from falconq_cluster.machine.versions import FLOWS_VERSION
 
 FLOW_STEPS_MAX = 100_000
-"""This is the default of the setting, which applies to the operations that don't carry it."""
+"""The default of `flow_steps_max`. It applies to operations that don't carry that setting."""
 ADVANCES_MAX = 50
 """One `AdvanceFlows` has at most this many cancellations, and as many finished tasks."""
 _JOIN_KEYS = 8

@@ -27,7 +27,7 @@ class _ImportOperation(ShardOperation, frozen=True):
 class ExpectFamilies(_ImportOperation, frozen=True, tag=104):
     """Record that these families are to move here together, or that they no longer are, which discards their copy.
 
-    From cluster version 10 on, the directory records a move, and the first case is only for an earlier shard 0.
+    From cluster version 10 on, the directory records a move, so only an older shard 0 still sends `is_expected=True`.
     """
 
     is_expected: bool
@@ -63,7 +63,7 @@ class ImportRows(_PageOperation, frozen=True, tag=105):
 
 
 class MovedTopic(msgspec.Struct, frozen=True, array_like=True):
-    """What the source has of a topic outside the rows below its number."""
+    """The data of a topic that the source does not store in rows keyed by the topic's number."""
 
     name: str
     row: bytes
@@ -75,7 +75,7 @@ class MovedTopic(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StagedTopic(msgspec.Struct, frozen=True, array_like=True):
-    """A topic as it travels among the rows."""
+    """The description of a topic, which the source sends as one of the rows of an `ImportRows`."""
 
     moved: MovedTopic
     rows_count: int

@@ -82,13 +82,13 @@ class SetSchedule(ScheduleRequest, frozen=True, tag=122):
 
 
 class SetOwnedSchedule(SetSchedule, frozen=True, tag=127):
-    """The same, and the schedule belongs to this token from now on."""
+    """A `SetSchedule` that also makes a token the schedule's owner."""
 
     since: ClassVar[int] = OWNED_SCHEDULES_VERSION
     owner: ScheduleOwner | None
     """This is None while access control is off."""
     owned_max: int
-    """With this many schedules the owner gets no new one, and none of another token."""
+    """An owner with this many schedules can neither create another nor take over one of another token."""
     expected_version: int = ANY_SCHEDULE
 
     def size_bytes(self) -> int:
@@ -96,7 +96,7 @@ class SetOwnedSchedule(SetSchedule, frozen=True, tag=127):
 
 
 class SetKeptSchedule(SetOwnedSchedule, frozen=True, kw_only=True, tag=186):
-    """The same, and the outcomes of the schedule's messages are kept."""
+    """A `SetOwnedSchedule` that also keeps the outcomes of the schedule's messages."""
 
     since: ClassVar[int] = JOB_FACTS_VERSION
     keep_ms: int
@@ -107,7 +107,7 @@ class DeleteSchedule(ScheduleRequest, frozen=True, tag=123):
 
 
 class DeleteScheduleVersion(DeleteSchedule, frozen=True, tag=128):
-    """The same, if the schedule has this version."""
+    """A `DeleteSchedule` that is refused unless the schedule has this version."""
 
     since: ClassVar[int] = OWNED_SCHEDULES_VERSION
     version: int
@@ -173,11 +173,11 @@ class Rewind(msgspec.Struct, frozen=True, array_like=True, gc=False):
     from_ms: int
     next_ms: int
     spans: tuple[Span, ...]
-    """The planned times that lie ahead again, and are left out because they have had their runs."""
+    """The planned times that lie ahead again after the clock's step back. They have run, so they are skipped."""
 
 
 class RewindSchedules(Operation, frozen=True, tag=129):
-    """Bring back schedules, also paused ones, whose next run was computed before log time went back."""
+    """Move the next run earlier for schedules, also paused ones, that computed it before log time went back."""
 
     since: ClassVar[int] = SCHEDULE_HISTORY_VERSION
     rewinds: list[Rewind]

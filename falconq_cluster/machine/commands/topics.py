@@ -21,7 +21,7 @@ from falconq_cluster.machine.versions import (
 )
 
 ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2
-"""Instead of a version: any or none, any, none."""
+"""Special values of `if_version`: there is no condition, the topic must exist, or it must be missing."""
 
 
 class SetTopic(TopicRequest, frozen=True, tag=10):
@@ -55,7 +55,7 @@ class SetTopic(TopicRequest, frozen=True, tag=10):
 
 
 class SetLimitedTopic(SetTopic, frozen=True, kw_only=True, tag=13):
-    """The same, and the topic has these quotas from now on."""
+    """A `SetTopic` that also sets the topic's quotas."""
 
     since: ClassVar[int] = 2
     quotas: Quotas
@@ -75,7 +75,7 @@ class SetFairTopic(SetTopic, frozen=True, kw_only=True, tag=14):
 
 
 class SetTopicWithDefault(SetFairTopic, frozen=True, kw_only=True, tag=188):
-    """The same, and the topic has this default priority from now on."""
+    """A `SetFairTopic` that also sets the topic's default priority."""
 
     since: ClassVar[int] = DEFAULT_PRIORITY_VERSION
     default_priority: str
@@ -142,7 +142,7 @@ class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     topic: str
     number: int
-    """Of the topic."""
+    """The topic's number."""
     index: int
     """`Machine.id_index` when the scan began: it saw every consumer that had its number by then."""
     acked: list[tuple[int, int, int]]
@@ -161,9 +161,9 @@ class ApplyRetention(Operation, frozen=True, tag=40):
     """Trim what topics need not retain, and erase what is trimmed, within P12's bounds."""
 
     topics: list[str]
-    """Those that may exceed their age or size."""
+    """The topics that may exceed their limits of age or size."""
     scans: tuple[RetentionScan, ...] = ()
-    """Of these or other topics."""
+    """The scans may be of the topics in `topics` or of others."""
 
 
 class LevelGaps(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -214,18 +214,18 @@ class FullTopic(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A topic that exceeds its size, with the settled and expired messages that a scan has found."""
 
     scan: RetentionScan
-    """This has only `acked`."""
+    """Of the scan's lists, only `acked` is filled."""
     settled: list[SettledBatches]
     version: int
     """This is the version of the topic's settings."""
     appended: tuple[int, int]
     """The number and the size of all messages that the topic had received when the scan or its search began."""
     unseen: tuple[int, int]
-    """The same for the levels that the scan had no time to finish. Any of their messages may be settled."""
+    """The number and size of the messages in levels that the scan had no time to finish. Any of them may be settled."""
 
 
 class DropOverflow(Operation, frozen=True, tag=130):
-    """Remove the settled messages, and drop what then exceeds the topic's size among those that the scan has seen."""
+    """Remove the settled messages, then drop the excess over the size limits, counting only what the scan has seen."""
 
     since: ClassVar[int] = OVERFLOW_VERSION
     topics: list[FullTopic]

@@ -2,13 +2,13 @@
 
 Rules (P15):
 - A consumer expires when it was not used for its `expire_after_ms`, by elapsed time, and none of its leases is open.
-- Nobody has asked for the default of a week, so it must not repeat work. The next pull would create the consumer again,
-  at the topic's first message. So such a consumer stays until the topic keeps no message that it has finished.
+- Nobody chose the default expiry of a week, so it must not cause repeated work: the next pull would create the consumer
+  again, at the topic's first message. So such a consumer stays until the topic keeps no message that it has finished.
 - With `retention.acked`, the topic removes what only the expired consumer needed. So one that shares its topic
   expires only after another has worked for a week without it, and all others have settled what it has finished.
 - In a work queue, the default expiry does not apply, and no consumer expires while it has unfinished jobs.
-- That hardly ever makes a topic refuse a new consumer, because a topic with half of the allowed ones keeps none for
-  longer, except for the unfinished jobs of a work queue.
+- These extensions hardly ever make a topic refuse a new consumer, because they end once it has more than half of the
+  allowed consumers. Only the unfinished jobs of a work queue still keep a consumer then.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ class Expiry:
         return len(topic.consumers) > 1 and all(ms < EXPIRE_AFTER_MS for ms in worked_ms)
 
     def _finished_ends(self, topic: TopicState, consumer: ConsumerState) -> dict[_LevelId, int]:
-        """Returns the offsets below which levels may keep messages that the consumer has settled or a seek passed."""
+        """Returns the levels that may still keep messages which the consumer has settled or skipped by a seek.
+
+        Each level maps to the offset below which those messages lie.
+        """
         # After a step back, a stamp no longer tells whether its message was published before the consumer's last use.
         unused_from_ms = self.log_time_ms - (self.elapsed_ms - consumer.used_ms) + _DRIFT_MS_MAX
         has_true_stamps = not self.state.clock.set_back_ms

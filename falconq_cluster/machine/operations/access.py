@@ -27,7 +27,8 @@ TOKENS_MAX = 10_000
 CHANGE_MS_MAX = 600_000
 """For this long after its revocation, a token can be created again with its secret, if it has other settings."""
 _PROPOSAL_MS_MAX = 60_000
-"""The lifetimes of two equal declarations differ by less, although each expiry is computed before its entry."""
+"""Two equal declarations give lifetimes that differ by less than this. They differ at all because each expiry is
+computed before its entry gets a log time."""
 
 
 def manage_token(tx: Transaction, operation: CreateToken | RevokeToken) -> Done | Refused:
@@ -42,7 +43,7 @@ def manage_token(tx: Transaction, operation: CreateToken | RevokeToken) -> Done 
 
 
 def _create(tx: Transaction, operation: CreateToken) -> Done | Refused:
-    """The token is valid, unless its name is taken or its secret was revoked."""
+    """Creates or replaces the token, unless its name is taken or its secret was revoked."""
     tokens, name = tx.state.tokens, operation.name
     may_replace = isinstance(operation, SetToken) and operation.may_replace
     known = tokens.get(name)
@@ -84,7 +85,7 @@ def _ends_a_change(tx: Transaction, revoked: RevokedRow, name: str, row: TokenRo
 
 
 def _revoke(tx: Transaction, operation: RevokeToken) -> Done | Refused:
-    """The token is gone."""
+    """Deletes the token, and remembers its secret as revoked."""
     if operation.name not in tx.state.tokens:
         return Refused("token_not_found", f"there is no token {operation.name!r}")
     tx.state.tokens = dict(tx.state.tokens)

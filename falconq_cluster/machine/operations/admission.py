@@ -36,7 +36,8 @@ def refusal_of_full(
 ) -> Refused | None:
     """Why the topic is too full for these messages, of which `kept_count` have their outcomes kept.
 
-    It also sets and removes the topic's mark.
+    It also sets the topic's *mark* when a write fits only because it closes a circle, and removes the mark when one
+    fits in the ordinary way (machine/room.py).
     """
     claim = tx.claim
     if not topic.mark and not claim.is_circular:
@@ -70,7 +71,7 @@ def _unhandled_letters(state: State, topic: TopicState) -> tuple[int, int]:
 
 
 def _jobs_of(state: State, topic: TopicState) -> tuple[int, int]:
-    """Returns their number and size. Delayed and dead jobs count, because they can enter the topic at any time."""
+    """Returns the number and size of the topic's jobs. Delayed and dead ones count, as they can enter at any time."""
     letter_count, letter_bytes = _unhandled_letters(state, topic)
     count = topic.retained_count - settled_count(state, topic) + topic.delayed_count + letter_count
     return count, topic.retained_bytes + topic.delayed_bytes + letter_bytes
@@ -107,7 +108,7 @@ def _refusal(
 
 
 def fullest(state: State, topic: TopicState) -> Usage | None:
-    """Returns the limit of which the topic uses most, among those that refuse any publish."""
+    """Returns the usage of the topic's fullest limit among those that refuse publishes, or None if it has none."""
     if topic.is_dead_letters:
         return None  # Dead letters enter it whatever its limits are.
     usages = [stored_usage(topic), *(_usages(state, topic, 0) if topic.config.overflow == REJECT else ())]
@@ -140,7 +141,7 @@ def _refusal_of_reject(
     tx: Transaction, topic: TopicState, usages: tuple[Usage, Usage], added: tuple[int, int], claim: Claim
 ) -> Refused | None:
     messages, size = usages
-    # Beside outcomes, a write that would fill the limit to its last byte is refused too.
+    # If the topic holds outcomes, a write that would fill the byte limit exactly is refused too.
     has_outcomes = size.remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
     if _both_fit(usages, (added[0], added[1] + has_outcomes), claim):
         return None
@@ -161,7 +162,7 @@ def _refusal_of_messages(tx: Transaction, topic: TopicState, count: int, why: st
 
 
 def _of_idlest(topic: TopicState) -> str:
-    """Returns the end of a refusal. A consumer that nobody uses is a common cause, and is easily overlooked."""
+    """Returns a suffix for a refusal that names the idlest consumer, a common and easily overlooked cause."""
     if not topic.config.retention.acked or len(topic.consumers) < 2:  # noqa: PLR2004
         return ""
     _, name = min((each.used_ms, each.name) for each in topic.consumers.values())
@@ -187,7 +188,7 @@ def _refusal_of_letters(topic: TopicState, messages: Usage, letter_bytes: int) -
 
 
 def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:
-    """`retryAfterMs`: when the oldest message is removed by its age; empty if that is not known."""
+    """Returns `retryAfterMs`, the time until the oldest message is removed for its age, or {} if that is unknown."""
     retention = topic.config.retention
     # Where settled or expired messages go at once, there may be room at any moment.
     if not retention.ms or not topic.retained_count or retention.acked or topic.has_expiring:

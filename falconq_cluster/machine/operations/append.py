@@ -177,7 +177,7 @@ def append_many(
 ) -> Appended | AppendedMany | Duplicate | Refused:
     """Stores or schedules all parts, or changes nothing. With one part, the result is that of an Append.
 
-    `is_new`: the caller knows that it is no repeat, so a result that is remembered for its key gives way.
+    With `is_new`, the caller knows that this is no repeat, so a result that is remembered for its key is ignored.
     """
     topic = tx.state.topics.get(operation.topic)
     if operation.dedupe_id and (due_ms := fifo_due_ms(tx, topic, (operation.dedupe_id.name,))) is not None:
@@ -258,7 +258,7 @@ def _keys_of(part: Part) -> list[bytes | None]:
     try:
         return record_keys(part.records, 0)
     except RecordError:
-        return []  # No gateway has packed them, and an append must not stop the process.
+        return []  # The records are malformed, so no gateway packed them. An append must not stop the process.
 
 
 def _keep_ms(operation: AppendKeyed | AppendEach) -> int:
@@ -356,7 +356,7 @@ def _appended(tx: Transaction, topic: TopicState, position: BatchPosition, first
 def _refusal(tx: Transaction, operation: Append | AppendMany, topic: TopicState | None) -> Refused | None:
     partitions = _DEFAULTS.partitions if topic is None else topic.config.partitions
     if operation.routed_by not in (0, partitions) and (topic is not None or operation.may_create):
-        # Even a repeat is routed again first: else a producer's next sequence could pass this one.
+        # Even a repeat is routed again first. Otherwise a producer's next sequence could overtake this one.
         text = f"topic {operation.topic!r} has {partitions} partitions now, not {operation.routed_by}"
         return Refused(PARTITIONS_CHANGED, text)
     if topic is not None:

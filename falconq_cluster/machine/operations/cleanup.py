@@ -83,7 +83,7 @@ def expire(tx: Transaction, operation: Expire) -> None:
                 redrives.append(topic_name)
     tx.events.append(ExpireApplied())
     if left or redrives:
-        # The first consumer may have used all the room, so another one begins the next time.
+        # Rotate the list: the first consumer may have used the entry's whole budget, so another goes first next time.
         tx.events.append(LeftUndone((*left[1:], *left[:1]), tuple(redrives)))
 
 

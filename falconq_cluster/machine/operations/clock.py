@@ -59,7 +59,7 @@ def note_future_stamp(tx: Transaction) -> None:
 
 
 def note_upgrade(tx: Transaction) -> None:
-    """Records what the rows from before EXACT_DELAYS_VERSION don't say, as if they had all been written now."""
+    """Records the clock facts that rows from before EXACT_DELAYS_VERSION lack, as if they were all written now."""
     clock = tx.state.clock
     if clock.offset_ms:
         clock = replace(clock, set_back_index=tx.id_index)
@@ -94,7 +94,8 @@ def set_clock_back(tx: Transaction, operation: SetClockBack) -> Done | Refused:
         if topic.redrive_left and topic.redrive.until_ms > now_ms:
             topic.redrive = replace(topic.redrive, until_ms=now_ms)
             tx.put(keys.topic_key(name), topic.row())
-        if topic.sweep is not None and topic.sweep.removed_ms >= now_ms:  # It would take jobs that are yet to end.
+        # Otherwise the sweep would also delete the outcomes of jobs that end after the step back.
+        if topic.sweep is not None and topic.sweep.removed_ms >= now_ms:
             topic.sweep = replace(topic.sweep, removed_ms=now_ms - 1)
             tx.put(keys.topic_key(name), topic.row())
         if topic.sqs is not None and topic.sqs.held_until_ms > now_ms:

@@ -237,7 +237,8 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     if (rates := consumer.rates) is not None:  # The usage of the keys is erased with the old number.
         moved.rates, moved.pause = DeliveryLimits(rates.total, rates.per_key, rates.usage), consumer.pause
         if consumer.keys_paused_ms:
-            set_rates(tx, topic, moved, rates.total, rates.per_key)  # It may need no `rates` without those pauses.
+            # The seek has dropped the pauses of keys, so the consumer may no longer need `rates`.
+            set_rates(tx, topic, moved, rates.total, rates.per_key)
     # An open stream continues, and no delivery number is used twice.
     moved.delivery_number, moved.stream = consumer.delivery_number, consumer.stream
     topic.consumers[consumer.name] = moved
@@ -290,7 +291,7 @@ def place(tx: Transaction, topic: TopicState, consumer: ConsumerState, start: St
 
 
 def _cursors_at(tx: Transaction, partition: PartitionState, offset: int) -> list[Cursor]:
-    """The cursors at the first retained messages from the offset on, at most at the partition's end."""
+    """Returns each level's cursor at its first retained message from the offset on, or at the partition's end."""
     offset = min(offset, partition.next_offset)
     if offset == partition.next_offset:
         return end_cursors(partition)
@@ -316,7 +317,7 @@ def _cursor_at(tx: Transaction, level: LevelState, offset: int) -> Cursor:
 
 
 def _gaps_between(tx: Transaction, level: LevelState, start: Cursor, stop: int) -> tuple[int, bool]:
-    """Counts the messages in gaps from the cursor to the offset. Returns also whether the entry had room for all."""
+    """Counts the messages in gaps from the cursor to `stop`. Also returns whether the read budget covered them all."""
     work, count = tx.key_work, 0
     reads_end = work.reads_left // 2
     for batch in level.batches(tx.reader, start.batch_offset):

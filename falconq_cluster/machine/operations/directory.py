@@ -69,7 +69,7 @@ def _change(tx: Transaction, entries: tuple[Entry, ...]) -> Done | Refused:
         if first is None or first.cluster_id != state.cluster.cluster_id:
             return OUTDATED
         if directory.layout is not None:
-            # A shard that was not heard may have positions that the restored data lacks. The time is above them all.
+            # An unreachable shard may have seen positions that the restored data lacks. The log time exceeds them all.
             write(tx, replace(first, position=max(tx.log_time_ms, directory.last_position + 1)))
         _set_copy(tx, CopyState(directory.copy.serial + 1, first.name, FIRST, first.cluster_id))
     for entry in entries:
@@ -134,7 +134,7 @@ def _plant_before_v10(tx: Transaction, old: Entry | None, entry: Home) -> None:
 
 
 def _create(tx: Transaction, seed: TopicSeed) -> None:
-    """Numbers and elapsed times are valid in one log only, so they are replaced."""
+    """Creates a topic from its seed. Numbers and elapsed times are valid in one log only, so they are replaced."""
     number = tx.next_number()
     topic = add_topic(tx.state, seed.name, replace(decode_row(seed.row, TopicRow), number=number, version=number))
     if tx.state.cluster.version >= PURGE_REPAIR_VERSION:

@@ -309,7 +309,7 @@ def take_stored(
 def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) -> list[ConsumerState] | Refused:
     """Returns the consumers that hold the message back for its order, or a refusal if one may have received it."""
     partition, blocked = found.partition.number, []
-    # The others skip a message for one consumer at once, which must not keep it from being cancelled.
+    # If a message was redriven to one consumer, the others skip it at once. That must not prevent its cancellation.
     receivers = [each for each in topic.consumers.values() if not found.batch.is_skipped_by(each.name, tx.log_time_ms)]
     for consumer in receivers:
         if _has_passed(consumer, partition, found.level, found.offset):
@@ -319,13 +319,16 @@ def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) 
     if receivers and _is_taken(tx, receivers, found):
         return _DELIVERED
     if topic.name in tx.unlinked_from:
-        # A message that this entry delivered to it is read only after the entry is applied.
+        # This entry may have delivered the message to that consumer, and the record is read only after the entry.
         return Refused("overloaded", "a consumer of the topic was just moved or deleted; retry")
     return blocked
 
 
 def _take_dead_letter(tx: Transaction, topic: TopicState, found: StoredMessage) -> bytes | Refused:
-    """Takes it out whoever has received it. A running lease can still be settled, but nobody gets the letter again."""
+    """Removes a dead letter, even if consumers have received it.
+
+    A running lease can still be settled, but nobody gets the letter again.
+    """
     rows, position = tx.key_store.rows, (found.partition.number, found.offset)
     holders = [each for each in topic.consumers.values() if unsettled(rows, topic, each, *position) is not None]
     if len(holders) * _HOLDER_KEYS > tx.blocked_left:
@@ -364,7 +367,7 @@ def _is_taken(tx: Transaction, consumers: list[ConsumerState], found: StoredMess
 
 
 def _size_of(tx: Transaction, found: StoredMessage) -> int:
-    """Bytes of the message's record; keys tell only the average of its batch."""
+    """Returns the exact size of the message's record. The batch's key would give only the average."""
     value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
     start = skip_records(value, BATCH_HEADER_BYTES, found.offset - found.batch.base)
     return skip_records(value, start, 1) - start

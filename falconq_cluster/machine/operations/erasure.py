@@ -108,7 +108,10 @@ def _trim_deletion(tx: Transaction, number: int, deletion: DeletionRow, taken: _
 
 
 def _still_waiting(tx: Transaction, key: bytes) -> keys.Waiting | None:
-    """The key's delayed messages, if their due time goes with them; one that is reached is left to the release."""
+    """Returns the key's delayed messages if the erasure must delete their due key too, and otherwise None.
+
+    If the due time has been reached, the release of delayed messages deletes the due key.
+    """
     if not key.startswith(keys.DELAYED) or tx.state.cluster.version < DELAY_ACCOUNTING_VERSION:
         return None
     waiting = keys.read_delayed_key(key)

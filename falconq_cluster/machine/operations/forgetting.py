@@ -3,9 +3,9 @@
 The leader's ApplyRetention does this for the topics that it names, in the order of the timers (P12, P25). It has a
 fixed rate, which clients can exceed. So while it is behind, an entry that sets timers also runs the topic's due ones.
 
-A *sweep* deletes some before their time. An operator's sweep takes all that had ended by the request. The leader also
-begins one when an eighth of a topic's histories and keys may have become needless, if a limit counts them or the
-topic is a work queue.
+A *sweep* deletes some of these rows ahead of their timers. An operator's sweep deletes those of all jobs that had ended
+at the time of the request. The leader also begins a sweep when an eighth of a topic's histories and keys may have
+become needless, if a limit counts them or the topic is a work queue.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _HISTORY_KEYS = 6
 """Checking a history reads and writes a few rows, and may look for its dead letter by two seeks."""
 _BYTES_PER_KEY = 4096
 _FACTS_KEYS = 10
-"""The facts and tries of a page add this much to a timer."""
+"""Deleting the facts and tries of a page adds this many keys to the cost of a timer."""
 _SOON_MS = 2000
 """Jobs are not forgotten singly if their whole page goes within this time."""
 _PAGE_KEYS = 100
@@ -57,9 +57,9 @@ _SWEEP_SHARE = 8
 _SHORT_SHARE = 4
 """Room is short if the outcomes take a quarter of a limit."""
 _NO_LETTERS = -1 << 31
-"""This stands for the letters that have left a dead-letter topic which does not exist."""
+"""`_letters_gone` returns this if the topic has no dead-letter topic."""
 _ERASURE_WAIT_MS = 10_000
-"""An operator's sweep waits this long for the erasure of a purge to begin, which ends the purged jobs."""
+"""An operator's sweep waits this long for a purge's erasure to begin, because the erasure ends the purged jobs."""
 _RECENT_PURGE_MS = 600_000
 
 
@@ -68,7 +68,10 @@ def has_outcomes_to_forget(topic: TopicState, elapsed_ms: int) -> bool:
 
 
 def help_forgetting(tx: Transaction) -> None:
-    """Ends an entry that has set timers: where the leader is behind, it forgets more than it has added."""
+    """Runs due timers at the end of an entry that has set new ones, in topics where the leader is behind.
+
+    The entry forgets more than it has added, so that the overdue timers become fewer.
+    """
     keys_left = tx.limits.trim_keys_max
     for name, count in list(tx.timer_counts.items()):
         topic = tx.state.topics.get(name)
@@ -97,7 +100,7 @@ def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
         elif timer.kind == KeptKind.ENDS:
             keys_left -= _release_ends(tx, topic, timer, ended_ms=-1)
         elif (keys_left := _forget_page(tx, topic, timer, keys_left)) < 1:
-            break  # The timer stays, because ends may be left.
+            break  # The budget is spent. The timer stays, because rows of the page may remain.
         tx.put_outcome(topic, key, None)
         keys_left -= 1
         key = rows.first_key(key, stop)
@@ -107,7 +110,7 @@ def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
 
 
 def _forget_page(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int) -> int:
-    """Deletes the page and then its ends, which mean nothing without it. Returns how many keys are left."""
+    """Deletes the page, and then the rows that say how its jobs ended. Returns the remaining budget of keys."""
     page = topic.number, timer.log_index, timer.number
     row = tx.job_pages.read(key := keys.job_key(keys.JOBS, *page), JobsRow)
     if not row.is_finished or (row.until_ms > tx.elapsed_ms and row.over_at(tx.elapsed_ms) != row.members):
@@ -129,7 +132,10 @@ def _forget_page(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int
 
 
 def _release_ends(tx: Transaction, topic: TopicState, at: Kept, ended_ms: int) -> int:
-    """Stops counting the jobs of a page whose time is over for one consumer, or that it had ended by this log time."""
+    """Stops counting the jobs of a page that one consumer has ended, and returns the cost in keys.
+
+    This applies to a job whose keep time is over, or which had ended by the log time `ended_ms`.
+    """
     key = keys.job_key(keys.JOB_ENDS, topic.number, at.log_index, at.number, at.consumer)
     ends = (end for end in tx.job_pages.read(key, EndsRow).ends if end.ending < Ending.DEAD)
     members = sum(end.members for end in ends if end.until_ms <= tx.elapsed_ms or end.at_ms <= ended_ms)
@@ -137,7 +143,7 @@ def _release_ends(tx: Transaction, topic: TopicState, at: Kept, ended_ms: int) -
 
 
 def _forget_facts(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int) -> int:
-    """Deletes the notes of a page before its tries, which say whether there are any."""
+    """Deletes a page's facts, notes and tries. The tries go last, because they record whether any notes exist."""
     page = topic.number, timer.log_index, timer.number
     tx.job_pages.change(keys.job_key(keys.JOB_FACTS, *page), FactsRow).published_ms = 0
     first, end = (keys.job_key(keys.JOB_NOTES, *page[:2], each << PAGE_BITS) for each in (page[2], page[2] + 1))
@@ -173,8 +179,8 @@ def needs_sweep(state: State, topic: TopicState) -> bool:
     if not row_count or not ((limits := state.byte_limits_of(topic)) or topic.later.is_work_queue):
         return False
     gone_count = abs(_letters_gone(state, topic) - topic.letters_gone) if topic.history_count else 0
-    # A key, or the history of a cancelled or redriven job, waits for a message of the topic itself. But most of those
-    # that leave have none, so they count only where room is short.
+    # A unique key, or the history of a cancelled or redriven job, becomes needless when a message leaves the topic
+    # itself. But most messages have neither, so their removal counts toward a sweep only if room is short.
     if limits and min(limits) <= _SHORT_SHARE * topic.outcomes.size_bytes:
         gone_count += (_gone_count(topic) - topic.messages_gone) * max(len(topic.consumers), 1)
     return gone_count > row_count // _SWEEP_SHARE
@@ -208,7 +214,8 @@ def sweep_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
             sweep, at=(at.until_ms, at.kind, at.log_index, at.number, at.consumer), has_deleted=has_deleted
         )
     elif has_deleted or _awaits_erasure(tx, topic, sweep):
-        topic.sweep = Sweep(sweep.ended_ms, sweep.removed_ms)  # A history and a page may each have kept the other.
+        # Make another pass: deleting a history can make a page needless, and the reverse.
+        topic.sweep = Sweep(sweep.ended_ms, sweep.removed_ms)
     else:
         topic.sweep = None
     tx.topic_changed(topic)
@@ -216,7 +223,10 @@ def sweep_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
 
 
 def _awaits_erasure(tx: Transaction, topic: TopicState, sweep: Sweep) -> bool:
-    """A work queue nearly always has something to erase, so only a purge is a reason for further passes."""
+    """Whether the sweep must make another pass, because a recent purge is not erased yet.
+
+    Other pending erasures don't count, since a work queue nearly always has some.
+    """
     follows_purge = 0 < topic.purged_ms > sweep.removed_ms - _RECENT_PURGE_MS
     return follows_purge and topic.has_unerased and 0 < sweep.ended_ms > tx.elapsed_ms - _ERASURE_WAIT_MS
 
@@ -242,7 +252,7 @@ def _sweep_key(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tu
 
 
 def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
-    """Deletes the next result, or lets the next page's time be over, if its jobs had ended before the sweep."""
+    """Deletes the next result, or makes the next page's timer due now, if the jobs had ended before the sweep."""
     rows = tx.key_store.rows
     key = rows.first_key(keys.kept_key(topic.number, at), keys.topic_range(keys.KEPT, topic.number)[1])
     if key is None:
@@ -265,13 +275,13 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
 
 
 def _was_removed_before(topic: TopicState, run: JobRun, sweep: Sweep) -> bool:
-    # Before cluster version 11 a purge left no time, so its jobs have that of their erasure.
+    # Before cluster version 11 a purge recorded no time, so its jobs carry the later time of their erasure.
     is_untimed = run.removal is Removal.PURGED and not topic.purged_ms
     return run.removal is not Removal.NONE and (is_untimed or run.removed_ms <= sweep.removed_ms)
 
 
 def _sweep_page(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
-    """Forgets the removed jobs of the next page that must stay for others."""
+    """Forgets the removed jobs of the next page, if that page must stay for its other jobs."""
     start, stop = (
         keys.job_key(keys.JOBS, topic.number, at.log_index, at.number),
         keys.topic_range(keys.JOBS, topic.number)[1],
@@ -280,7 +290,7 @@ def _sweep_page(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> t
         return Kept(0, KeptKind.ENDS, 0, 0), 1, False
     (log_index, number), row = keys.read_job_key(key), tx.job_pages.read(key, JobsRow)
     before, members = row.members, sum(run.members for run in row.runs if _was_removed_before(topic, run, sweep))
-    if not members or (members == before and row.is_finished):  # Its timer takes a page that can go as a whole.
+    if not members or (members == before and row.is_finished):  # If the whole page can go, its timer deletes it.
         return Kept(0, KeptKind.PAGE, log_index, number + 1), SEEK_KEYS, False
     keys_left = forget_members(tx, topic, (log_index, number), members, _PAGE_KEYS)
     return Kept(0, KeptKind.PAGE, log_index, number + (keys_left > 0)), _PAGE_KEYS - keys_left, row.members != before
@@ -300,4 +310,4 @@ _SWEEPS: Mapping[int, Callable[[Transaction, TopicState, Sweep, Kept], tuple[Kep
     KeptKind.PAGE: _sweep_page,
     KeptKind.ENDS: _sweep_ends,
 }
-"""A sweep takes histories and keys. An operator's goes on with timers, pages and ends."""
+"""Every sweep examines histories and unique keys. An operator's sweep then goes on with timers, pages and ends."""

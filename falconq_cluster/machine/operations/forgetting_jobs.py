@@ -36,7 +36,7 @@ from falconq_cluster.machine.transaction import Transaction
 SEEK_KEYS = 3
 """A seek near the last one takes as long as deleting this many keys."""
 _CONSUMERS_MAX = 8
-"""The ends and tries of further consumers keep their bits until the whole page goes."""
+"""A forgotten job is cleared from the rows of this many consumers. The others keep its bits until the page goes."""
 
 Page = tuple[int, int]
 """The log index and the number of a page."""
@@ -108,9 +108,9 @@ def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) 
 def _keys_of(
     tx: Transaction, topic: TopicState, table: bytes, page: Page, members: int, *, is_once: bool = False
 ) -> Iterator[tuple[int, bytes]]:
-    """Yields the keys that these members have in a table of jobs and consumers, each with its member's bit.
+    """Yields the keys that these jobs have in a table keyed by job and consumer, each with its job's bit.
 
-    The caller deletes each key, unless `is_once` asks only for a member's first one.
+    With `is_once`, only each job's first key is yielded. Otherwise the caller must delete each key, or it comes again.
     """
     stop = keys.job_key(table, topic.number, page[0], page[1] + 1 << PAGE_BITS)
     while members:

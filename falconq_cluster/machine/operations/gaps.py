@@ -71,7 +71,7 @@ class Budget:
         return not self.is_unused and (self.keys_left < 1 or self.bytes_left < 1)
 
     def share_with(self, scan: Budget) -> bool:
-        """Takes what a scan has used of its own budget, and returns whether one command has room for all so far."""
+        """Subtracts what a scan has used, and returns whether all scans so far fit into one command."""
         self.keys_left -= scan.limits.trim_keys_max - scan.keys_left
         self.bytes_left -= scan.limits.trim_bytes_max - scan.bytes_left
         return scan.is_unused or (self.keys_left > 0 and self.bytes_left > 0)
@@ -159,11 +159,12 @@ class _LevelChange:
         self.cursors_count = 0
         """The number of consumers that have such gaps ahead of them."""
         self._end_count = 0
-        """The level's number of messages up to the end of the last batch that was taken."""
+        """The number of messages in the level up to the end of the last batch that was taken."""
         self._stops: list[int] = []
         """The numbers of messages that the consumers' cursors have passed, in ascending order."""
         for consumer in topic.consumers.values():
-            if removes_expired(topic):  # Passing trimmed messages counts the gaps, so it comes before any new one.
+            # Move the cursors past trimmed messages now. That counts the gaps, so it must precede any new gap.
+            if removes_expired(topic):
                 consumer.cursors_of(topic.partitions[level_id[0]])
             for cursor in consumer.cursors.get(level_id[0], ())[level_id[1] : level_id[1] + 1]:
                 self._stops += cursor.delivered_count, (cursor.indexed or cursor).delivered_count
@@ -208,7 +209,10 @@ class _LevelChange:
         return None if level.is_replaced(batch) else self._tx.reader.get(keys.batch_key(level.prefix, batch))
 
     def _add_range(self, batch: RecordBatch, before_count: int) -> None:
-        """Names the batch for compaction, which should not rewrite the many messages that may lie between two."""
+        """Adds the batch's keys to the ranges to compact.
+
+        Only nearby batches share a range, so that compaction does not rewrite the many messages between distant ones.
+        """
         ranges, start = self._removed.ranges, keys.batches_from(self._level.prefix, batch.base)
         if self._old and before_count - self._end_count < _NEAR_COUNT:
             start = ranges.pop()[0]

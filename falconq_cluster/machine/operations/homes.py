@@ -31,7 +31,10 @@ HOMES_MAX = 100_000
 
 
 def fence(tx: Transaction, operation: AnyOperation) -> Refused | None:
-    """Returns why this shard must not apply a client's operation. Shard 0 first places what the operation creates."""
+    """Returns why this shard must not apply a client's operation, or None.
+
+    If the operation creates or deletes a topic, shard 0 first gives that topic's family a home.
+    """
     if not isinstance(operation, TopicRequest) or not operation.topic:
         return None
     state, topic = tx.state, operation.topic

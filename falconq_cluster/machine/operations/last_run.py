@@ -20,7 +20,8 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import SCHEDULE_HISTORY_VERSION
 
 CHECKS_MAX = 200
-"""An entry begins no run after this many checks, and asks no more consumers for one run. Each reads up to two rows."""
+"""An entry begins no further run after this many checks, and asks at most this many consumers for one run. Each check
+reads up to two rows."""
 _LOOKUP_CHECKS = 3
 """Finding the message costs as much as asking this many consumers."""
 
@@ -34,7 +35,10 @@ def check_count(topic: TopicState, row: ScheduleRow) -> int:
 
 
 def last_id(tx: Transaction, topic: TopicState, row: ScheduleRow) -> tuple[int, int] | None:
-    """Returns the id of the last message, also of one from before SCHEDULE_HISTORY_VERSION if that can be told."""
+    """Returns the id of the schedule's last message, or None if it is unknown.
+
+    A row from before SCHEDULE_HISTORY_VERSION stores no id, so it is derived from the last run or the stored batch.
+    """
     if row.last_id is not None or row.last_message is None:
         return row.last_id
     if row.last is not None and row.last.outcome is RunOutcome.PUBLISHED:
@@ -48,9 +52,10 @@ def last_id(tx: Transaction, topic: TopicState, row: ScheduleRow) -> tuple[int, 
 
 
 def is_settled(tx: Transaction, topic: TopicState, row: ScheduleRow) -> bool | str:
-    """Whether no consumer has the schedule's last message, or will get it. The first one will, if there is none.
+    """Whether no consumer holds the schedule's last message, or has yet to receive it.
 
-    If more consumers remain to be asked, the result is the name of the last one that was.
+    In a topic without consumers, a retained message is unsettled, because the first consumer will get it. If more
+    consumers remain to be asked, the result is the name of the last one that was asked.
     """
     position, has_history = row.last_message, tx.state.cluster.version >= SCHEDULE_HISTORY_VERSION
     batch = None if position is None else _batch_at(tx, topic, position)

@@ -2,7 +2,7 @@
 
 Rules:
 - A cluster forms once.
-- `CountMember` and `DropMember` hold, whatever came before them: they were in force once they were in the log.
+- `CountMember` and `DropMember` are never refused, because they took effect as soon as they were in the log.
 - A replaced disk never counts again: the record keeps the newest `RETIRED_MAX` ids of such disks, and a command that
   would bring one back changes nothing.
 """
@@ -34,7 +34,7 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import EXACT_DELAYS_VERSION, EXPIRED_GAPS_VERSION, PURGE_REPAIR_VERSION
 
 RETIRED_MAX = 100
-"""Replaced disks whose ids are kept: 3.5 KB of each hello, and a disk a week for two years."""
+"""How many ids of replaced disks are kept. They add 3.5 KB to each hello, and cover a disk a week for two years."""
 
 MEMBERS_MAX = 7
 """Each acknowledgement waits for a majority, so more members cost speed."""
@@ -66,7 +66,7 @@ def change_record(tx: Transaction, operation: RecordOperation) -> Done | Refused
 
 
 def _form(tx: Transaction, operation: Form) -> None:
-    """The cluster exists, unless it did before."""
+    """Forms the cluster, unless it is formed already."""
     if not tx.state.cluster.cluster_id and operation.cluster_id:
         row = tx.state.cluster
         _record(
@@ -76,7 +76,7 @@ def _form(tx: Transaction, operation: Form) -> None:
 
 
 def _set_disk(tx: Transaction, operation: SetDisk) -> None:
-    """The disk counts for the member from now on, and the one before it never again."""
+    """Records the member's new disk, and retires its previous disk for good."""
     row = tx.state.cluster
     known = row.members.get(operation.node)
     if known is None or known == operation.disk_id or operation.disk_id in row.retired:
@@ -86,7 +86,7 @@ def _set_disk(tx: Transaction, operation: SetDisk) -> None:
 
 
 def _add(tx: Transaction, operation: AddMember) -> Done | Refused:
-    """The node is a learner, unless it is a member already; its address is the given one."""
+    """Adds the node as a learner, unless it is a member already. In both cases it gets the given address."""
     row, node = tx.state.cluster, operation.node
     changes = row.changes or MemberChanges(0, {})
     if node in changes.leaving:
@@ -100,7 +100,7 @@ def _add(tx: Transaction, operation: AddMember) -> Done | Refused:
 
 
 def _remove(tx: Transaction, operation: RemoveMember) -> Done | Refused:
-    """The leader is to drop the node."""
+    """Marks the node as leaving, so that the leader drops it."""
     row, node = tx.state.cluster, operation.node
     changes = row.changes or MemberChanges(0, {})
     if node not in row.members and node not in changes.addresses:
@@ -114,14 +114,14 @@ def _remove(tx: Transaction, operation: RemoveMember) -> Done | Refused:
 
 
 def _count(tx: Transaction, operation: CountMember) -> None:
-    """The node is a member with this disk."""
+    """Makes the node a member with this disk."""
     row = tx.state.cluster
     members = {**row.members, operation.node: operation.disk_id}
     _change(tx, replace(row, members=members), row.changes or MemberChanges(0, {}))
 
 
 def _drop(tx: Transaction, operation: DropMember) -> None:
-    """The node is neither a member nor a learner, and its disk is never one of a member again."""
+    """Removes the node from the members and learners, and retires its disk for good."""
     row, node = tx.state.cluster, operation.node
     changes = row.changes or MemberChanges(0, {})
     members = {name: disk_id for name, disk_id in row.members.items() if name != node}
@@ -140,7 +140,7 @@ def _change(tx: Transaction, row: ClusterRow, changes: MemberChanges) -> None:
 
 
 def _raise_version(tx: Transaction, operation: RaiseVersion) -> None:
-    """The cluster has the next version. Repeats and versions behind it change nothing."""
+    """Raises the cluster version by one. A request for any other version changes nothing."""
     row = tx.state.cluster
     if operation.version == row.version + 1:
         _record(tx, replace(row, version=operation.version))

@@ -1,7 +1,7 @@
 """Pauses of a consumer or of one key, which last until a time (P34). machine/delivery/rates.py obeys them.
 
 Rules:
-- The latest end holds, and only a resumption shortens it. Jobs that are leased go on.
+- If pauses overlap, the latest end applies, and only a resume shortens it. Jobs that are leased go on.
 - A key can be paused only if the consumer's keys take turns already. Switching that on would reorder its messages.
 """
 
@@ -41,7 +41,10 @@ def pause_for(tx: Transaction, topic: TopicState, consumer: ConsumerState, opera
 def pause_with_job(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, item: SettleItem
 ) -> bool:
-    """Pauses what a postponement asks for. Returns False if that is a key which can't be paused, or none."""
+    """Pauses the key or the consumer, as a postponed job's settlement asks.
+
+    Returns False if it asks to pause the key, but the job has no key or its key can't be paused.
+    """
     key = None
     if item.kind is SettleKind.PAUSE_KEY:
         level = topic.partitions[held.partition].levels[held.row.level]

@@ -66,7 +66,8 @@ def _take(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
         return Taken()
     has_all = operation.partition == ALL_PARTITIONS or len(topic.partitions) == 1
     has_pauses = has_all and consumer.keys_paused_ms > tx.elapsed_ms and is_keyed(tx.state, topic, consumer)
-    if consumer.has_key_rate or has_pauses:  # The keys must take turns, since an exhausted one would stop a cursor.
+    # The keys must take turns, or a key that is paused or over its rate would stop the cursor for all others.
+    if consumer.has_key_rate or has_pauses:
         first = topic.partitions[0]
         start = first_undelivered(tx.reader, first, consumer.cursors_of(first))
         count = min(count, tx.limits.lease_count_max)

@@ -1,4 +1,4 @@
-"""Quotas on what topics hold, and the words in which any quota refuses."""
+"""Checks the quotas on what topics hold, and builds the error messages of all quotas."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ STORED_BYTES, REMEMBERED_KEYS, IN_FLIGHT = "storedBytes", "rememberedKeys", "inF
 
 
 def freeing_outcomes(topic: TopicState) -> str:
-    """Returns advice that loses no work. A dead letter may be a failed job's only copy."""
+    """Returns advice on freeing outcomes. It never suggests deleting a dead letter, which may be a job's only copy."""
     advice = f"wait until the outcomes expire, or delete them with 'falconq topic delete-outcomes {topic.name}'"
     return f"{advice} (those of dead jobs stay until they are retried)" if topic.history_count else advice
 
 
 def exceeded(whose: str, quota: str, most: int, advice: str) -> str:
-    """The sentence of a refusal; `whose` is such as "topic 'orders'"."""
+    """Returns the text of a quota refusal. `whose` names the quota's owner, such as "topic 'orders'"."""
     return f"{whose} has used up its quota {quota}, which is {most}: {advice}, or ask an administrator to raise it"
 
 
@@ -54,12 +54,16 @@ def refusal_of_stored(
 
 
 def refusal_of_moved(tx: Transaction, topic: TopicState, size: int) -> Refused | None:
-    """The same for a message that a move or a change stores again."""
+    """Like `refusal_of_stored`, for a message that a move or a change stores again."""
     return refusal_of_stored(topic, size) if tx.state.cluster.version >= BOUNDED_MOVES_VERSION else None
 
 
 def refusal_of_redriven(tx: Transaction, topic: TopicState, size: int) -> Refused | None:
-    """The same for dead letters that return. The histories of dead jobs must not keep those jobs from their retry."""
+    """Like `refusal_of_stored`, for dead letters that a redrive returns.
+
+    If the topic has histories of dead jobs, only its backlog counts. Otherwise those histories could fill the quota and
+    block the retry of their own jobs.
+    """
     most, _, backlog, *_ = stored_usage(topic)
     if tx.state.cluster.version >= RESERVE_VERSION and topic.history_count and backlog + size <= most:
         return None

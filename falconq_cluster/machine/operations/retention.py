@@ -4,8 +4,9 @@ Rules:
 - Trimming only moves counters, and ends delivery at once; erasing deletes the keys of whole batches later.
 - Both are bounded for each command (P12).
 - The proposer has scanned the consumers (machine/views/retention_scan.py); only newer ones are checked here.
-- Where the counters may include settled or expired messages, only `overflow.py` drops messages for size. But
-  messages may expire faster than they can be removed, so beyond `SLACK_COUNT` and `SLACK_BYTES` expired ones count.
+- Where the counters may include settled or expired messages, only `overflow.py` drops messages for size. But messages
+  may expire faster than they can be removed. So once a topic exceeds its limits by `SLACK_COUNT` or `SLACK_BYTES`,
+  expired messages count like live ones.
 - Batches in a remembered attempt are not erased before it expires (P13), but those around them are.
 - Batches written by the current entry are not in the store yet; a later command erases them.
 """
@@ -65,7 +66,8 @@ from falconq_cluster.machine.versions import (
 )
 
 _KEYS_LEAST = 3
-"""Keys for a batch, the position of its ids, and its partition's row; a lease and its cursors' row need fewer."""
+"""Erasing a batch writes up to this many keys: the batch, the position of its ids, and its partition's row. Ending a
+lease writes fewer."""
 
 _SEEKS_TO_ERASE = 2
 """Erasure scans a level's batches and its records of dead letters."""
@@ -80,7 +82,8 @@ _PAIRS_MAX = 10_000
 _COUNTED_MAX = 1_000
 """Cursors that an append to a full topic checks, to count its settled messages."""
 _OLDER_TOPICS_MAX = 2_000
-"""Topics whose rows the rise to cluster version 11 writes. The others wait for their next expiring message."""
+"""The upgrade to cluster version 11 marks at most this many topics as having expiring messages. The others are marked
+with their next expiring message."""
 _BYTES_PER_RECORD = 256
 """Finding the end of a record takes as long as reading this many bytes."""
 
@@ -91,7 +94,7 @@ _LevelId = tuple[int, int]
 
 
 def settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int:
-    """Returns how many retained messages are settled for certain, if the topic would otherwise have too many.
+    """Returns how many retained messages are certainly settled, or 0 unless the topic exceeds its message limit.
 
     The leader removes them only a moment later. The result is exact for one consumer, and too low for several.
     """
@@ -194,7 +197,7 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
 
 
 def forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:
-    """Stops counting tombstones that were trimmed. Some may be from before they were counted."""
+    """Lowers the tombstone count after trimming. `count` may include old tombstones that were never counted."""
     if topic.tombstone_count:
         topic.tombstone_count -= min(count, topic.tombstone_count) if tx.keeps_facts else count
         tx.put(keys.topic_key(topic.name), topic.row())
@@ -418,7 +421,7 @@ def _release_retries(
 
 
 class Trimming:
-    """Trims one topic, as far as the work allows; single messages without a limit."""
+    """Trims one topic within the budget `work`. Direct calls of `drop` are not limited by it."""
 
     def __init__(self, tx: Transaction, topic: TopicState, work: Work | None = None) -> None:
         self._tx, self._topic, self._work = tx, topic, work or Work(0, 0, 0)
@@ -470,7 +473,7 @@ class Trimming:
         return left_count, left_bytes
 
     def _drop_before(self, level_id: _LevelId, level: LevelState, offset: int) -> int:
-        """Trims the messages before the offset, and returns at least the size of those that stay."""
+        """Trims the messages before the offset. Returns an upper bound of the size of those left over, or 0."""
         while level.retained_count and offset > level.first_offset:
             if not self._may_drop(level_id):
                 return max(level.retained_bytes, 1)
@@ -507,7 +510,10 @@ class Trimming:
                 heappop(order)
 
     def _drop_unsettled(self, level_id: _LevelId, level: LevelState, count: int) -> None:
-        """Drops messages for their age or size. Consumers count their own losses, and without any the topic does."""
+        """Drops messages for their age or size.
+
+        Consumers count their own losses. A work queue or dead-letter topic without consumers counts the loss itself.
+        """
         tx, topic = self._tx, self._topic
         before_count, batch = topic.retained_count, self.first_batch(level_id, level)
         self.drop(level_id, level, count)
@@ -519,7 +525,10 @@ class Trimming:
                 tx.topic_changed(topic)
 
     def _measure_heads(self) -> bool:
-        """Corrects what was trimmed by averages before there was a limit; returns whether the command had room."""
+        """Measures the partly trimmed batches whose sizes were estimated before the topic had a byte limit.
+
+        Returns whether the command's budget covered all of them.
+        """
         has_limit = self._topic.config.retention.bytes and self._has_byte_limit
         for level_id, level in levels_of(self._topic) if has_limit else ():
             if level.trimmed_base < level.trimmed_to and level.retained_count and not level.head_bytes:

@@ -117,7 +117,7 @@ def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation:
         and row.last is not None
         and operation.next_ms <= row.last.at_ms <= tx.log_time_ms
     ):
-        return _CHANGED  # It has run since that time was computed, perhaps for that very time.
+        return _CHANGED  # The schedule has run since `next_ms` was computed, perhaps for that very time.
     else:
         next_ms = row.next_ms if row.timing == operation.timing else operation.next_ms
         settings = {"timing": operation.timing, "options": operation.options}
@@ -179,7 +179,10 @@ def is_waiting_for(row: ScheduleRow, code: str) -> bool:
 
 
 def _remembered(row: ScheduleRow, run: DueRun, outcome: RunOutcome) -> ScheduleRow:
-    """Adds the run's planned time to the streak, which ends if runs are missed after it."""
+    """Adds the run's planned time to the streak, the current span of runs without a miss.
+
+    A missed run ends the streak, which then moves to `spans`.
+    """
     streak = row.streak
     if outcome is not RunOutcome.MISSED:
         streak = run.due_ms if streak is None else min(streak[0], run.due_ms), run.due_ms
@@ -224,7 +227,10 @@ def _refused(tx: Transaction, row: ScheduleRow, refusal: Refused) -> ScheduleRow
 
 
 def _dedupe_id(operation: RunSchedule) -> DedupeId | None:
-    """The message of a retry has another time in its headers, so the digest has only the schedule's name."""
+    """Returns the dedupe id of a manual run, or None if it has no key.
+
+    The digest covers only the schedule's name, because a retry's message has another time in its headers.
+    """
     return DedupeId(operation.key, 0, digest_of((0, operation.name.encode()))) if operation.key else None
 
 

@@ -77,7 +77,10 @@ def take_apart(
 
 
 def _correct_size(topic: TopicState, level: LevelState, change: int) -> None:
-    """Replaces an average by the real size. Neither of the level's totals may ever fall."""
+    """Corrects the counters from an estimated size to the real one.
+
+    The level's appended and trimmed totals must never fall, so the difference is added to one of them.
+    """
     topic.retained_bytes += change
     level.appended_bytes += max(change, 0)
     level.trimmed_bytes -= min(change, 0)

@@ -5,8 +5,8 @@ Rules:
 - A stream that resumes from number n acks earlier streams' messages up to n and releases the rest, on any node;
   without a number it releases all.
 - An exclusive stream replaces the one before, which receives nothing from then on.
-- The streams that resume each other are a lineage: their nonces begin alike. A lineage that another one replaced never
-  resumes; what its client has seen is acknowledged all the same, even if it was delivered again.
+- Streams that resume each other form a *lineage*, and their nonces share a prefix. A lineage that another one has
+  replaced never resumes. The messages that its client has seen are still acknowledged, even if they were redelivered.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ def open_stream(tx: Transaction, operation: OpenStream) -> StreamOpened | Refuse
 
 
 def _was_seen(tx: Transaction, row: InFlightRow, operation: OpenStream) -> bool:
-    """Whether the resuming client has seen the delivery: shared streams take numbers from between its own."""
+    """Whether the resuming client has seen the delivery.
+
+    The number alone does not tell, because the delivery numbers of other, shared streams lie between its own.
+    """
     is_of_another = bool(row.nonce) and not row.nonce.startswith(operation.acked_nonce)
     if is_of_another and tx.state.cluster.version >= OWN_LINEAGE_VERSION:
         return False
@@ -132,7 +135,7 @@ def _release(
 ) -> None:
     """Lets the message be redelivered. The client of a replaced lineage may have seen it, and may still say so."""
     before = _delivered(held.row)
-    # A client that resumes has just said that it has not seen it.
+    # A resuming client has just reported that it has not seen the message, so the delivery need not be remembered.
     is_resumed = before[0] == operation.nonce[:LINEAGE_BYTES] or operation.stream is StreamKind.SHARED
     row = replace(held.row, number=0, stream_before=None if is_resumed else before)
     if held.phase is Phase.LEASED:

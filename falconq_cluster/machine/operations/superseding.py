@@ -74,7 +74,7 @@ def _unique_jobs(
 
 
 def cancel_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, outdated: Outdated) -> None:
-    """Ends these jobs, which the pull has just leased to nobody."""
+    """Cancels these jobs. The pull has just leased them for this purpose, and no worker receives them."""
     dead_lettering = DeadLettering(tx, topic, consumer)
     for each, successor in outdated:
         if (held := consumer.in_flight.get(each.partition, each.offset)) is not None:

@@ -5,7 +5,7 @@ Rules (P12, P16):
 - A change writes the topic's row, and one more if it adds partitions, for any number of consumers: cursors that are
   missing are at 0.
 - A deleted topic's name is free at once; a new topic with that name has another number.
-- A dead-letter topic is one from its beginning: its name is reserved, and a topic with messages never becomes one.
+- A dead-letter topic never held ordinary messages: its name is reserved, and a topic with messages never becomes one.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ from falconq_cluster.machine.stored_settings import (
 from falconq_cluster.machine.transaction import Transaction
 
 TOPICS_MAX = "topicsMax"
-"""This member tells a refusal at `topics_max` from other overloads."""
+"""This key in a refusal's details distinguishes the limit `topics_max` from other overloads."""
 LEVELS_MAX = 16
 WEIGHT_MAX = 1000
 MAX_WAIT_MS_MAX = 604_800_000
@@ -92,7 +92,7 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     later = before.updated(later)
     config = with_settings(_default(tx, operation.topic) if topic is None else topic.config, given)
     if topic is not None and not topic.config.dead_letter_topic:
-        # An answer shows the name in full; giving it back is no change.
+        # Responses spell out the default dead-letter topic's name. Sending that name back must not count as a change.
         config = with_default_names(operation.topic, config)
     # A node that allows fewer partitions than the topic has still changes other settings.
     partitions_max = max(tx.limits.partitions_per_topic_max, 0 if topic is None else len(topic.partitions))

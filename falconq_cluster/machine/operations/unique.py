@@ -4,7 +4,8 @@ Rules (P28):
 - A job waits while it could be cancelled, that is, until a consumer has received or passed it. Each publish checks
   that, so nothing has to release a key. A row only names the key's latest job (`unique_rows.py`).
 - A replacement keeps the id, and goes to the back as an edit does. The longest `keepOutcomeMs` holds.
-- A job that was put off for long enough is left to run, and the key gets a second one, but no third while that waits.
+- After `replace_within_ms`, a job is no longer replaced but left to run, and the key gets a second job. It gets no
+  third one while the first still waits.
 - Nothing here predicts which of two jobs is delivered first. A pull leaves out the outdated one (`superseding.py`).
 - The idempotency key is checked first, so a retried request never overwrites newer content.
 """
@@ -81,7 +82,10 @@ def append_unique(tx: Transaction, operation: AppendUnique, place: Place) -> App
 
 
 def place(tx: Transaction, operation: AppendUnique, too_many: Refused | None) -> AppendedUnique | Refused:
-    """`too_many` is the refusal of one more delayed message."""
+    """Keeps, replaces or creates the key's job.
+
+    If the limit on delayed messages is reached, `too_many` is the refusal to return instead of adding one.
+    """
     topic, key = tx.state.topics.get(operation.topic), operation.unique_key
     if "\0" in key and OLDER_NAME.match(key):
         return Refused("bad_request", "a unique key can't begin with an id and the character NUL")
@@ -100,7 +104,8 @@ def place(tx: Transaction, operation: AppendUnique, too_many: Refused | None) ->
             older, row = row.of_earlier(), replace(row, replacing=job_id)
         result = merge(tx, operation, topic, row, found)
     if older is not None and not isinstance(result, Refused):
-        # A later replacement supersedes it too, whatever becomes of the jobs in between.
+        # The older job gets its own row, so that any later replacement supersedes it too, whatever becomes of the jobs
+        # in between.
         keep_older(tx, topic, key, older)
     return result
 
@@ -143,7 +148,7 @@ def create(
     *,
     supersedes: bool = False,
 ) -> AppendedUnique | Refused:
-    """Adds a job whose row takes the place of the `old` one. All but its room has been checked."""
+    """Adds a job whose row replaces the `old` one. The caller has checked everything except the topic's room."""
     (part,), (keep_ms,), number = operation.parts, operation.keeps_ms, tx.message_count
     if (topic := tx.state.topics.get(operation.topic)) is None:
         topic = create_topic(tx, operation.topic, new_config(tx))
@@ -161,7 +166,11 @@ def create(
 
 
 def _refusal_of_row(tx: Transaction, topic: TopicState, part: Part) -> Refused | None:
-    """A row leaves only after its message, so a topic that drops messages would never get out of refusing for rows."""
+    """Refuses a new unique job whose message and row would exceed the quota `storedBytes`.
+
+    Retention limits don't refuse for rows. A row is deleted only after its message, so a topic that drops messages to
+    make room would never stop refusing.
+    """
     if not topic.quotas.stored_bytes:
         return None
     return refusal_of_stored(topic, len(part.records) + UNIQUE_BYTES, tx.claim, above_mark(tx.state, topic)[1])
@@ -231,13 +240,13 @@ def _refusal_of_replacement(
     *,
     is_kept: bool,
 ) -> Refused | None:
-    """Why the new content doesn't fit, although it is credited with the old one."""
+    """Returns a refusal if the new content doesn't fit, even when the old content's room is counted as free."""
     refusal, claim = refusal_of_full(tx, topic, [part], int(is_kept)), tx.claim
     if refusal is None or tx.state.cluster.version < RESERVE_VERSION:
         return refusal
     size = len(record_of(tx, found))
     if 2 * topic.tombstone_count > SLACK_COUNT or topic.tombstone_count * size > SLACK_BYTES:
-        return refusal  # The credit of earlier replacements has not been collected yet.
+        return refusal  # Too many tombstones of earlier replacements still await their removal.
     page = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, job_id[0], job_id[1] >> PAGE_BITS), JobsRow)
     # A delayed message takes no room that `retention` counts, so it frees none for one that is stored at once.
     if isinstance(found, StoredMessage) or due_ms_of(tx, part):

@@ -68,7 +68,10 @@ def keep_order_after_change(tx: Transaction, operation: ChangeMessage, changed: 
 
 
 def _is_left_to_run(tx: Transaction, operation: AppendUnique, row: UniqueRow, found: Waiting | StoredMessage) -> bool:
-    """Whether the job was put off for long enough. One that the new content would overtake must not run last."""
+    """Whether the job is left to run instead of being replaced, because it was put off for long enough.
+
+    It is still replaced if the new content could overtake it, since the old content must not run last.
+    """
     is_over = operation.replaces and tx.elapsed_ms >= row.first_ms + operation.replace_within_ms
     return is_over and not _overtakes(tx, operation, found)
 
@@ -91,7 +94,7 @@ def _may_run_first(tx: Transaction, topic: TopicState, new: Part, due_ms: int, o
 
 
 def _cancel(tx: Transaction, topic: str, row: UniqueRow) -> None:
-    """The new content is stored by now, so this one edit may exceed the entry's budget."""
+    """Cancels the job. The new content is already stored, so this one edit may exceed the entry's budget."""
     spent_bytes, tx.edit_bytes = tx.edit_bytes, 0
     cancel_message(tx, CancelMessage(NO_DEADLINE, topic, row.log_index, row.number, row.partition, row.offset))
     tx.edit_bytes += spent_bytes

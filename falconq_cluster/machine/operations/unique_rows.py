@@ -24,7 +24,7 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 OLDER_NAME = re.compile(r"[0-9]+\.[0-9]+\0")
-"""The name of an older job's row has this before its key."""
+"""The row of a superseded job is named by this prefix, which has the job's id, followed by the unique key."""
 CHECK_MS_MIN = 10_000
 CHECK_MS_MAX = 86_400_000
 _CHECK_FACTOR = 3

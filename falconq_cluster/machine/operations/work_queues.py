@@ -32,7 +32,7 @@ from falconq_cluster.machine.transaction import Transaction
 def for_work_queue(
     topic: TopicState, given: TopicSettings, later: LaterTopicSettings
 ) -> tuple[TopicSettings, LaterTopicSettings]:
-    """Returns what a request means for a topic that is a work queue now."""
+    """Returns a request's settings, adjusted for a topic that is currently a work queue."""
     if later.is_work_queue is not None:
         return given, later
     if given.overflow not in (None, REJECT):
@@ -43,7 +43,10 @@ def for_work_queue(
 
 
 def changed_retention(before: Retention, given: Retention) -> Retention:
-    """Returns a work queue's new retention. One without `acked` changes the limits that it names, or removes all."""
+    """Returns a work queue's new retention, which always has `acked`.
+
+    If `given` has limits but no `acked`, only those limits change. Otherwise it replaces all limits.
+    """
     named = {name: limit for name, limit in asdict(given).items() if limit}
     return replace(before, **named) if named and not given.acked else replace(given, acked=True)
 
@@ -69,7 +72,7 @@ def default_for_dead_letters(config: TopicConfig, later: LaterTopicSettings) -> 
 def protect_dead_letters(
     tx: Transaction, queue: TopicState, config_before: TopicConfig, before: LaterTopicSettings
 ) -> None:
-    """Ends the defaults that would drop dead letters, when their topic has become a work queue or has got a size.
+    """Removes the defaults that would drop dead letters, once a topic becomes a work queue or gets a size limit.
 
     A dead-letter topic with another name may serve other topics too, so it stays as it is.
     """

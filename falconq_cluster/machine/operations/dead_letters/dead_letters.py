@@ -3,7 +3,7 @@
 Rules (P12, P15):
 - One entry ends the message's flight and appends it to the dead letters, so it moves exactly once. It keeps its
   message, key, level and headers; added headers give its origin and the reason.
-- Messages that do not fit into the entry stay in flight as dead, undelivered, for a later one.
+- Messages that do not fit into the entry stay in flight, marked dead and undeliverable, until a later entry.
 - A cancelled message ends in the same ways, and leaves a history but no dead letter.
 - Dead-letter topics ignore the limit on topics and have no dead letters of their own.
 """
@@ -81,10 +81,11 @@ class DeadLettering:
     def take(self, held: InFlightMessage, *, is_first_free: bool = False) -> bool:
         """Dead-letter the message; False, without a change, if the entry has no room for it.
 
-        A key records it for as long as the message's batch is kept.
+        A key in the store marks the message as dead-lettered for as long as its batch is kept.
         """
         if self._is_full or not self.has_room_for(held, is_first_free=is_first_free):
-            # A smaller one might still fit, but finding that out takes a seek for each, which is slow among large ones.
+            # Stop trying: a smaller message might fit, but checking each one costs a seek, which is slow among large
+            # ones.
             self._is_full = self._tx.state.cluster.version >= SHORT_REJECTS_VERSION
             return False
         level = self._topic.partitions[held.partition].levels[held.row.level]
@@ -159,13 +160,13 @@ def dead_letter_queue(state: State, topic: TopicState, consumer: ConsumerState) 
 def source_queue_topic(headers: dict[str, str]) -> str | None:
     """Returns the topic of the queue that a dead letter has left, or None if the message is not one of a queue.
 
-    A publisher can set the header with the topic, but not that with the id.
+    A publisher can forge the topic header but not the SQS message id header, so the id header must be present too.
     """
     return headers.get(TOPIC) if sqs.MESSAGE_ID in headers else None
 
 
 def _keep_history(headers: dict[str, str], seed: str, stored: MovedMessage, receives: int, first_ms: int) -> None:
-    """Adds what an SQS message keeps in a dead-letter queue. In a chain of them, the first id and times stay."""
+    """Adds the headers that an SQS message keeps in a dead-letter queue. Its first id and times are never replaced."""
     headers.setdefault(sqs.MESSAGE_ID, sqs.message_id(seed, stored.id))
     headers.setdefault(sqs.SENT_MS, str(stored.timestamp_ms))
     headers.setdefault(sqs.FIRST_RECEIVE_MS, str(first_ms or stored.timestamp_ms))
@@ -213,7 +214,7 @@ def own_headers(headers: bytes | None) -> bytes | None:
 
 
 def job_id_of(message_id: str, headers: bytes | None) -> str:
-    """Returns the id of the publish that a message with this id and these headers goes back to."""
+    """Returns the id of the original publish: the job id header if there is one, and otherwise the message's id."""
     return read_headers(headers).get(JOB_ID, message_id) if headers and JOB_ID.encode() in headers else message_id
 
 
@@ -241,7 +242,10 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
 
 
 def _is_taken(tx: Transaction, named: TopicState) -> bool:
-    """Whether another topic has the name of a deleted dead-letter topic: a redrive would take its messages."""
+    """Whether an ordinary topic has taken the name of a deleted dead-letter topic.
+
+    Such a topic must not receive dead letters, because a redrive would then take its own messages too.
+    """
     return tx.state.cluster.version >= OWN_DEAD_LETTERS_VERSION and not named.is_dead_letters
 
 
@@ -278,7 +282,7 @@ class Mover:
         """The batches that were read, by their keys."""
         self._piles: dict[tuple[int, int, int, int], _Pile] = {}
         self._added_bytes: Counter[int] = Counter()
-        """By the number of the topic."""
+        """The size of the added records, by the number of their topic."""
 
     def has_room_for(self, level: LevelState, batch_offset: int, offset: int, *, is_first_free: bool) -> bool:
         """Whether the entry may move this message. With `is_first_free`, its first move is always allowed."""

@@ -4,8 +4,8 @@ A dead letter and a redriven message have ids of their own, so each death leaves
 that dies again has a chain of them. All messages get these rows, whether or not their outcomes are kept.
 
 Rules (P25):
-- A row stays while its message, its dead letter or what a redrive made of that may still be there. Those are removed in
-  many ways, also in another topic, so a timer checks that at growing intervals.
+- A row stays while its message, its dead letter or the redriven copy may still exist. These can be removed in many
+  ways, also in another topic, so a timer checks for them at growing intervals.
 - A publisher can write any header. A redrive therefore continues a history only if the row names this very dead letter.
 """
 
@@ -39,7 +39,7 @@ from falconq_cluster.machine.transaction import Transaction
 CHECK_MS_MIN = 600_000
 CHECK_MS_MAX = 86_400_000
 _CANCELLED_MS_MIN = 10_000
-"""No sweep of the leader deletes the history of a kept job, so that of a cancelled one is checked soon."""
+"""The leader's sweeps skip the history of a kept job, so a cancelled kept job's history gets an early check."""
 _ID = re.compile(r"([0-9]{1,19})\.([0-9]{1,9})")
 
 
@@ -53,7 +53,11 @@ def note_death(
     dead_topic: TopicState | None,
     letter: Stored,
 ) -> None:
-    """`row` is the message's last one, with the reason. A cancelled message has no `dead_topic`, and no letter."""
+    """Writes the history row of a job that has died or was cancelled.
+
+    `row` is the message's last in-flight row, which has the reason. For a cancelled message, `dead_topic` is None and
+    there is no dead letter.
+    """
     keep_ms = next((run.keep_ms for run, _, _ in runs_at(tx, topic, message.partition, message.offset, 1)), 0)
     before = _read(tx, topic, message.log_index, message.number, consumer.name) if keep_ms else None
     if keep_ms and (before is None or not before.keep_ms):
@@ -121,7 +125,7 @@ def with_job_id(
 
 
 def note_letter_moved(tx: Transaction, topic: TopicState, job: tuple[str, str], letter_id: str, letter: Stored) -> None:
-    """Follows a dead letter that a redrive has put back at the end of its own topic."""
+    """Records the new position of a dead letter that a redrive has put back at the end of the dead-letter topic."""
     if (dead := _of_letter(tx, topic, job, letter_id)) is not None:
         _write(tx, topic, job[1], replace(dead, letter=letter))
 
@@ -141,7 +145,10 @@ def check_history(tx: Transaction, topic: TopicState, timer: Kept) -> None:
 
 
 def _look_at_page(tx: Transaction, topic: TopicState, message: Stored) -> None:
-    """Sets a timer for the jobs beside a dead one that were removed before cluster version 12, which gave them none."""
+    """Schedules a cleanup of this dead job's page if it still holds other removed jobs whose keep time is over.
+
+    Jobs that were removed before cluster version 12 have no timer of their own.
+    """
     page = message.log_index, message.number >> PAGE_BITS
     row = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)
     if row.over_at(tx.elapsed_ms).bit_count() > row.dead_count:
@@ -149,7 +156,11 @@ def _look_at_page(tx: Transaction, topic: TopicState, message: Stored) -> None:
 
 
 def drop_needless(tx: Transaction, topic: TopicState, job: tuple[int, int, str], kept_to_ms: int) -> bool:
-    """Deletes a row before its time, unless it is needed, or is still kept for a death after this log time."""
+    """Deletes a history row ahead of its timer, and returns whether it did.
+
+    The row stays if it is still needed, or if the job died after the log time `kept_to_ms` and its keep time is not
+    over.
+    """
     dead = _read(tx, topic, *job)
     if dead is None:
         return False
@@ -160,7 +171,8 @@ def drop_needless(tx: Transaction, topic: TopicState, job: tuple[int, int, str],
         return False
     tx.key_store.rows.delete(keys.kept_key(topic.number, Kept(dead.check_ms, KeptKind.DEAD_JOB, *job)))
     if left_ms > 0:
-        # No later sweep is certain, and the row would count until its timer, which may be minutes after its own time.
+        # Move the timer to the end of the keep time. Another sweep may never come, and the row would otherwise count
+        # toward the limits until its old timer, which may be minutes later.
         _write_with_timer(tx, topic, job[2], replace(dead, check_ms=tx.elapsed_ms + left_ms))
         return False
     _delete(tx, topic, job[2], dead)
@@ -218,7 +230,8 @@ def _may_be_there(tx: Transaction, topic: TopicState | None, message: Stored) ->
     key = find_placed(tx.last_key_of_ids, topic.number, *ids)
     if key is None or (value := tx.reader.get(key)) is None:
         return key is not None  # An edit in this entry has moved it.
-    # The key stays until the message is erased, and no sweep follows that.
+    # The placed key does not prove that the message is there: it stays after trimming, until the erasure. The erasure
+    # starts no new sweep, so check now whether the new position is trimmed.
     placed = decode_row(value, PlacedRow)
     offset = placed.base + message.number - keys.read_placed_key(key).first_id
     return not topic.partitions[placed.partition].levels[placed.level].is_trimmed(offset)

@@ -54,18 +54,18 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION, CLOCK_STEPS_VERSION, LEGACY_DATA_VERSION
 
 RATE_MAX = 10_000
-"""Messages a second: about what redrives without a rate reach."""
+"""The highest rate in messages a second. A redrive without a rate reaches about this speed."""
 _ONE = 1000
-"""Credit of one message."""
+"""The rate credit that moving one message costs."""
 _BURST_PARTS = 10
-"""What did not go in time is made up for a tenth of a second's worth at most."""
+"""Unused credit accumulates for at most a tenth of a second."""
 _DIGITS_MAX = 9
 """More digits than any partition number has."""
 LEGACY_CONSUMER = "_redrive"
 
 
 def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
-    """Starts to move dead letters back, instead of a redrive in progress; the result says how many."""
+    """Starts a redrive, which replaces any that is in progress. The result says how many dead letters will move."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
         return expired(tx, operation.not_after_ms)
@@ -158,7 +158,7 @@ def redrive_on(
 
 
 def _credit(pace: RedriveRow, elapsed_ms: int) -> int:
-    """What may go at this time, in thousandths of a message."""
+    """Returns how much the rate allows to move at this time, in thousandths of a message."""
     most = max(pace.rate * _ONE // _BURST_PARTS, _ONE)
     return min(pace.credit + (elapsed_ms - pace.at_ms) * pace.rate, most)
 
@@ -200,7 +200,8 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
 
 def _is_after_redrive(tx: Transaction, dead_topic: TopicState, level: LevelState, batch: keys.RecordBatch) -> bool:
     """Whether the batch's messages died after the redrive began, so that they stay."""
-    # What a redrive to the failed consumers puts back may have the very time at which it began.
+    # A redrive to the failed consumers compares only log indexes, because a letter that it puts back may be stamped
+    # with the very time at which it began.
     if not dead_topic.redrives_to_failed:
         if tx.state.clock.published_ms(batch.stamp_ms, tx.log_time_ms) <= dead_topic.redrive.until_ms:
             return False
@@ -211,7 +212,7 @@ def _is_after_redrive(tx: Transaction, dead_topic: TopicState, level: LevelState
 
 
 def _legacy_cursor(tx: Transaction, dead_topic: TopicState, partition: int, level: int) -> Cursor:
-    """Returns how far a build before 0.1.0 has moved this level back, which is nowhere in any other cluster."""
+    """Returns how far a build before 0.1.0 has redriven this level, or an empty cursor if none has."""
     consumer = dead_topic.consumers.get(LEGACY_CONSUMER)
     if consumer is None or tx.state.cluster.version < LEGACY_DATA_VERSION:
         return Cursor()
@@ -228,7 +229,7 @@ def _move(
     base: int,
     mover: Mover,
 ) -> bool:
-    """False if the dead letter does not fit into its topic's quota, which ends the redrive."""
+    """Moves one dead letter. Returns False if it does not fit into its topic's quota, which ends the redrive."""
     letter = mover.read(level, base, offset)
     back = _Return(tx, dead_topic, letter, dead_topic.redrive_to, is_to_failed=dead_topic.redrives_to_failed)
     if back.must_stay:

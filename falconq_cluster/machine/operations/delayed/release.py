@@ -21,7 +21,7 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 _KEYS_EACH = 5
-"""The batch, the position of its ids, its partition's row, and the two deleted keys of the delayed messages."""
+"""A release writes the batch, the position of its ids and its partition's row, and deletes the two delay keys."""
 
 
 def release_delayed(tx: Transaction) -> None:

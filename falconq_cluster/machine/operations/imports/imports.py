@@ -88,7 +88,7 @@ def manage_import(tx: Transaction, operation: ImportOperation) -> Done | Refused
         if is_recorded and has_earlier_copy(tx.state, operation.families):
             return _NOT_ERASED
         _discard(tx)
-        # The page is older than this entry, so the shift is too large if anything, and ends no promise early.
+        # The page was made before this entry, so the time shift can only be too large. No lease or timer ends early.
         staging = Staging(operation.families, operation.attempt, 0, tx.elapsed_ms - operation.elapsed_ms, ())
     if operation.sequence != staging.page_count:
         return Done() if operation.sequence < staging.page_count else _SUPERSEDED
@@ -183,7 +183,7 @@ def _erase(tx: Transaction, deletions: Iterable[DeletionRow]) -> None:
 def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
     tx.log_time_ms = max(tx.log_time_ms, operation.log_time_ms)
     if not staging.page_count and tx.state.cluster.version >= LARGE_MOVES_VERSION:
-        # The first page describes the topics before it has any other row, unless there are more than it can hold.
+        # The first page describes all topics before their other rows, unless there are too many topics for one page.
         topics = (_topics.decode(value) for key, value in operation.rows if key.startswith(keys.STAGED) and value)
         tx.state.imports = replace(tx.state.imports, grace_ms=grace_ms_of(sum(each.rows_count for each in topics)))
     numbers, grace_ms = dict(staging.numbers), tx.state.imports.grace_ms
@@ -214,7 +214,7 @@ def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
 
 
 def _add_due_key(tx: Transaction, waiting: Waiting, value: bytes | None) -> None:
-    """Writes or deletes a due key. One that is reached before its topic is complete is parked until then."""
+    """Writes or deletes a due key. If it comes due before its topic is loaded, the release parks it until then."""
     key, delays = keys.due_key(waiting), tx.state.delays
     if tx.reader.get(key) is not None:
         delays.removed(waiting.record_count)

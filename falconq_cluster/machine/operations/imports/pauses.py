@@ -5,7 +5,8 @@ next, the leases that were running get the whole pause added.
 
 That takes one entry, which would be too long for a large family. So its copy adds a *grace* to each lease as it
 arrives, and its pause counts as beginning that much later. Only a pause that outlasts the grace leaves work to do.
-A lease that has just ended gets the grace too, because it may have ended behind the fence. Nobody else holds its job.
+A lease that has just ended gets the grace too, because it may have ended during the fence. That is safe, since nobody
+else holds its job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Acknowledge and append: what came of some messages is stored in the operation that acknowledges them.
+"""Acknowledge and append (a forward): one operation acknowledges messages and publishes new ones.
 
 Rules:
 - All of it happens, or nothing.
@@ -6,7 +6,7 @@ Rules:
 - The new messages are the *steps* of the acknowledged jobs, whose kept outcomes name them. A *final job* is
   one more step, which waits for the others (machine/delivery/flows.py).
 - The one exception to the first rule: a job of a cancelled flow ends as cancelled, and so its lease is lost.
-- It is accepted work, and is credited with the messages that it settles (machine/room.py).
+- A forward is accepted work, so it may use the reserve and the room of the messages that it settles (machine/room.py).
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
         topic = tx.state.topics.get(operation.append.topic)
         first = first_result(tx, operation.append, operation.append.dedupe_id, topic)
         return first if isinstance(first, Duplicate) else lost
-    # The deliveries of one event stream share a nonce: after a consumer was moved back, leases that were acknowledged
-    # are held again, and what comes of their messages now is no repeat.
+    # All leases are still held, so this is no repeat even if its key is known, and `_append_steps` passes `is_new`. A
+    # key can recur because the deliveries of one event stream share a nonce: after a seek back, messages that were
+    # already acknowledged get the same leases again.
     topic = tx.state.topics[operation.topic]
     jobs = {
         place: job
@@ -74,7 +75,7 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
 def _forward_kept(
     tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]
 ) -> Appended | AppendedMany | Duplicate | Refused:
-    """`jobs` are the kept ones, by the places of their leases."""
+    """Applies a forward with kept jobs or a final job. `jobs` has the kept jobs, by their index in the leases."""
     forward = KeptForward(tx, topic, operation, jobs)
     if forward.cancelled:
         return _end_cancelled(tx, topic, operation, forward.cancelled)
@@ -108,7 +109,10 @@ def _end_cancelled(tx: Transaction, topic: TopicState, operation: AckAndAppend, 
 def _append_steps(
     tx: Transaction, topic: TopicState, operation: AckAndAppend, steps: AppendMany
 ) -> Appended | AppendedMany | Duplicate | Refused:
-    """Appends the steps. Most fit without their credit, which takes a read of the store."""
+    """Appends the steps. If they don't fit, it tries again with credit for the room of the settled messages.
+
+    Most steps fit without the credit, and computing it takes a read of the store.
+    """
     result, claim = append_many(tx, steps, is_new=True), tx.claim
     if not isinstance(result, Refused) or result.code not in (TOPIC_FULL, QUOTA_EXCEEDED):
         return result

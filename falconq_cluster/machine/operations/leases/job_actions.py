@@ -90,7 +90,7 @@ def act_on_jobs(tx: Transaction, operation: RetryJobs) -> LeaseSettled | Refused
 
 
 def _has_ended(tx: Transaction, topic: TopicState, held: InFlightMessage) -> bool:
-    """A job that is running goes on after its time to live."""
+    """Whether the job's message is gone or has expired. A running job goes on after its time to live."""
     return is_gone(topic, held, 0 if held.phase is Phase.LEASED else tx.log_time_ms)
 
 
@@ -126,7 +126,7 @@ def _end(
 def _cancel_waiting(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int], mover: Mover
 ) -> _Failure | None:
-    """Lets this consumer alone pass a message that it has not received."""
+    """Cancels a message that this consumer has not received yet. Other consumers still get it."""
     partition, offset = topic.partitions[position[0]], position[1]
     found = stored_at(tx, partition, offset)
     if found is None or found.batch.is_skipped_by(consumer.name, tx.log_time_ms):

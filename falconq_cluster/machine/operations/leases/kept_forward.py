@@ -37,7 +37,11 @@ _NOT_KEPT = (
 
 
 def kept_like(tx: Transaction, append: AppendMany, jobs: Iterable[JobRun], least_ms: int = 0) -> AppendMany:
-    """Keeps the outcomes of steps as long as that of their job, or as their topic does, unless they have a time."""
+    """Returns the append with a keep time for each step that has none of its own.
+
+    That time is the longest among those of the forwarding jobs and the target topic. If none of them has one, the
+    append is returned unchanged. Otherwise every step is kept for at least `least_ms`.
+    """
     target = tx.state.topics.get(append.topic)
     keep_ms = max([(target and target.later.keep_outcome_ms) or 0, *(job.keep_ms for job in jobs)])
     if not keep_ms:
@@ -50,7 +54,7 @@ class KeptForward:
     """One forward whose leases are held. Only `add_final` and `link` change anything."""
 
     def __init__(self, tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]) -> None:
-        """`jobs` are the kept ones, by the places of their leases."""
+        """`jobs` has the kept jobs, by their index in the operation's leases."""
         self._tx, self._topic, self._operation, self._jobs = tx, topic, operation, jobs
         own = operation if isinstance(operation, ForwardSteps) else None
         self._order, self._sources = (own.order, own.sources) if own else ((), ())
@@ -68,7 +72,7 @@ class KeptForward:
                 self._states[flow.first] = replace(self._states[flow.first], keep_ms=flow.keep_ms)
         self._least_ms = min(2 * max((each.keep_ms for each in self._states.values()), default=0), KEEP_MS_MAX)
         self.append = kept_like(tx, operation.append, jobs.values(), self._least_ms)
-        """What the operation's `append` becomes."""
+        """The operation's `append`, with the keep times of its steps."""
         self._final = final and kept_like(tx, replace(final, dedupe_id=None), jobs.values(), self._least_ms)
 
     def refusal(self) -> Refused | None:
@@ -99,7 +103,11 @@ class KeptForward:
         return "a forward has only one final job" if self._is_only_final and self._final else None
 
     def _refusal_of_final(self, final: AppendMany) -> Refused | None:
-        """Only a first job's final job needs room. Those may fill their limit, and wait for the final jobs of steps."""
+        """Returns why the final job is refused, or None.
+
+        Room is checked only if the forwarding job is the first of its flow. The final jobs of first jobs may fill a
+        limit while they wait for the final jobs of their steps, so those must not be refused for room.
+        """
         tx, claim, target = self._tx, self._tx.claim, self._tx.state.topics.get(final.topic)
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.

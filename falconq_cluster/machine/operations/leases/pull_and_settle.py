@@ -5,7 +5,8 @@ Rules:
   before the lease ends by elapsed time.
 - A settled message is never redelivered.
 - A nack with a priority only changes the order of redelivery (P14).
-- A message in flight has a key, or shares that of its lease run: an operation writes at most both (P12).
+- A message in flight has its own key in the store, or shares the key of its lease run. An operation writes at most
+  these two keys for it (P12).
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ def lease_each(tx: Transaction, operation: LeaseEach) -> LeasedEach:
     """Leases one message for each nonce, as long as there are messages."""
     results: list[Leased | Refused] = []
     while nonces := operation.nonces[len(results) :]:
-        # If a choice falls short, the next one tells the remaining pulls why: it is empty, or refused at a limit.
+        # If there are too few messages, the next round gives the remaining nonces their result: empty or refused.
         leased = lease_pull(tx, operation.as_pull(len(nonces)), nonces)
         if isinstance(leased, Refused) or not leased.ranges:
             return LeasedEach(results + [leased] * len(nonces))
@@ -196,7 +197,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
 
 
 def leave_out_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> None:
-    """Cancels the superseded jobs among the chosen ones. A lease of their own lets them end as any running job does."""
+    """Cancels the superseded jobs among the chosen ones. Each is leased first, so that it ends like a running job."""
     if outdated := take_outdated(tx, topic, consumer, taken):
         leasing = _Leasing(tx, topic, consumer, tx.elapsed_ms + 1, 0, taken, is_of_worker=False)
         for each, _ in outdated:
@@ -272,7 +273,10 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
 
 
 def _successive_ack_counts(items: Sequence[SettleItem]) -> list[int]:
-    """Returns for each item how many plain acks of successive offsets and one pull begin with it."""
+    """Returns for each item the length of the run of plain acks that begins there.
+
+    The acks of a run have successive offsets, and their leases come from one pull.
+    """
     counts, following = [0] * (len(items) + 1), None
     for position in reversed(range(len(items))):
         item = items[position]
@@ -336,7 +340,7 @@ def _choose(
         count = min(count, (operation.in_flight_max or in_flight_max_of(topic, consumer)) - in_flight.leased_count)
         held_left = limits.held_per_consumer_max - len(in_flight)
         if tx.state.cluster.version >= KEY_QUEUES_VERSION:
-            # What an earlier version blocked must stop no other key.
+            # Messages that an earlier version blocked don't count toward the limit, or they would stop other keys.
             held_left += in_flight.order_keys_before_v8.blocked_count
         quota_left = in_flight_left(topic, tx.claim, in_flight.leased_count)
         if quota_left is not None:
@@ -392,7 +396,7 @@ class _Leasing:
         self._retry = retry_of(topic, consumer)
         self._is_first_last, self._first_received = self._is_last(1), self._received(0)
         self._first_range_ms = self._retry.range_ms(1)
-        """Turns give each message a range of its own, so what they share is computed once."""
+        """These values are computed once, because `deliver` runs for every single message when keys take turns."""
 
     def deliver_all(self, nonce: bytes) -> list[LeasedRange]:
         """Leases all messages under one nonce, and returns them in delivery order."""
@@ -400,7 +404,7 @@ class _Leasing:
         has_turns = self._consumer.key_index is not None and self._tx.state.cluster.version >= LONG_TURNS_VERSION
         if not has_turns or not self._until_ms or self._number or taken.order_keys:
             return [self.deliver(found, nonce) for found in taken.ranges]
-        # Turns deliver the neighbours of a record batch apart, but they can still share a lease run.
+        # When keys take turns, neighbours in a record batch are delivered apart, but can still share a lease run.
         first_ms = 0
         for found in taken.joined_fresh():
             first_ms = self.deliver(found, nonce).first_ms
@@ -418,7 +422,7 @@ class _Leasing:
         if not self._until_ms:
             return LeasedRange(found, 1, 1)
         batch = self._taken.batches[position]
-        # Keywords would double the cost of this row.
+        # The arguments are positional, because keyword arguments would double the cost of building this row.
         row = InFlightRow(
             found.level,
             found.batch_offset,
@@ -474,7 +478,10 @@ class _Leasing:
             self._number += self._number > 0
 
     def _may_share(self, row: InFlightRow) -> bool:
-        """Whether new messages may form a lease run. Redeliveries and messages with an order come one to a range."""
+        """Whether new messages may form a lease run.
+
+        Redeliveries and ordered messages never get here, because each of them has a range of its own.
+        """
         return not self._number and not row.is_last and self._tx.state.cluster.version >= LEASE_RUNS_VERSION
 
     def _again(self, before: InFlightRow, nonce: bytes) -> InFlightRow:
@@ -574,7 +581,7 @@ def _settle_one(
 
 
 def _is_postponement(tx: Transaction, item: SettleItem) -> bool:
-    """Its reason is no error."""
+    """Whether the item releases or postpones its job, so that its reason must not be stored as an error."""
     is_release = item.kind is SettleKind.RELEASE or item.kind >= SettleKind.PAUSE_KEY
     return is_release and tx.state.cluster.version >= PAUSES_VERSION
 

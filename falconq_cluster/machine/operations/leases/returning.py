@@ -32,7 +32,8 @@ def dead_letter(
 ) -> None:
     """Moves the message to the dead letters; if the entry has no room, marks it for a later one.
 
-    That of an ordered consumer does not overtake one that had no room, because a redrive repeats their order.
+    An ordered consumer's message also waits if another dead one is still waiting for room. Its dead letters must stay
+    in order, because a redrive returns them in that order.
     """
     first = consumer.in_flight.first_dead() if tx.keeps_facts and consumer.config.ordering else None
     is_behind = first is not None and bool(first.row.reason) and (first.partition, first.offset) != position

@@ -159,7 +159,7 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     earlier: list[Event] = []
     if tx.state.cluster.version >= CHECKED_MOVES_VERSION:
         advance(tx, topic, consumer)  # A restarted node announces ready messages again, which is no progress.
-        earlier, tx.events = tx.events, []  # Nor may that announcement hide an equal event of this step.
+        earlier, tx.events = tx.events, []  # Set earlier events aside, or they could hide an equal event of this step.
     events_count = len(tx.events)
     pull = LeasePull(NO_DEADLINE, topic.name, SQS_CONSUMER, count_max, tx.move_bytes_left, 0, 0, bytes(NONCE_BYTES), 0)
     leased = lease_pull(tx, pull)

@@ -111,7 +111,7 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
         if isinstance(created, Refused):
             return created
         topic = tx.state.topics[operation.topic]
-    # Only the consumer of an existing topic can be refused, so nothing has changed in that case.
+    # `set_consumer` can refuse only if the topic existed before, so a refusal leaves no new topic behind.
     given = ConsumerSettings(
         lease_ms=max(config.visibility_ms, LEASE_MS_MIN),
         in_flight_max=IN_FLIGHT_MAX if before is None else None,
@@ -126,7 +126,8 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
     if follows_deleted:
         # The topic may still hold the messages of its earlier queue, also those that SQS clients have deleted.
         manage_consumer(tx, Seek(NO_DEADLINE, topic.name, SQS_CONSUMER, Start(StartKind.TIME), topic.queue_ends))
-        if result.is_new and tx.keeps_facts:  # That is where the queue starts, so it has abandoned nothing.
+        # This seek sets the new queue's start, so it does not count as abandoning any jobs.
+        if result.is_new and tx.keeps_facts:
             note_start(tx, topic, topic.consumers[SQS_CONSUMER])
     now_ms, version = tx.log_time_ms, tx.next_number()
     if before is None:

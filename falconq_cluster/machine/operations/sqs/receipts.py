@@ -76,7 +76,8 @@ def _settle(tx: Transaction, topic: TopicState, consumer: ConsumerState, receipt
         return HIDDEN_TOO_LONG, _TOO_LONG
     changed = replace(row, until_ms=tx.elapsed_ms + receipt.visibility_ms, is_released=False)
     if not row.nonce:
-        # The end of a lease counts as a failed delivery, and this receive was counted when it was released.
+        # This receive was already counted as a failure when it was released. Undo that, because the end of the new
+        # lease will count it again.
         changed = replace(changed, nonce=receipt.nonce, failed_count=max(row.failed_count - 1, 0))
     add_in_flight(tx, topic, consumer, (held.partition, held.offset), changed)
     tx.events.append(InFlightChanged(topic.name, consumer.name))

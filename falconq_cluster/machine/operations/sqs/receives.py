@@ -55,7 +55,10 @@ def dead_letter_exhausted(tx: Transaction, topic: TopicState, consumer: Consumer
 def receive_again(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, attempt: AttemptRow, lease_ms: int
 ) -> Leased | Refused | None:
-    """Repeats the attempt's result with a new timeout, unless a message has changed. Returns None if it had none."""
+    """Repeats the attempt's result with a new timeout.
+
+    It is refused if one of the messages has changed. Returns None if the attempt received no messages.
+    """
     messages: list[InFlightMessage] = []
     ranges = []
     for found, counts in zip(attempt.ranges, attempt.counts, strict=False):
