@@ -29,7 +29,10 @@ class AsyncEngine:
     async def propose_all(
         self, operations: Sequence[ClientOperation], deadline_ms: int
     ) -> list[ProposalResult | FalconQError]:
-        """Proposes at least one operation, all together. One that was not accepted has its error for a result."""
+        """Proposes one or more operations together, and returns their results.
+
+        An operation that is not accepted gets its error as its result.
+        """
         results: dict[int, ProposalResult | FalconQError] = {}
 
         def begin(done: Callable[[None], None]) -> None:
@@ -69,12 +72,18 @@ class AsyncEngine:
             raise copied(refusal)
 
     async def refresh_briefly(self) -> bool:
-        """Tries the same for `fresh_wait_ms`, and returns whether it could. Only `confirm` can prove an absence."""
+        """Catches up like `confirm`, but for at most `fresh_wait_ms`, and returns whether it succeeded.
+
+        Only `confirm` can prove that something does not exist.
+        """
         refusal: FalconQError | None = await self.result_of(self._engine.freshness.try_briefly)
         return refusal is None
 
     async def latest(self, find: Callable[[], T | None]) -> T | None:
-        """Returns what `find` sees after a refresh, or without one if that fails. Raises: as `confirm`, for None."""
+        """Returns what `find` sees after a brief refresh. If that fails and nothing is found, it awaits `confirm`.
+
+        Raises: as `confirm`.
+        """
         if not await self.refresh_briefly() and find() is None:
             await self.confirm()
         return find()

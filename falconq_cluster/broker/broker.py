@@ -1,7 +1,7 @@
 """The broker's API for the gateway: requests in, awaited results or `FalconQError` out.
 
 Rules:
-- Cancelling a call cancels nothing but its own operation. A settlement goes on.
+- Cancelling a call cancels nothing but its own operation. A settlement is never cancelled.
 - A request that does not fit its topic is refused before anything is proposed.
 """
 
@@ -139,13 +139,16 @@ class Broker:
         self.job_waits.end_all()
 
     def entry_times(self, index: int) -> EntryTimes | None:
-        """How a recent entry moved on; None if it had no request of this node's clients."""
+        """Returns when a recent entry reached each stage, or None if it had no request of this node's clients."""
         return self._engine.outbox.recent.times_of(index)
 
     async def publish(
         self, batch: PublishBatch, *, account: Account | None = None, deadline_ms: int, wrap: Wrap | None = None
     ) -> PublishResult:
-        """Returns when each message is on the disks of a majority or has failed. Raises an error of all messages."""
+        """Returns once each message is on the disks of a majority or has failed.
+
+        Raises an error that applies to all.
+        """
         result: PublishResult | FalconQError = await self._waits.result_of(
             lambda done: self.begin_publish(batch, account=account, deadline_ms=deadline_ms, done=done, wrap=wrap)
         )
@@ -187,17 +190,23 @@ class Broker:
             return await self._waits.result_of(lambda done: begin(partial(hold, done)))
         finally:
             if wait is not None:
-                wait.end = None  # It refers to the request, and the collector can't see a cycle through that.
+                wait.end = None  # `end` refers to the request, a cycle that the garbage collector can't see.
             if held_bytes:
                 self._pulls.written(held_bytes)
 
     async def find_first_try(self, parts: Sequence[PullRequest]) -> list[PullRequest]:
-        """Returns the parts of a retried pull that hold leases, each with the number of those as its `count`."""
+        """Returns the parts of a retried pull whose first try holds leases.
+
+        Each `count` is the number of those leases.
+        """
         await self.confirm_read(parts[0].deadline_ms)
         return retried_pulls.holding(self._engine, parts)
 
     async def _leases_of_first_try(self, parts: Sequence[PullRequest]) -> list[Deliveries]:
-        """Renews and returns them. An error is raised for the whole pull, whose next retry finds them all again."""
+        """Renews the leases that the first try of a pull holds, and returns their messages.
+
+        An error is raised for the whole pull, because its next retry finds all the leases again.
+        """
         if not (parts := await self.find_first_try(parts)):
             return []
         operations = [retried_pulls.settlement(self._engine, part) for part in parts]
@@ -228,7 +237,7 @@ class Broker:
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
         """Opens or resumes an event stream; its parts come for as long as they are read.
 
-        None if it resumes one that another client's stream replaced: what was seen is acknowledged, and that was all.
+        Returns None if another client's stream has replaced the resumed one. What was seen is still acknowledged.
         """
         await self.confirm_absence(request.topic)
         known_topic(self._engine.views(), request.topic)
@@ -280,7 +289,10 @@ class Broker:
         return await self._lookups.look_up(request)
 
     async def unique_jobs(self, topic: str, unique_key: str, deadline_ms: int) -> list[MessageId]:
-        """Returns the latest job that any node has acknowledged for this key, and then one that may wait before it."""
+        """Returns the ids of the key's latest job and of an earlier one that may still wait.
+
+        The read is linearizable.
+        """
         await self.confirm_read(deadline_ms)
         return self._messages.latest_of(topic, unique_key)
 
@@ -297,11 +309,11 @@ class Broker:
         return await self._messages.cancel(topic, message, deadline_ms=deadline_ms)
 
     def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int]:
-        """Bytes in all topics that fit one of these patterns, and the part that dead letters and outcomes take."""
+        """Returns the bytes in all topics that match a pattern, and how many of them are dead letters and outcomes."""
         return self._engine.views().stored_bytes(patterns)
 
     def token_quota(self, limits: TokenLimits) -> TokenQuota:
-        """Begins to count what a token holds."""
+        """Returns a new `TokenQuota`, which counts what a token holds against these limits."""
         return token_quota_within(limits, self._engine, self._waits)
 
     def topics(self) -> Sequence[str]:
@@ -368,7 +380,7 @@ class Broker:
         return [self._described(topic_info(view, index)) for view in found]
 
     def _described(self, info: TopicInfo) -> TopicInfo:
-        """Adds what only the present state knows of the topic."""
+        """Adds the fields that are read from the current state, such as the fill level and the SQS queue."""
         state = self._engine.views().state
         if (topic := state.topics.get(info.topic)) is None:
             return info
@@ -389,7 +401,7 @@ class Broker:
     async def set_consumer(self, request: ConsumerRequest) -> ConsumerInfo:
         """Creates the consumer or updates its settings."""
         if not request.is_change and self._engine.would_create(request.topic):
-            # Only the machine checks this otherwise, and its refusal would leave the topic behind.
+            # Check the settings first, because a refusal by the machine would leave the new topic behind.
             if mistakes := later_mistakes(request.later, request.given.ordering or Ordering.NONE):
                 raise bad_field(*mistakes[0])
             await self._create_topic(request.topic, request.deadline_ms)

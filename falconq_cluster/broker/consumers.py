@@ -25,7 +25,7 @@ from falconq_cluster.machine.views.topics import Views
 
 PARTITIONS_READ_MAX = 16
 ERROR_JOBS_MAX = 20
-"""A page of consumers names the jobs of about this many errors, since each takes the read of a record batch."""
+"""A page of consumers has job ids for about this many errors, because each id takes the read of a record batch."""
 
 
 def set_operation(request: ConsumerRequest, offsets: tuple[int, ...], version: int) -> SetConsumer:

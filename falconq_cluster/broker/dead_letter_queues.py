@@ -81,9 +81,10 @@ def with_queue(state: State, topic: TopicInfo) -> TopicInfo:
 
 
 def stored_after(views: Views, queue: TopicState, after: tuple[int, int], count: int) -> Iterator[DeliveredMessage]:
-    """Yields up to `count` stored messages after this (offset, partition), which include all undeleted ones among them.
+    """Yields up to `count` stored messages after this (offset, partition), and skips no undeleted message.
 
-    Before the first undelivered message, only those in flight are read: one of them may keep millions of deleted ones.
+    Before the first undelivered message, it reads only messages in flight, because a single one of them may keep
+    millions of deleted messages stored.
     """
     name, partitions = queue.name, range(len(queue.partitions))
     undelivered = min(views.next_offset(name, SQS_CONSUMER, partition) or 0 for partition in partitions)

@@ -1,11 +1,11 @@
 """The broker's engine connects one node's broker to the replicated log and to the state that the log produces.
 
-It proposes operations and reports the outcome of each, under any leader. It also owns the other parts that follow the
+It proposes operations and reports the result of each, under any leader. It also owns the other parts that follow the
 log: the current views, consistent reads, the topics' rate limits and the leader's upkeep.
 
 Rules:
 - Everything runs on one thread, with callbacks only.
-- An outcome is reported in the loop iteration that applies its command, before the next entry is applied (P13).
+- A result is reported in the loop iteration that applies its command, before the next entry is applied (P13).
 - Commands are created and sent in a later loop iteration, so that operations that arrive together share one.
 - A node that is unfit ends every wait that needs the leader, and refuses new ones (P10, P30).
 - No method that consensus calls raises because of a submitter's defect.
@@ -91,7 +91,7 @@ class BrokerEngine:
         self.disk_mark_bytes = 0
         """The free space below which this node's disk is low."""
         self.on_entry: Callable[[Applied], None] | None = None
-        """While a move reads this node's store, it must see the changes of every entry."""
+        """This is called with every applied entry, because a move that reads this node's store must see all changes."""
         self.metrics = BrokerMetrics() if metrics is None else metrics
         self.outbox = Outbox(
             raft=raft,
@@ -180,11 +180,11 @@ class BrokerEngine:
 
     @property
     def machine(self) -> Machine:
-        """A snapshot from the leader replaces it."""
+        """The current state machine. A snapshot from the leader replaces it with another object."""
         return self._state()[0]
 
     def listen(self, listener: EventListener, kinds: frozenset[type[Event]]) -> None:
-        """Calls the listener with an entry's events if one is of these kinds, after its outcomes were reported.
+        """Calls the listener with an entry's events if one is of these kinds, after its results were reported.
 
         It is called without events after an installed snapshot, and when this node becomes unfit. Every wait must then
         look again.
@@ -192,7 +192,7 @@ class BrokerEngine:
         self._listeners[listener] = kinds
 
     def ignore(self, listener: EventListener) -> None:
-        """Calls the listener no more."""
+        """Removes the listener."""
         self._listeners.pop(listener, None)
 
     def start(self) -> None:
@@ -222,7 +222,7 @@ class BrokerEngine:
         return None if (unfit := self._raft.unfit) is None else self._limits.turned_away(unfit)
 
     def thaw(self) -> None:
-        """Lets a frozen node's time pass. Call this before a request that may write reads the time."""
+        """Lets log time advance again on a frozen node. Call this before a request that may write reads the time."""
         if self.freeze.is_frozen:
             self.freeze.thaw()
             self.upkeep.consider()
@@ -249,7 +249,7 @@ class BrokerEngine:
                 raise FalconQError("not_ready", "this node is starting, catching up or stopping; ask another one")
             self.thaw()
             self._disks_low = self._raft.disks_low()
-            self._turn_soon()  # It takes all that is submitted until then, and forgets this reading.
+            self._turn_soon()  # That turn batches all that is submitted by then, and resets `_disks_low`.
         if operation.adds_messages:
             if self._disks_low:
                 self._check_disks(operation, claim)
@@ -351,7 +351,7 @@ class BrokerEngine:
         return [*taken, *self.upkeep.take()]
 
     def applied(self, applied: Applied) -> None:
-        """Reports the entry's outcomes, then wakes the requests that wait for its changes."""
+        """Reports the entry's results, then wakes the requests that wait for its changes."""
         if self.on_entry is not None:
             self.on_entry(applied)
         if not self._is_running:
@@ -364,7 +364,7 @@ class BrokerEngine:
                 self.outbox.partitions_changed(event.topic)
         if header is None:
             self._observe_leadership()
-            # The leader of this no-op answers from now on; it dropped earlier frames.
+            # This is a new leader's no-op. That leader has dropped all earlier frames, so they are sent again.
             self._opening.propose()
             self.freshness.leadership_changed()
             self.linearizable.leadership_changed()
@@ -380,7 +380,10 @@ class BrokerEngine:
                 listener(applied.events)
 
     def _report(self, sequence: int, applied: Applied) -> None:
-        """Pulls of one entry mostly read neighbouring messages, so they share their scans of the store."""
+        """Reports the results of this node's command.
+
+        Its pulls mostly read neighbouring messages, so they share scans.
+        """
         views = self.views()
         views.readings = {}
         try:
@@ -411,7 +414,7 @@ class BrokerEngine:
         self._opening.propose()
         self.freshness.leadership_changed()
         self.linearizable.leadership_changed()
-        # New commands may still have been forbidden when its no-op was applied.
+        # Upkeep may have been unable to start when the no-op was applied, if new commands were still forbidden then.
         self.upkeep.consider()
         self._leaderless.observe(self._raft.leader)
         self._turn_soon()
@@ -420,7 +423,7 @@ class BrokerEngine:
             self._end_waits(self._unfit)
 
     def _end_waits(self, unfit: Unfit) -> None:
-        """Responds to all that wait for the leader. Their clients retry elsewhere, so no command is sent again."""
+        """Ends all requests that wait for the leader. Their clients retry elsewhere, so no command is sent again."""
         if self.outbox.outstanding_count:
             self.outbox.abandon_epoch(f"this node can no longer serve ({unfit.reason})")
             self._opening.begin()
@@ -447,7 +450,7 @@ class BrokerEngine:
                 self._ask_to_resend(node)
 
     def _ask_to_resend(self, node: str) -> None:
-        """Asks an origin to resend: this node dropped what came before it accepted commands."""
+        """Asks an origin to resend its commands, because this node dropped them until it was ready to lead."""
         expected = self._queue.expected(node)
         if expected is not None and node != self._raft.node_id:
             self._raft.send(node, Expected(self._queue.term, *expected))
@@ -488,7 +491,7 @@ class BrokerEngine:
             self._raft.send(peer, Expected(self._queue.term, frame.epoch, expected))
 
     def _expected(self, peer: str, frame: Expected) -> None:
-        """Rewinds once for each sequence in one term and connection: later commands were already resent."""
+        """Resends from the sequence that the leader expects, unless that was done in this term and connection."""
         if peer != self._raft.leader or frame.term != self._raft.term or frame.epoch != self.outbox.epoch:
             return
         if frame.sequence > self._rewound_to:

@@ -21,6 +21,9 @@ class Homes:
         """Chooses a home for a topic that is about to be created. `beside` is its dead-letter topic, or ""."""
 
     async def elsewhere(self, topic: str) -> Target | None:
-        """Describes a topic of another shard. Returns None if it belongs to this one, or if its home does not say."""
+        """Describes a topic of another shard.
+
+        Returns None if the topic is in this shard, or its home does not describe it.
+        """
         del topic
         return None

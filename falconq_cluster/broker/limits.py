@@ -70,7 +70,7 @@ class BrokerLimits:
     schedule_bytes_max: int = _DEFAULTS.schedule_bytes_max
     schedule_late_ms_max: int = _DEFAULTS.schedule_late_ms_max
     schedule_hold_ms_max: int = _DEFAULTS.schedule_hold_ms_max
-    """After log time has gone back, a schedule leaves out the times that have run if they span no more than this."""
+    """After log time has gone back, a schedule skips the times that have already run, if they span at most this."""
     token_schedules_max: int = _DEFAULTS.token_schedules_max
     token_publishes_per_second: int = _DEFAULTS.token_publishes_per_second
     token_bytes_per_second: int = _DEFAULTS.token_bytes_per_second
@@ -81,7 +81,10 @@ class BrokerLimits:
     searches_max: int = 1_000
     """Requests that search for a message by its id, or are queued to do so."""
     election_timeout_max_ms: int = _DEFAULTS.election_timeout_max_ms
-    """Longest silence of a leader before an election; a repeat is useless for so long."""
+    """The longest silence of a leader before an election.
+
+    Clients without a leader are told to retry after this time.
+    """
     no_leader_wait_ms: int = _DEFAULTS.no_leader_wait_ms
     """How long requests wait for an election; after that, writes are refused at once until there is a leader."""
     fresh_wait_ms: int = _DEFAULTS.fresh_wait_ms
@@ -171,7 +174,10 @@ class BrokerMetrics:
     expired_message_count: int = 0
     """Leader: messages not delivered to a consumer because they had expired."""
     left_out_result_count: int = 0
-    """Results without room: for a topic's limits on the leader, and else on the node of the acknowledgement."""
+    """The results of jobs that were not stored for lack of room.
+
+    The leader counts those over a topic's limits, and the node that got the acknowledgement counts all others.
+    """
     dead_letter_count: int = 0
     """Messages dead-lettered while this node was the leader."""
     expired_consumer_count: int = 0
@@ -209,7 +215,7 @@ class BrokerMetrics:
     def count_published(
         self, topic: str, places: Sequence[Appended | BatchPosition], config: TopicConfig | None
     ) -> None:
-        """Counts appended messages of the topic with these settings; None if it is deleted already."""
+        """Counts the messages that were appended to the topic. `config` is None if the topic has been deleted."""
         of_topic = self.topics.of(topic).published
         for place in places:
             priority = name_of(config, place.level)
@@ -232,7 +238,7 @@ class BrokerMetrics:
             self.lease_expired_count += result.expired_count
             of_consumer, again = self.topics.redelivered_to(consumer), dict[int, int]()
             for each in result.ranges:
-                # A row begins at 0: `rate` would miss the first redelivery otherwise.
+                # Start the time series at 0, or Prometheus's `rate` would miss the first redelivery.
                 level = each.messages.level
                 again[level] = again.get(level, 0) + (each.messages.count if each.acquired_count > 1 else 0)
             for level, count in again.items():

@@ -52,7 +52,7 @@ class Messages:
         changed = None
         async with self._advising(topic, message, deadline_ms):
             try:
-                # This goes first even if it changes nothing, because afterwards this node knows all earlier failures.
+                # Propose the change even if it changes nothing, so that this node then knows all earlier failures.
                 changed = await self._change(request)
             except FalconQError as error:
                 # A redriven job may be retrying under another id.
@@ -170,7 +170,7 @@ class Messages:
         done: Callable[[MessageId, ProposalResult], T],
         deadline_ms: int,
     ) -> T:
-        """Proposes an operation on the message and returns what `done` makes of its outcome.
+        """Proposes an operation on the message and returns what `done` makes of its result.
 
         `done` is called in the loop iteration in which the operation is applied. Raises: FalconQError.
         """
@@ -240,7 +240,7 @@ class Messages:
 
     @asynccontextmanager
     async def _advising(self, topic: str, message: MessageId, deadline_ms: int) -> AsyncIterator[None]:
-        """Adds what can be done with a retrying job to the refusal of an edit."""
+        """If an edit is refused for a job that waits for a retry, raises an error that says what to do instead."""
         try:
             yield
         except FalconQError as error:

@@ -25,7 +25,7 @@ class _Turn(asyncio.Future[None]):
     """
 
     def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
-        self._wake, self._wake_context = wake, copy_context() if context is None else context  # An empty one is false.
+        self._wake, self._wake_context = wake, copy_context() if context is None else context  # Empty ones are falsy.
         super().add_done_callback(wake, context=self._wake_context)
 
     def take(self) -> None:

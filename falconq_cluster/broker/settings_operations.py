@@ -1,8 +1,8 @@
 """Chooses the operation that sets a topic or a consumer.
 
-From cluster version 12 on there is one for each. A cluster that is still being upgraded needs the oldest operation that
-has the settings. It has their defaults anyway, so a request may name those. For any other value that is too new, the
-result is an operation that the cluster refuses.
+From cluster version 12 on, one operation sets a topic and one sets a consumer. A cluster that is still being upgraded
+needs the oldest operation that can carry the settings. A request may give a newer setting its default value, because
+the cluster already behaves that way. Any other value of such a setting leads to an operation that the cluster refuses.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from falconq_cluster.machine.versions import LATER_SETTINGS_VERSION, WORK_QUEUES
 def topic_operation(operation: SetTopic, later: LaterTopicSettings, version: int) -> SetTopic:
     """Returns an operation that sets the later settings as well. `version` is the cluster's."""
     if version < WORK_QUEUES_VERSION:
-        later = replace(later, is_work_queue=None)  # The word then only stands for the settings that come with it.
+        later = replace(later, is_work_queue=None)  # Older clusters get only the settings that it implies.
     later = later.without_defaults(version)
     if max(version, later.since) < LATER_SETTINGS_VERSION:
         return _topic_before_v12(operation, later)
@@ -37,7 +37,7 @@ def topic_operation(operation: SetTopic, later: LaterTopicSettings, version: int
 
 
 def consumer_operation(operation: SetConsumer, later: LaterConsumerSettings, version: int) -> SetConsumer:
-    """Does the same for a consumer."""
+    """Returns an operation that also sets the consumer's later settings. `version` is the cluster's."""
     later = later.without_defaults(version)
     if max(version, later.since) < LATER_SETTINGS_VERSION:
         return _consumer_before_v12(operation, later)

@@ -59,7 +59,7 @@ class QueueService(AsyncEngine):
     async def target_attributes(self, topic: str, target: str) -> Mapping[str, str] | None:
         """Returns the attributes of the queue that is to get a topic's messages, or None if there is no such queue.
 
-        Its own shard is asked, so that a request can be refused before `check_beside` makes a family move.
+        The target's own shard is asked, so that a request can be refused before `check_beside` makes a family move.
         """
         if (found := await self._engine.homes.elsewhere(target)) is not None:
             return found.queue_attributes

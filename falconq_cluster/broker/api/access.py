@@ -31,5 +31,5 @@ class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     quotas: Quotas = NO_QUOTAS
     may_replace: bool = False
     may_reinstate: bool = False
-    """These two are as in `SetToken`."""
+    """`may_replace` and `may_reinstate` have the same meaning as in `SetToken`."""
     deadline_ms: int

@@ -36,7 +36,7 @@ Status = Literal[
 Attention = Literal["failing", "waiting_for_room", "behind", "held_back", "long_job", "dead_letters"]
 """Why a consumer needs attention, the worst reason first."""
 TopicAttention = Literal["lost_messages", "waiting_for_room", "full", "nearly_full"]
-"""The same for a topic."""
+"""Why a topic needs attention."""
 SeriesName = tuple[str, str]
 """(topic, consumer); the consumer is empty for the topic as a whole."""
 
@@ -101,7 +101,7 @@ class ConsumerActivity(Series):
     deliverable: int = 0
     """The part of the backlog that a worker could take now."""
     new_dead_letters: int = 0
-    """Those that it has made within `HISTORY_MS`, and since its topic last had none."""
+    """The dead letters that the consumer has made within `HISTORY_MS`, and since its topic last had no dead letters."""
     oldest_job: tuple[int, int] | None = None
     running_ms: int = 0
     """The partition and the offset of the job that has run longest, and for how long."""
@@ -135,7 +135,7 @@ class TopicActivity(Series):
     """The used share of its tightest limit that refuses publishes; None without such a limit."""
     lost_dead_letters: int = 0
     new_lost_messages: int = 0
-    """Those that retention has dropped within `HISTORY_MS`, although somebody needed them."""
+    """The messages that retention has dropped within `HISTORY_MS`, although somebody still needed them."""
     attention: tuple[TopicAttention, ...] = ()
     consumers: Sequence[ConsumerActivity] = ()
     attention_count: int = 0

@@ -43,6 +43,9 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Log index of the state shown."""
     is_new: bool = False
     error_job_ids: Sequence[str | None] = ()
-    """The last job with each of `view.errors`, if it is retained. A long list leaves them out."""
+    """The id of the last job with each of `view.errors`, if it is retained.
+
+    Later consumers of a long list get no ids.
+    """
     oldest_returned_ms: int | None = None
-    """Log time at which the oldest message that waits for redelivery was published. A list leaves it out."""
+    """Log time at which the oldest message that waits for redelivery was published. It is None in a list."""

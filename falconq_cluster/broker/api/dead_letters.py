@@ -19,7 +19,10 @@ class DeadLettersRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_in_queue: bool = False
     """Whether `after` is a position in the SQS dead-letter queue, which is listed after the dead-letter topic."""
     may_read: Callable[[str], bool] | None = None
-    """Tells which topics the caller may consume. Of another dead-letter queue, it sees only this topic's messages."""
+    """Tells whether the caller may consume a topic.
+
+    If it may not consume the SQS dead-letter queue, it sees only the dead letters that came from `topic`.
+    """
     wanted: JobFilter = JobFilter()
     consumer: str | None = None
     origin: str | None = None

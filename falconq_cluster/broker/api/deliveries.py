@@ -58,7 +58,7 @@ class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
     progress: bytes = b""
     """The last progress of an earlier delivery, as JSON."""
     crashes: Crashes | None = None
-    """What earlier deliveries have shown. Only the pull of a worker that runs suspects alone sets this."""
+    """The crashes of earlier deliveries. This is set only for a worker that runs suspected jobs alone."""
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -13,7 +13,7 @@ from falconq_cluster.machine.views.job_lists import JobFilter, ListedJob, ListPo
 STEPS_MAX = 10
 """A page of jobs, or a filtered page of dead letters, takes at most this many steps."""
 SELECTION_MAX = 400
-"""One request acts on this many jobs or dead letters."""
+"""One request acts on at most this many jobs or dead letters."""
 
 
 class JobsRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -48,7 +48,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FailedJob(msgspec.Struct, frozen=True):
-    """A job or dead letter that an action has left as it was, unless its code is `unknown_outcome`."""
+    """A job or dead letter for which an action has failed. It is unchanged, unless the code is `unknown_outcome`."""
 
     id: str
     error: FalconQError

@@ -109,9 +109,9 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     topic: str
     id: str
     message: bytes = b"null"
-    """JSON text, as published. Once the message is gone, this and the headers are its dead letter's or redrive's."""
+    """JSON text, as published. Once it is gone, this and the headers come from its dead letter or redriven copy."""
     has_message: bool = False
-    """Otherwise `message` is `null`, and the headers are None."""
+    """Whether the message is still stored. If it is not, `message` is `null` and the headers are None."""
     job_id: str
     """The id of the job's publish."""
     published_ms: int | None = None

@@ -84,13 +84,13 @@ class PublishBatch(msgspec.Struct):
     may_create: bool = True
     """Whether a missing topic is created, provided that the node's settings allow it."""
     uses_reserve: bool = False
-    """Whether it is accepted work (machine/room.py)."""
+    """Whether the batch continues work that the cluster has accepted, and so may use the reserve (machine/room.py)."""
     source: tuple[str, str] | None = None
-    """The topic and the consumer of the jobs that need it, if those are known."""
+    """The topic and the consumer of the jobs that need this publish in order to finish, if they are known."""
     leases: Sequence[tuple[int, int, bytes]] = ()
-    """Those that it settles, if it is a forward."""
+    """The leases that the batch settles, if it is a forward."""
     claim: Claim = NEW_WORK
-    """The publisher derives this from the three before it."""
+    """The publisher derives the claim from `uses_reserve` and the batch's source."""
 
     def add(
         self,
@@ -152,9 +152,9 @@ class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True):
     results: PublishBatch
     """This batch is atomic. The broker derives its idempotency key from the leases."""
     sources: Sequence[int] = ()
-    """For each message, the place of its job in `lease_ids`. Empty means all those jobs together."""
+    """For each message, the index in `lease_ids` of the job that forwards it. Empty means all those jobs together."""
     final: PublishBatch | None = None
-    """This batch is atomic, and has the one message that is due once the others have ended."""
+    """An atomic batch with only the final job, which becomes due once the jobs in `results` have ended."""
 
 
 class Published(msgspec.Struct, frozen=True, gc=False):
@@ -203,19 +203,19 @@ class PublishedRange(msgspec.Struct, frozen=True, gc=False):
 
 
 class PublishResult(msgspec.Struct, frozen=True):
-    """The outcome of a batch. Each message is in one range or has an error."""
+    """The result of a batch. Each message is in one range or has an error."""
 
     ranges: list[PublishedRange]
     errors: dict[int, FalconQError]
     """After `unknown_outcome` a message may still be stored. After any other error it never will be."""
 
     def each(self) -> list[Published | FalconQError]:
-        """Returns the outcome of each message, in request order."""
+        """Returns the result of each message, in request order."""
         results: dict[int, Published | FalconQError] = dict(self.errors)
         for stored in self.ranges:
             results.update(zip(stored.indexes, stored.each(), strict=True))
         return list(map(results.__getitem__, range(len(results))))
 
     def single(self) -> Published | FalconQError:
-        """Returns the outcome of a batch of one."""
+        """Returns the result of a batch of one."""
         return self.ranges[0].first if self.ranges else self.errors[0]

@@ -48,11 +48,11 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     worker_info: WorkerInfo | None = None
     """The worker, if it has named itself."""
     is_isolating: bool = False
-    """Whether the worker runs suspects alone (machine/delivery/crashes.py)."""
+    """Whether the worker runs a job alone when that job is suspected of a crash (machine/delivery/crashes.py)."""
     pull_id: str = ""
-    """A secret of the client, from which the nonce of the leases follows."""
+    """A secret id that the client has chosen. The nonce of the leases is derived from it."""
     is_retry: bool = False
-    """An earlier try with this `pull_id` may have leased messages, which are then the result."""
+    """Whether this is a retry. If an earlier try with this `pull_id` has leased messages, they are returned again."""
     stream: StreamTag | None = None
     """The event stream that receives the messages."""
     follows_ack: bool = False
@@ -80,7 +80,10 @@ class TopicsPullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_fair: bool = False
     """The pairs are shuffled for each request."""
     only_watches: bool = False
-    """Nothing is taken. The result has no reason for the consumers that may have messages."""
+    """Whether the pull only watches and takes nothing.
+
+    A consumer that may have messages gets no `reason` in the result.
+    """
     options: PullRequest
     """Pull options for all topics. `count` and `bytes_max` are totals; `topic` and `consumer` are ignored."""
 

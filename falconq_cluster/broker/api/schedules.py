@@ -35,7 +35,7 @@ class AwaitedJob(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class OwnerQuotas(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The quotas that a token had of its own when it set a schedule. They are stored with the message."""
+    """The token's own quotas at the time when it set a schedule. They are stored with the schedule's message."""
 
     quotas: Quotas
     topics: tuple[str, ...]

@@ -74,13 +74,13 @@ class FailedAction(msgspec.Struct, frozen=True, gc=False):
 
 
 class Settled(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The outcome of a `SettleRequest`."""
+    """The result of a `SettleRequest`."""
 
     ok_count: int
     failed: list[FailedAction]
     """In the order of the request's actions."""
     index: int
     cancelled: Sequence[str] = ()
-    """The leases that go on, although their jobs were cancelled."""
+    """The ids of the leases that are still valid, although their jobs were cancelled."""
     unpaused: Sequence[str] = ()
     """The leases that were postponed, although their keys could not be paused."""

@@ -20,7 +20,7 @@ class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
     check_topic: Callable[[str], None]
     """It raises if the caller may not learn about the steps in this topic."""
     is_awaited: bool = False
-    """Whether it means the steps that this final job has waited for, instead of the job and its own steps."""
+    """Whether the request is for the steps that this final job has waited for, instead of the job and its own steps."""
     start: Path | None = None
     """The first step of a page. None asks for all steps, as far as one response holds them."""
     limit: int | None = None
@@ -56,7 +56,7 @@ class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
     status: Status
     has_ended: bool
     stages: Mapping[str, StepCounts]
-    """These are by topic, in the order in which the walk has met them."""
+    """The counts by topic, in the order in which the topics were first met among the steps."""
     cancellation: Cancellation | None
     index: int
 
@@ -67,7 +67,7 @@ class JobSteps(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     status: Status
     has_ended: bool
     cause: JobStep | None
-    """A step with that status, unless all have succeeded."""
+    """A step that has the overall `status` and so explains it, or None if that status is a success."""
     steps: Sequence[JobStep]
     is_truncated: bool
     following: Path | None

@@ -32,7 +32,7 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether the stream ends periodically, so that its client acknowledges what it has seen by resuming."""
     level_min: str | int | None = None
     token_quota: TokenQuota | None = None
-    """`level_min` and `share` mean what they do in `PullRequest`."""
+    """`level_min` and `token_quota` mean what they do in `PullRequest`."""
     worker_info: WorkerInfo | None = None
     deadline_ms: int
     """Deadline for opening the stream."""
@@ -45,7 +45,7 @@ class StreamEnd(msgspec.Struct, frozen=True, gc=False):
     """`draining`: the node stops, reconnect to another one; `replaced`: another stream took over, or the consumer was
     deleted; `deleted`: the topic was deleted; `resume`: reconnect, which acknowledges what was delivered."""
     last: SeenDelivery | None = None
-    """For `replaced`, the last delivery. The node recognizes the client by it if it reconnects."""
+    """For `replaced`, the last delivery, by which the node recognizes the client if it reconnects."""
 
 
 class StreamFull(msgspec.Struct, frozen=True, gc=False):

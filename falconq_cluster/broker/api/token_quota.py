@@ -1,4 +1,4 @@
-"""A token's quota of what all tokens use: remembered keys, messages in flight, and waiting polls."""
+"""A token's quotas on the resources that all tokens share: remembered keys, messages in flight, and waiting polls."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ class TokenLimits:
     """What one token may hold; 0 is no limit."""
 
     whose: str
-    """Such as "token 'billing'"."""
+    """The words by which a refusal names the token, such as "token 'billing'"."""
     keys_max: int
     in_flight_max: int
     polls_max: int
     publish_patterns: tuple[str, ...]
     consume_patterns: tuple[str, ...]
-    """Both are of topics, as in roles."""
+    """The patterns of the topics to which the token may publish, and from which it may consume, as in roles."""
 
 
 class KeyQuota(Protocol):
@@ -56,7 +56,7 @@ class InFlightQuota(Protocol):
 
 @dataclass(slots=True, weakref_slot=True)
 class TokenQuota:
-    """What one token holds, as this node sees it. A room is None without its quota."""
+    """What one token holds, as this node sees it. `keys` and `in_flight` are None if the token has no such quota."""
 
     limits: TokenLimits
     keys: KeyQuota | None = None

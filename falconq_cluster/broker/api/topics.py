@@ -53,7 +53,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class TopicBefore(msgspec.Struct, frozen=True, gc=False):
-    """What a change of a topic's settings is compared with."""
+    """A topic's settings before a change, with which the new settings are compared."""
 
     retention: Retention
     default_level: int = 0
@@ -62,7 +62,7 @@ class TopicBefore(msgspec.Struct, frozen=True, gc=False):
 
 
 class TopicPurge(msgspec.Struct, frozen=True, gc=False):
-    """The outcome of emptying a topic."""
+    """The result of emptying a topic."""
 
     count: int
     """Messages that were removed."""

@@ -19,7 +19,10 @@ class Wait:
         """The broker sets this function, which ends the poll."""
 
     def left_ms(self, wait_ms: int) -> int:
-        """Returns what is left of the wait that the request asks for. A long poll stays one, however short."""
+        """Returns the time that is left of `wait_ms`.
+
+        This is at least 1 unless `wait_ms` is 0, so a long poll stays one.
+        """
         return min(wait_ms, 1 if self.is_cut_short else max(wait_ms - self.waited_ms, 1))
 
     def cut_short(self) -> None:

@@ -38,7 +38,7 @@ class WorkBudget:
         self._clock = clock
         self._ns_max = ms_max * 1_000_000
         self._carried_ns_max = self._ns_max // 8
-        """Less time is carried over to the next iteration, which spares a quiet node a callback for each request."""
+        """Spent time below this carries over to the next iteration, so a quiet node needs no callback per request."""
         self._spent_ns = 0
         self.is_spent = False
         """Whether work must wait. It is true whenever a piece waits, except while the waiting ones run."""
@@ -47,7 +47,7 @@ class WorkBudget:
         self._waiting: list[_Queue] = []
         """The queues that have pieces."""
         self._least_used_ns = 0
-        """A queue that begins to wait starts from here, so that it can't save up time while it is empty."""
+        """A queue that gets its first piece starts at this used time or more, so it can't save up time while empty."""
 
     def run(self, kind: str, piece: Callable[..., object], *arguments: object) -> None:
         """Calls `piece(*arguments)` now if the budget allows it, and otherwise in a later iteration."""

@@ -23,7 +23,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, gc=False):
     name: str | None
     tag: bytes
     isolates: bool = False
-    """Whether it runs suspects alone."""
+    """Whether the worker runs a job alone when that job is suspected of a crash."""
 
     @classmethod
     def of(cls, worker_id: str, host: str | None = None, pid: int | None = None, name: str | None = None) -> WorkerInfo:
@@ -38,7 +38,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, gc=False):
 
 
 class WorkerSighting(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request of a worker, as one member tells the others."""
+    """A worker's request, as one member announces it to the other members."""
 
     topic: str
     consumer: str

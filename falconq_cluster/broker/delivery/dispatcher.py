@@ -4,7 +4,8 @@
   idle, or if the request also acknowledges or retries an attempt.
 - A pull that can share an operation that is already proposed always does, because that costs next to nothing.
 - A poll that finds nothing first confirms that this node is up to date, then waits, and then gets an empty response.
-- A pull that only skipped or sorted is proposed again for a while, even if it may not wait.
+- A pull that the machine cut short while skipping or sorting messages is proposed again for a while, even if it may not
+  wait.
 - New messages wake only as many polls as they can serve, so that a thousand polls don't become a thousand operations.
 - A pull is held back while outstanding pulls may already read enough to fill one loop iteration, or to fill the
   response budget. A pull that is refused has taken no message.
@@ -56,7 +57,7 @@ HEARD: frozenset[type[e.Event]] = frozenset(
 )
 """The events that concern waiting polls."""
 POLLS = "polls"
-"""The kind under which polls continue within the work budget. One entry or one reply may concern thousands."""
+"""The work budget's name for the work of polls. They need the budget, because one entry or reply may wake thousands."""
 READ_COUNT_MAX = 2_000
 """Messages that outstanding large pulls may read together, which takes about 10 ms if one entry holds them all."""
 SMALL_COUNT = 16
@@ -66,7 +67,7 @@ RETURN_MS_MIN, RETURN_MS_MAX = 10, 1_000
 ROOM_CHECK_MS = 250
 """The interval at which a poll that waits for room tries again."""
 CONTINUE_MS_MAX = 2_000
-"""A pull that may not wait still goes on for this long while it only skips or sorts."""
+"""A pull that the machine cuts short is proposed again for up to this long, even if it may not wait."""
 LONG_POLLS = "longPolls"
 """The name of the quota in error responses."""
 
@@ -172,7 +173,7 @@ class Dispatcher:
         if is_new and not poll.may_create:
             self._finish_empty(poll)
             return
-        # Waiting counts as using the consumer. The log has to know, or the consumer would expire as idle.
+        # Waiting counts as using the consumer. That use must reach the log, or the consumer would expire as idle.
         must_show_use = not poll.is_fresh and views.consumers.is_to_be_used(*poll.consumer, elapsed_ms)
         if poll.is_at_once or is_new or must_show_use or poll.available_count(views, elapsed_ms):
             self._propose(poll)
@@ -322,12 +323,12 @@ class Dispatcher:
     # Pulling.
 
     def _propose(self, poll: Poll) -> None:
-        """Proposes the pull, or holds it back until there is room for it. A watch ends here."""
+        """Proposes the pull, or holds it back until there is room. A `Watch` is not proposed, but finishes here."""
         if isinstance(poll, Watch):
             poll.found(self._engine.raft.applied_index)
             return
         count, poll.no_room = poll.request.count, None
-        # What a pull that is proposed at once will find depends on the operations before it.
+        # An `is_at_once` pull keeps its full count, because what it finds depends on the operations before it.
         if (
             count > SMALL_COUNT
             and not poll.is_at_once
@@ -442,7 +443,7 @@ class Dispatcher:
         engine, first = self._engine, next(iter(served))
         result = cast("Result", served[first]) if len(served) == 1 else joined(cast("list[Leased]", [*served.values()]))
         whole = first.deliveries(engine.views(), result, index)
-        # The callers get their results in this loop iteration, and from then on they count them.
+        # Free the reservation one iteration later. By then the callers have their results and count those bytes.
         engine.clock.call_later(0, partial(self.written, sum([poll.reserved_bytes for poll in served])))
         for poll in served:
             poll.reserved_bytes = 0
@@ -582,7 +583,7 @@ class Dispatcher:
         now_ms = self._engine.clock.monotonic_ms()
         times_ms = [now_ms + min(max(left_ms, RETURN_MS_MIN), RETURN_MS_MAX) for left_ms in self._waits_ms(consumer)]
         if any(next(iter(queue)).no_room is not None for queue in self._waiting[consumer].values()):
-            # Polls that come and go must not put the check off.
+            # Keep an earlier timer, so that polls that come and go can't postpone the check for room.
             times_ms.append(min(now_ms + ROOM_CHECK_MS, before_ms or now_ms + ROOM_CHECK_MS))
         if times_ms:
             at_ms = self._return_ms[consumer] = min(times_ms)
@@ -597,7 +598,7 @@ class Dispatcher:
             elapsed_ms = raft.elapsed_ms()
             if (allowed_ms := views.next_allowed_ms(*consumer, elapsed_ms)) is not None:
                 yield allowed_ms - elapsed_ms
-            # That time may have passed since the polls have looked.
+            # The rate may have allowed a delivery since the polls last looked, and then they are woken at once.
             polls = (next(iter(queue)) for queue in self._waiting[consumer].values())
             if any(poll.no_room is None and poll.available_count(views, elapsed_ms) for poll in polls):
                 yield 0

@@ -18,7 +18,7 @@ from falconq_cluster.machine.versions import require_version
 
 
 class Forwarding:
-    """One forward. Without steps, its final job is published in their place."""
+    """One forward. If it has a final job but no steps, the final job is published in place of the steps."""
 
     def __init__(self, engine: BrokerEngine, request: ForwardRequest) -> None:
         """Raises: bad_request, operation_unknown."""
@@ -33,7 +33,7 @@ class Forwarding:
         self.batch = replace(batch, idempotency_key=key_of(self.leases))
         self.final_batch = None if self._is_only_final else final
         self.final: AppendMany | None = None
-        """The caller plans it from `final_batch`."""
+        """The append of the final job. The caller plans it from `final_batch`, and sets this field."""
 
     def _accepted(self, batch: PublishBatch) -> PublishBatch:
         source = self._request.topic, self._request.consumer

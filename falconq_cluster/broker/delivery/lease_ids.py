@@ -147,7 +147,7 @@ class Settlement:
             # A valid request names a lease at most twice: singly, and in a range.
             _check_count(max(len(self.items), named_count - COUNT_MAX))
         if len(self.items) > 1 and all(action.kind is _ACK for action in request.actions):
-            # Jobs end in any order, but the machine acknowledges neighbours at the cost of one.
+            # Sort the items, because the machine acknowledges a run of neighbouring offsets at the cost of one.
             ordered = sorted(zip(map(_POSITION, self.items), self._action_indexes, self.items, strict=True), key=_ORDER)
             self._action_indexes, self.items = [each[1] for each in ordered], [each[2] for each in ordered]
 
@@ -157,7 +157,7 @@ class Settlement:
         return [self._request.actions[index] for index in self._action_indexes]
 
     def settled(self, result: LeaseSettled | None, index: int) -> Settled:
-        """Returns the outcome for the client. `result` is None if there was nothing to propose."""
+        """Returns the client's `Settled`. `result` is None if there was nothing to propose."""
         refused = [] if result is None else result.failed
         for number, code, detail in refused:
             item = self.items[number]
@@ -170,7 +170,7 @@ class Settlement:
         return Settled(ok_count=ok_count, failed=failed, index=index, cancelled=cancelled, unpaused=unpaused)
 
     def _lease_ids(self, numbers: Sequence[int]) -> list[str]:
-        """Returns the leases of these items. Progress and an extension may name the same one."""
+        """Returns the distinct lease ids of these items. A progress report and an extension may name the same lease."""
         items = (self.items[number] for number in numbers)
         return list(dict.fromkeys(lease_id(item.partition, item.offset, item.nonce) for item in items))
 

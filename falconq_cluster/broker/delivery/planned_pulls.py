@@ -38,14 +38,14 @@ class _PlannedPull:
         self.key = key
         self.polls = [first]
         self.nonces = [first.nonce]
-        """The nonce of each poll. A `LeaseEach` has this very list."""
+        """The nonce of each poll. A `LeaseEach` shares this list object, so a change here changes the operation."""
 
 
 class PullPlanner:
     """Proposes the pulls of one node."""
 
     def __init__(self, engine: BrokerEngine, done: Callable[[Sequence[Poll], ProposalResult], None]) -> None:
-        """`done` gets the polls of each operation with its outcome, unless all of them were withdrawn."""
+        """`done` gets the polls of each operation with its result, unless all of them were withdrawn."""
         self._engine = engine
         self._done = done
         self._planned: dict[Poll, _PlannedPull] = {}
@@ -73,7 +73,7 @@ class PullPlanner:
         self._planned[poll] = planned
 
     def withdraw(self, poll: Poll) -> Sequence[Poll]:
-        """Takes a cancelled poll out of its operation, if possible. Returns the polls that will get no outcome."""
+        """Takes a cancelled poll out of its operation, if possible. Returns the polls that will get no result."""
         planned = self._planned.get(poll)
         if planned is None:
             return ()

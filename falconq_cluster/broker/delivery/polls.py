@@ -78,7 +78,7 @@ class Poll(Pending[Deliveries | FalconQError]):
         self.until_ms = min(engine.clock.monotonic_ms() + request.wait_left_ms, request.deadline_ms)
         """When an empty response is due."""
         self.continues_until_ms: int | None = None
-        """Until then it is proposed again whenever it is cut short. It is None before the first time."""
+        """The time until which a pull that was cut short is proposed again. It is None until it is first cut short."""
         self.may_create = request.may_create
         """False once the poll has waited for an existing consumer, which it must not bring back after a deletion."""
         self.awaits_topic = False
@@ -100,7 +100,8 @@ class Poll(Pending[Deliveries | FalconQError]):
     def is_at_once(self) -> bool:
         """Whether to propose the poll even if this node sees no message for it.
 
-        An earlier try of the same attempt, or the acknowledgement, may still be on its way. Only the log's order tells.
+        An earlier try of the same attempt, or the request's acknowledgement, may not be applied yet. Only a pull that
+        follows it in the log sees its effect.
         """
         return bool(self.request.attempt) or self.request.follows_ack
 
@@ -111,7 +112,10 @@ class Poll(Pending[Deliveries | FalconQError]):
 
     @property
     def waiting_key(self) -> Hashable:
-        """The queue in which the poll waits. Those that lack room wait apart, by token, since each has its own room."""
+        """The key of the poll's queue.
+
+        Polls that lack room have a queue for each token, since each has its own quota.
+        """
         if self.no_room is None:
             return self.queue_key
         token_quota = self.request.token_quota

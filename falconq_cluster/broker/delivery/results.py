@@ -92,7 +92,7 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
 
 
 def _with_crashes(delivered: DeliveredSlice, consumer: ConsumerState) -> DeliveredSlice:
-    """Adds the evidence of a redelivered message, which always has a slice of its own."""
+    """Adds the recorded crashes of a redelivered message, which always has a slice of its own."""
     held = consumer.in_flight.get(delivered.stored.partition, delivered.stored.offset)
     crashes = None if held is None else held.row.crashes
     return replace(delivered, crashes=crashes) if crashes and (crashes.lost_count or crashes.reported_in) else delivered
@@ -101,7 +101,10 @@ def _with_crashes(delivered: DeliveredSlice, consumer: ConsumerState) -> Deliver
 def _marked(
     delivered: DeliveredSlice, kept: Collection[int], progress: Mapping[tuple[int, int], bytes]
 ) -> list[DeliveredSlice]:
-    """Marks the messages at these offsets as kept, and adds their progress. A record batch can have several kinds."""
+    """Marks the messages at the `kept` offsets and adds their progress.
+
+    The slice is split where its messages differ.
+    """
     stored, first, start, parts = delivered.stored, 0, 0, []
     if stored.count == 1:
         own = progress.get((stored.partition, stored.offset), b"")
@@ -118,7 +121,7 @@ def _marked(
 
 
 def joined(results: Sequence[Leased]) -> Leased:
-    """Returns the results of pulls that shared an operation as that of one pull, with as few ranges as possible."""
+    """Merges the results of pulls that shared an operation into one result, with as few ranges as possible."""
     ranges: list[LeasedRange] = []
     following = None
     for result in results:

@@ -36,9 +36,9 @@ def nonce_of(pull_id: str) -> bytes:
 
 
 def holding(engine: BrokerEngine, parts: Sequence[PullRequest]) -> list[PullRequest]:
-    """Returns the parts of a pull whose first try holds leases, each with the number of those as its `count`.
+    """Returns the parts of a pull whose first try holds leases. Each `count` is the number of those leases.
 
-    Together they keep to the pull's limit, which the leases of several earlier tries may exceed.
+    The counts are capped at the pull's limit in total, because several earlier tries may have leased more.
     """
     found, left_count = [], parts[0].count
     for part in parts:

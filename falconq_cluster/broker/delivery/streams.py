@@ -100,7 +100,7 @@ class Stream:
         """When their leases are extended next."""
 
     async def open(self) -> bool:
-        """Opens the stream and settles what earlier streams had in flight; False if it was replaced for good.
+        """Opens the stream and settles what earlier streams had in flight; returns False if it was replaced for good.
 
         Raises: FalconQError.
         """

@@ -25,11 +25,14 @@ from falconq_cluster.machine.format.records import RECORD_BYTES_MIN
 
 SEED_BYTES = 8
 TAKE_MS = 25
-"""Other polls are woken this long after a watch has found messages, in case its node does not come for them."""
+"""Other polls are woken this long after a watch has found messages, in case the watching node never pulls them."""
 
 
 class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
-    """One such pull. Its result has the consumers that got messages or, if none did, all consumers with reasons."""
+    """A pull over several topics.
+
+    Its result has the consumers that got messages, or else all consumers with reasons.
+    """
 
     __slots__ = (
         "_budget",
@@ -142,7 +145,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
             return
         is_refused = isinstance(result, FalconQError) and result.code.code != "not_ready"  # not_ready only means stale.
         if is_refused or _may_deliver(result):
-            # Others may have messages by now, too, and some of them must go first.
+            # Look at all topics again, because one that must go first may have messages by now, too.
             self._look(is_fresh=True)
         elif self._is_deleted(consumer):
             self._end_watches()  # Nothing watches its topic any more.
@@ -165,7 +168,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         elif self._found:
             self._end_watches()
             if len(self._found) > 1:
-                # This pull may be full before it reaches these topics, and other polls may have been skipped for it.
+                # Wake the other polls of these topics. They may have been skipped for this pull, which may fill up
+                # earlier.
                 self._dispatcher.wake_soon(dict.fromkeys(self._found[1:]))
             self._take()
         elif error is not None:

@@ -84,7 +84,10 @@ class JobLists:
         return replace(view, is_exact=view.is_exact and has_all)
 
     async def workers(self, topic: str, consumer: str) -> tuple[list[ConnectedWorker], int]:
-        """Returns the first workers, beginning with that of the oldest job, and the number of all of them."""
+        """Returns the workers up to a limit, and their total number.
+
+        The worker with the oldest running job comes first.
+        """
         await self.check_exists(topic, consumer)
         known, elapsed_ms = self._engine.workers.of_consumer(topic, consumer), self._engine.raft.elapsed_ms()
         counts: dict[str, int] = {}

@@ -1,11 +1,11 @@
-"""Looks a job up by its id and waits for its end, or unique keys and waits for a publish.
+"""Looks up a job by its id and waits for its end, or looks up unique keys and waits for a publish with one of them.
 
 Rules (P25):
 - A lookup writes nothing to the log.
-- An acknowledgement is reported from this node's state. Any other end, and that nothing is known, is reported only
+- An acknowledgement is reported from this node's state. Any other end, or an unknown job, is reported only
   after a majority has confirmed that state (P17): a node that is cut off may miss a redrive or the publish itself.
-- A quiet cluster writes no entry when a message expires. So the time before that confirmation counts as passed, except
-  for a margin for entries that were not committed yet.
+- A quiet cluster writes no entry when a message expires. So a message counts as expired if its time was over before
+  that confirmation, by a margin that allows for entries that were not committed yet.
 - A wait that runs out is confirmed too, so that its caller leaves a node that is cut off.
 """
 
@@ -152,7 +152,7 @@ class Lookups:
         return self._follow(request, None, self._passed_ms())
 
     def views(self) -> JobViews:
-        """These are valid in this loop iteration."""
+        """Returns the views of jobs, which are valid in this loop iteration only."""
         return self._engine.views().jobs(self._engine.raft.elapsed_ms(), self._passed_ms())
 
     def _passed_ms(self) -> int:
@@ -163,7 +163,7 @@ class Lookups:
         return request.wait_ms > 0 and not self.is_cut_short(request) and not is_over
 
     def is_cut_short(self, request: LookupRequest | KeysRequest) -> bool:
-        """Whether this node is stopping, or the one that relays the request."""
+        """Whether the wait must end, because this node or the node that relays the request is stopping."""
         return self._waits.is_ending or (request.wait is not None and request.wait.is_cut_short)
 
     def _is_pending(self, request: LookupRequest, job: JobView | None) -> bool:
@@ -175,7 +175,7 @@ class Lookups:
         return await self._search.find(request.topic, request.id, deadline_ms)
 
     def _follow(self, request: LookupRequest, position: MessagePosition | None, passed_ms: int) -> JobView | None:
-        """Raises: wrong_shard if the topic has moved, and then the gateway asks its new home."""
+        """Raises: wrong_shard if the topic has moved. The gateway then asks the topic's new home."""
         views = self._engine.views()
         if (refused := misplaced(views.state, request.topic)) is not None and refused.code != FAMILY_MOVING:
             raise FalconQError(refused.code, refused.detail)
@@ -206,8 +206,8 @@ class Lookups:
     ) -> JobLookup | None:
         """Confirms this node's state, and returns None. Raises: as `Broker.confirm_read`.
 
-        A read without a wait must work without a leader while this node has the message. It then returns what the
-        applied entries show.
+        A lookup that does not wait must work without a leader if this node has the message. If the confirmation fails
+        for such a lookup, this returns the job as the applied entries show it.
         """
         has_fallback = not request.wait_ms and position is not None
         if has_fallback:

@@ -1,7 +1,7 @@
 """Builds the result of a lookup from a job, its message, and the message's delivery states.
 
-All of them are read in one loop iteration, so a result shows one log index. The results of a job's consumers end a page
-when they have `pull_bytes_max` together.
+All of them are read in one loop iteration, so a result shows one log index. A page of consumers ends once their results
+add up to `pull_bytes_max`.
 """
 
 from __future__ import annotations
@@ -146,11 +146,11 @@ class Reports:
         return found
 
     def overall(self, job: JobView) -> tuple[JobReport, int]:
-        """Returns the job with its only result, and the number of results, which is 0 if none is stored.
+        """Returns the job's overall report and its number of results, which is 0 if no result is stored.
 
-        A result that was forgotten or left out counts too. Otherwise another consumer's would pass as the only one.
-        But `null`, which a handler that returns nothing gives, counts only if no consumer has another result, may
-        still get one, has failed, or has left it to its steps.
+        The report has a result only if there is exactly one. A result that was forgotten or left out counts too, or
+        another consumer's would pass as the only one. A handler that returns nothing gives `null`. That counts only if
+        there is no other result, and all consumers have acknowledged the job without forwarding it.
         """
         given = [each for each in job.consumers if each.result_key or each.result_error]
         together = self.of(job.together)

@@ -1,7 +1,7 @@
 """Finds the position of a message by its id.
 
 A search runs in steps, so that other work can run in between. One search runs at a time, and the number of waiting ones
-is bounded. A message whose outcome is kept needs none, because one row has its position.
+is bounded. A message whose outcome is kept needs no search, because one row has its position.
 """
 
 from __future__ import annotations

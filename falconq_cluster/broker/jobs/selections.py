@@ -2,7 +2,7 @@
 
 A request first catches up with the leader, and finds all its ids in one search. It then proposes its operations a few
 at a time, and repeats those that an entry had no room for. Each id succeeds or fails alone. The request as a whole
-fails only if nothing was done, and the cause is none of its ids.
+fails only if nothing was done, and the cause lies outside its ids, as with overload or a missing role.
 """
 
 from __future__ import annotations
@@ -118,7 +118,10 @@ class Selections:
         return action.result("the job is no longer retained")
 
     async def cancel(self, selection: Selection, consumer: str, status: str | None) -> ActionResult:
-        """Cancels jobs for this consumer. One that is delayed, or that a work queue would remove anyway, leaves it."""
+        """Cancels jobs for this consumer.
+
+        A job's message is removed from the topic if it is delayed, or if a work queue would remove it anyway.
+        """
         action = await self._begin(selection)
         spares_running = status not in (None, "running")
         operation = CancelJobs(NO_DEADLINE, selection.topic, action.topic_number, consumer, [], spares_running)
@@ -229,7 +232,10 @@ class _Action:
         self._index = engine.raft.applied_index
         now_ms = engine.clock.monotonic_ms()
         self._search_until_ms = now_ms + (selection.deadline_ms - now_ms) * 2 // 3
-        """The rest of the time is for the ids that were found by then, so that each repetition gets further."""
+        """The search ends at this time, which leaves time to act on the ids it has found.
+
+        So each retry gets further.
+        """
 
     def fail(self, job: MessageId, code: str, detail: str) -> None:
         self._errors[job] = FalconQError(code, detail)
@@ -241,7 +247,10 @@ class _Action:
         return len(self._errors) < count
 
     def result(self, missing: str) -> ActionResult:
-        """`missing` explains an id that led to no operation. Raises: the error that kept everything from being done."""
+        """Returns the request's result. `missing` is the error text for an id that led to no operation.
+
+        Raises: a server error, overloaded or forbidden, if an id has failed with it and no id has succeeded.
+        """
         for error in () if self._done else self._errors.values():
             if error.code.status >= HTTPStatus.INTERNAL_SERVER_ERROR or error.code.code in (OVERLOADED, "forbidden"):
                 raise error
@@ -253,7 +262,7 @@ class _Action:
         return replace(result, holder=last.dead_letter_topic, destination=last.topic)
 
     async def locate(self, topic: str, ids: Mapping[MessageId, MessageId]) -> _Positions:
-        """`ids` maps ids of the request to messages of this topic. The result has the positions by the former."""
+        """Returns positions by the ids of the request. `ids` maps each of these ids to a message of this topic."""
         views = self._engine.views()
         if topic not in views.state.topics:
             return {}
@@ -270,7 +279,7 @@ class _Action:
         return found
 
     async def letters_of_jobs(self, found: Collection[MessageId]) -> dict[str, dict[MessageId, MessageId]]:
-        """Takes the ids that are of no dead letter as those of dead jobs, and returns their letters by topic."""
+        """Treats the ids that are not in `found` as ids of dead jobs, and returns their dead letters by topic."""
         letters: dict[str, dict[MessageId, MessageId]] = {}
         async for job, view in self._views([each for each in self.ids if each not in found], None):
             own = [] if view is None else [each.dead_letter for each in view.consumers if each.dead_letter]
@@ -282,7 +291,10 @@ class _Action:
         return letters
 
     async def deletions(self, holder: str, letters: Mapping[MessageId, MessageId]) -> dict[MessageId, EditOperation]:
-        """Returns the operations that delete these dead letters, except for those that another topic can delete."""
+        """Returns the operations that delete these dead letters.
+
+        A letter of another topic that shares `holder` fails.
+        """
         own: dict[MessageId, EditOperation] = {}
         found = await self.locate(holder, letters)
         for number, (letter, at) in enumerate(found.items(), start=1):
@@ -304,7 +316,7 @@ class _Action:
         return own
 
     async def states(self, consumer: str, status: str | None) -> dict[MessageId, JobState]:
-        """Returns the states of the jobs that are known and have this status, if any. Raises: consumer_not_found."""
+        """Returns the states of the known jobs, which must have `status` if it is given. Raises: consumer_not_found."""
         known_consumer(self._engine.views(), self._selection.topic, consumer)
         states: dict[MessageId, JobState] = {}
         async for job, view in self._views(self.ids, consumer):
@@ -360,7 +372,7 @@ class _Action:
         await self._in_rounds(held, JOBS_MAX, proposals)
 
     async def edit(self, operations: Mapping[MessageId, EditOperation]) -> None:
-        """Proposes the edits. Redrives keep their order, because that is the order of their keys afterwards."""
+        """Proposes the edits. Redrives keep their order, because it becomes the order of the jobs within each key."""
         groups: dict[str, dict[MessageId, RedriveMessage]] = {}
         for job, each in operations.items() if self._engine.views().version >= RedriveInOrder.since else ():
             if isinstance(each, RedriveMessage):

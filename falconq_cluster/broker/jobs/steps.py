@@ -1,7 +1,7 @@
 """Lists, counts and cancels a kept job together with its steps (machine/views/steps.py).
 
-Each request follows a confirmation of this node's state, and other work runs between the parts of its walks. The status
-is always that of all steps, however few of them a response has.
+Each request first confirms this node's state. It then walks through the steps in parts, and other work runs in between.
+The reported status always covers all steps, even if the response lists only some of them.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class StepLookups:
         return await self._progress(request, start, first, may_lag=not request.job.wait_ms)
 
     async def cancel(self, request: StepsRequest) -> FlowProgress:
-        """Cancels the job with its steps, and waits for half the request's time until that has taken effect."""
+        """Cancels the job with its steps, and waits for up to half the request's time until that has taken effect."""
         clock, asked = self._engine.clock, request.job
         until_ms = (clock.monotonic_ms() + asked.deadline_ms) // 2
         start, first = await self._wait_for_end(request)
@@ -135,7 +135,10 @@ class StepLookups:
         return start, first
 
     def _first_pending(self, request: StepsRequest, walk: Walk) -> JobRef | None:
-        """Nothing can be waited for in another shard."""
+        """Returns the next step that has not ended, if any.
+
+        Steps in another shard can't be awaited, and are skipped.
+        """
         for seen in self._views(request.job.consumer).read(walk):
             request.check_topic(seen.branch.steps.topic)
             if not seen.has_ended and not seen.is_elsewhere:
@@ -178,7 +181,7 @@ class StepLookups:
         return StepViews(self._lookups.views(), consumer)
 
     def _check(self, request: StepsRequest, tally: Tally) -> None:
-        """Raises: why the caller does not get this count."""
+        """Raises: FalconQError if a step's topic is forbidden or moving, or if the named consumer does not exist."""
         asked, views = request.job, self._engine.views()
         for topic in tally.stages:
             request.check_topic(topic)
@@ -191,7 +194,7 @@ class StepLookups:
                 raise consumer_not_found(asked)  # The success of other consumers must not pass for that of this one.
 
     def _check_home(self, topic: str) -> None:
-        """The new home of a moving topic may already be delivering its messages."""
+        """Refuses a topic that is moving, because its new home may already be delivering its messages."""
         if (refused := misplaced(self._engine.views().state, topic)) is not None and refused.code != "wrong_shard":
             raise FalconQError(refused.code, refused.detail)
 
@@ -231,12 +234,15 @@ class _Page:
         self._result_bytes_left = self._id_bytes_left = engine.limits.pull_bytes_max
         self._steps: list[JobStep] = []
         self._latest: dict[int, int] = {}
-        """By depth, the position of the last step. That of the depth above is the parent of the next step."""
+        """For each depth, the position of the last step that was added.
+
+        A new step's parent is the entry one depth above.
+        """
         self.tally = Tally()
         self.cause: JobStep | None = None
 
     def add_some(self, views: StepViews, walk: Walk) -> bool:
-        """Returns whether the page is complete."""
+        """Adds steps until the page is complete or the work limit is reached. Returns whether the page is complete."""
         while (branch := walk.branch) is not None and not self._is_full:
             if views.work >= WORK_MAX:
                 return False
@@ -283,7 +289,7 @@ class _Page:
         if self._request.start is not None:
             return steps, None if walk.branch is None else walk.branch.path
         if walk.branch is not None and self.tally.status == "acked":
-            # A program that knows no pages would take a part of the results for all of them.
+            # Mark the list as incomplete, or a client that does not read pages would take these results for all.
             steps[-1] = replace(_without_result(steps[-1]), is_last=True)
         order = sorted(range(len(steps)), key=lambda at: steps[at].depth)
         places: dict[int | None, int] = {old: new for new, old in enumerate(order)}

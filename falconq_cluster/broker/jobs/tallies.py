@@ -1,7 +1,7 @@
 """Counts the steps of a job by their status.
 
-Nothing is stored for that (P33), so a count is a walk. That of a large flow is remembered: the next one begins behind
-the steps that had succeeded, and callers who can do with a count of a second ago share it.
+No counts are stored (P33), so counting walks through the steps. The count of a large flow is remembered. The next count
+then begins after the steps that had succeeded, and callers that accept a count up to `LAG_MS` old reuse it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from falconq_cluster.machine.views.steps import Branch, Seen, StepViews, Walk
 
 LAG_MS = 800
 REMEMBERED_MAX, REMEMBERED_MS = 100, 30_000
-"""This many counts are remembered for this long. Then a walk from the start finds what a seek has revived."""
+"""This many counts are remembered for this long. Counting then starts over, to find steps that a seek has revived."""
 _NO_STEPS = StepCounts()
 
 
@@ -29,10 +29,10 @@ class Tally:
     has_ended: bool = True
     status: Status = "acked"
     cause: Branch | None = None
-    """Its next step has that status, unless that is `acked`."""
+    """The branch whose next step has `status`, or None if the status is `acked`."""
     rank: int = 0
     have_all_succeeded: bool = True
-    """The status can be `acked` without this, if final jobs have handled the failures."""
+    """This may be false while the status is `acked`, if final jobs have handled the failures."""
 
     def add(self, seen: Seen, views: StepViews) -> None:
         topic, count, is_success = seen.branch.steps.topic, seen.step_count, seen.state.status == "acked"

@@ -1,13 +1,14 @@
 """Wakes the lookups that wait for the end of a job. A woken lookup reads the job again, and may go on waiting.
 
 The machine announces the ends of kept jobs by their page of ids, and purges, deletions and seeks by their topic. It
-announces neither an expiry nor the acknowledgement of a job that is not kept, so lookups also take turns to be woken.
+announces neither an expiry nor the acknowledgement of a job that is not kept, so a timer also wakes the lookups in
+turn.
 
 A lookup of unique keys waits here too, for a publish with one of them.
 
 Rules:
 - One loop iteration wakes a bounded number of lookups, and each then passes the work budget like any request.
-- The turns cost the same however many lookups wait. They only come around less often.
+- The timer's cost is fixed. When more lookups wait, each is only woken less often.
 """
 
 from __future__ import annotations
@@ -112,7 +113,8 @@ class JobWaits:
     ) -> None:
         """Calls `wake` once one of these distinct subjects may have changed.
 
-        `is_silent` says that no event need announce that. With None, one always does, so the lookup takes no turns.
+        If `is_silent` is true, a subject may change without an event, so the timer wakes the lookup more often. None
+        means that an event announces every change, so the timer never wakes it.
         """
         wait.subjects, wait.wake = subjects, wake
         for subject in subjects:

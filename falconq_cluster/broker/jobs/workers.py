@@ -19,7 +19,7 @@ CONNECTED_MS = 30_000
 REPEAT_MS = 3000
 """A worker is announced to the other members at most once in this time."""
 ANNOUNCED_MAX = 1000
-"""Workers in one bulletin. If there are more, they take turns."""
+"""One bulletin to the other members announces at most this many workers. The rest follow in later bulletins."""
 
 _Key = tuple[str, str, bytes]
 """(topic, consumer, tag). A worker of one consumer therefore can't pose as one of another."""

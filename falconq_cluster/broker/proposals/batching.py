@@ -2,7 +2,8 @@
 
 Rules:
 - Single appends are merged only if they differ in nothing but their records and expire at the same time, so that one
-  decision of the machine is right for each of them. So delayed ones are merged only far from their limits.
+  decision of the machine is right for each of them. For the same reason, delayed appends are merged only while their
+  topic is far from its limits on delayed messages.
 - Deduplicated and unique appends are never merged, nor are those that may use the reserve.
 - Messages of one (topic, partition, level) keep the order of their submission.
 """
@@ -30,14 +31,14 @@ BLOCKED_MAX = MachineLimits().blocked_max
 EXPIRY_GRAIN_MS = 250
 """Expiry times are rounded up to it, so that requests of the same moment can be merged."""
 TIMED_COUNT_MAX, TIMED_BYTES_MAX = 32, 16_384
-"""Delayed or expiring messages in one record batch: cancelling one of them, as users do with timeouts, rewrites the
-others."""
+"""These limit a record batch of delayed or expiring messages. It is kept small because cancelling one message, as users
+do with timeouts, rewrites the others."""
 
 
 _APPENDS = Append, AppendMany
-"""A tuple, since a union of types is made anew for each message."""
+"""This is a tuple because a union of types would be built again for each message."""
 _OWN_LIMITS = WithinCapacity(Capacity())
-"""Those of the machine: nobody has to say them."""
+"""The machine's default limits, which a command need not carry."""
 
 
 @dataclass(slots=True)
@@ -46,7 +47,10 @@ class BatchedOperation:
 
     operation: ClientOperation | WithinCapacity | UseReserve
     waiters: list[Waiter]
-    """One, or one for each message of a merged append; none for the node's own limits."""
+    """The operation's waiter, or one for each message of a merged append.
+
+    An operation that only sets limits has none.
+    """
 
 
 def cursors_max(operation: ClientOperation, topic: TopicState | None) -> int:
@@ -73,7 +77,7 @@ class KeyCount:
         self._groups: set[tuple[str, str | int]] = set()
 
     def add(self, operation: ClientOperation, partitions: int) -> None:
-        """`partitions` are those of the operation's topic."""
+        """Adds the keys of an operation that touches at most `partitions` partitions of its topic."""
         keys = operation.keys_written(partitions)
         self.count += keys.own
         if keys.shared and keys.group not in self._groups:
@@ -136,7 +140,7 @@ def batch_operations(
 
 
 def _single(operation: ClientOperation) -> Append | Part | None:
-    """The message of an append that may be merged with its like: the append itself, or its only part."""
+    """Returns the single message of an append that may be merged (the append itself, or its only part), or None."""
     if isinstance(operation, Append):
         return operation if operation.count == 1 and type(operation) is Append else None
     if not isinstance(operation, AppendMany) or len(operation.parts) > 1 or type(operation) is AppendUnique:

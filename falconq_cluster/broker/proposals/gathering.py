@@ -2,7 +2,7 @@
 
 An entry costs three nodes as much as a dozen pulls. Busy workers send their next request as soon as they have a
 response, but the next entry is made sooner than that, so they would split into small groups with an entry each.
-After an entry has served several of them, the next one therefore waits for as many, as long as they keep arriving.
+So after an entry has served several workers, the next entry waits for as many requests, while they keep arriving.
 
 A lone worker never waits, and any other operation, such as a publish, ends the wait.
 """
@@ -36,7 +36,7 @@ class Gathering:
         return self._timer is not None
 
     def served(self, count: int) -> None:
-        """Expects as many operations as an entry has just completed for workers."""
+        """Starts or extends a wait for `count` requests, because an entry has just served that many workers."""
         if self._timer is not None:
             self._missing_count += count
         elif count >= SERVED_MIN:

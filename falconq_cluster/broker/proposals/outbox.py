@@ -4,7 +4,8 @@ Rules:
 - Sequences start at 1 in each epoch and have no gap (P9).
 - A command is never changed. It is kept until it is applied here or its epoch ends, and is sent again from the lowest
   outstanding one.
-- An operation enters a command only while a leader is known: before that its deadline is a 503, afterwards a 504 (P10).
+- An operation enters a command only while a leader is known. A missed deadline gives a 503 before the operation is in a
+  command, and a 504 afterwards (P10).
 - Appends that were routed before their topic gained partitions are routed again, and nothing overtakes them (P16).
 - Everything is bounded in count and bytes.
 """
@@ -103,7 +104,7 @@ class Outbox:
 
     @property
     def has_waiting_others(self) -> bool:
-        """Whether an operation waits that is not a worker's."""
+        """Whether any waiting operation is not a worker's pull or settlement."""
         return not all(waiter.is_of_worker for waiter in self._waiting)
 
     def workers_count(self, sequence: int) -> int:
@@ -117,7 +118,7 @@ class Outbox:
         """Raises: overloaded when there is no room for `count` more operations of `size` bytes in total."""
         limits, waiting = self._limits, len(self._waiting) + self._promised_count
         if not waiting:
-            return  # What is larger than the limit goes alone.
+            return  # An empty outbox takes anything, so that a request above the limit can still pass.
         if waiting + count > limits.waiting_operations_max or self._waiting_bytes + size > limits.waiting_bytes_max:
             self._metrics.overloaded_count += 1
             text = f"{waiting} operations of {self._waiting_bytes} bytes wait here already; repeat a little later"
@@ -253,7 +254,7 @@ class Outbox:
     def partitions_changed(self, topic: str | None = None) -> None:
         """Reroutes the waiting appends of this topic, or of all, and holds them behind the outstanding commands.
 
-        Outstanding appends of the topic were routed by the old number: they will be refused, and go first then.
+        Outstanding appends were routed by the old number of partitions. They will be refused, and must then go first.
         """
         for waiter in self._waiting:
             if topic is None or waiter.operation.topic == topic:
@@ -315,7 +316,8 @@ class Outbox:
     def _take(self) -> list[Waiter]:
         """Takes the oldest waiting operations that fit into one command, and at least one.
 
-        A change of a topic goes alone: what a pull beside it delivered is read when the whole command is applied (P13).
+        A change of a topic gets a command of its own. A pull's messages are read only after the whole command is
+        applied, so such a change could remove them first (P13).
         """
         limits = self._limits
         taken: list[Waiter] = []
@@ -369,7 +371,10 @@ class Outbox:
         self._release_misrouted()
 
     def _take_back(self, batched: BatchedOperation) -> bool:
-        """Keeps refused appends of single messages to route them again; False for others."""
+        """Keeps refused appends of single messages to route them again.
+
+        Returns False if they can't be rerouted here.
+        """
         live = [waiter for waiter in batched.waiters if not waiter.is_over]
         if any(waiter.keeps_route or rerouted(waiter.operation, 1) is None for waiter in live):
             return False

@@ -1,8 +1,8 @@
 """The leader's proposal queue: which commands enter the log, and in which order.
 
 Rules:
-- In one term, the commands accepted from an origin's epoch have no gap and no repeat, and follow the last one applied
-  when the term's no-op was (P9).
+- In one term, the commands accepted from an origin's epoch have no gap and no repeat, and follow the last command that
+  was applied before the term's no-op (P9).
 - A change of term clears the queue: the next leader reads each origin's position from its machine.
 - Its size is bounded by the number of members times what each may have outstanding.
 - Operations that this version can't decode are not appended (machine/commands/codec.py).

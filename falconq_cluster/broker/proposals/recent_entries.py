@@ -11,7 +11,7 @@ from falconq_cluster.clock import Clock
 from falconq_cluster.raft.ports import RaftView
 
 KEPT = 1024
-"""Requests are answered in the loop iterations after the apply; by then there are few new entries."""
+"""This many entries are remembered. That is enough, because a request is answered soon after its entry is applied."""
 
 
 class RecentEntries:

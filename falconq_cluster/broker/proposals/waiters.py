@@ -107,9 +107,9 @@ class Waiter:
         self.deadline_ms = deadline_ms
         self.is_cancelled = False
         self.is_of_worker = operation.is_of_worker
-        """It stays true when the operation is replaced by one that serves several workers."""
+        """Whether the operation is a worker's. This stays true if it is replaced by one that serves several workers."""
         self.keeps_route = False
-        """Its submitter chooses other partitions by itself when the topic has got some (P16)."""
+        """Whether its submitter, and not the outbox, reroutes the operation when the topic gains partitions (P16)."""
         self.claim = NEW_WORK
         """Whether the machine is to treat it as accepted work (machine/room.py)."""
         self.request_count = 1
@@ -124,7 +124,7 @@ class Waiter:
     def cancel(self) -> None:
         """Cancels. An operation that has no sequence yet is dropped silently.
 
-        One that has a sequence may still be applied and reports its outcome, but is not proposed under another
+        One that has a sequence may still be applied and reports its result, but is not proposed under another
         sequence.
         """
         self.is_cancelled = True
@@ -133,7 +133,7 @@ class Waiter:
             self._owner.cancelled(self)
 
     def finish(self, result: ProposalResult) -> None:
-        """Reports the outcome to the submitter, once."""
+        """Reports the result to the submitter, once."""
         done, self._done = self._done, None
         if done is None:
             return

@@ -1,6 +1,6 @@
 """Merges the single publishes that arrive for a topic in one loop iteration into one batch.
 
-They then share a plan, their operations and their waiters, and each still gets its own outcome. Every other publish
+They then share a plan, their operations and their waiters, and each still gets its own result. Every other publish
 passes through unchanged. All of them are submitted in the order of their arrival, in the next loop iteration or when
 commands are made before that: a publish that just missed a commit round would need one of its own.
 """
@@ -117,7 +117,10 @@ class Coalescer:
         pending.group = group
 
     def _may_merge(self, topic: str) -> bool:
-        """An unknown topic or a rate limit refuses a whole batch, so each publish must meet those alone."""
+        """Whether publishes may be merged.
+
+        A missing topic or a rate limit forbids it, as either refuses a whole batch.
+        """
         return self._engine.topic_config(topic) is not None and not self._engine.limiters.is_limited(topic)
 
     def _submit_all(self) -> None:

@@ -18,10 +18,13 @@ class _Turn:
 class Gate:
     def __init__(self) -> None:
         self.queues: dict[str, deque[_Turn]] = {}
-        """It has only the topics for which a publish waits."""
+        """The waiting publishes by topic. A topic without any is absent."""
 
     def join(self, topic: str, start: Callable[[bool], None]) -> Callable[[bool], None]:
-        """Returns the function that ends the wait. `start` gets its argument, once all earlier ones have started."""
+        """Queues a publish, and returns the function that ends its wait.
+
+        `start` is then called with that function's argument, once all earlier publishes of the topic have started.
+        """
         turn = _Turn(start)
         self.queues.setdefault(topic, deque()).append(turn)
         return partial(self._end_wait, topic, turn)

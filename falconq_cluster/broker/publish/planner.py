@@ -2,8 +2,9 @@
 
 It routes each message to a partition and a level, and collects the messages of each into runs. A run becomes one
 record batch. It ends when it is full, or at a message with other options, so messages keep their order. Each run is
-one operation, except that all runs of an atomic batch are the parts of a single one. Their number is limited, so
-there a delayed message, which enters the topic later anyway, ends only a run with the same delay.
+one operation, except that all runs of an atomic batch are the parts of a single one. The number of parts is limited, so
+an atomic batch keeps a separate run open for each delay. That is safe, because a delayed message enters the topic later
+anyway.
 
 The planner validates everything that depends on the topic's settings, and the state machine validates it again.
 """
@@ -119,9 +120,9 @@ class Plan:
         self.config = self.topic.config
         self.errors: dict[int, FalconQError] = {}
         self._turn: int | None = None
-        """The batch's own round-robin position, or None if it takes the node's turns."""
+        """The batch's own round-robin position, or None if it uses the node's round robin."""
         if batch.is_atomic and batch.idempotency_key and (any(batch.partition_keys) or _names_partitions(batch)):
-            # A retry gets the first positions part by part, so it must group its messages as the first try did.
+            # A retry gets the first try's positions part by part, so it must group its messages in the same way.
             self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
         self._may_create = batch.may_create and planner.limits.auto_create
         if topic is None and not self._may_create:
@@ -196,7 +197,7 @@ class Plan:
                 continue
             if options is not None:
                 if not is_atomic and (options.expected_last_offset is not None or options.idempotency_key in own_keys):
-                    open_runs.clear()  # The outcome depends on earlier messages, so no later one may pass this one.
+                    open_runs.clear()  # Its result depends on earlier messages, so no later one may pass this one.
                 if options.idempotency_key is not None:
                     own_keys.add(options.idempotency_key)
             delay_ms, _, due_ms, _ = shape.timing
@@ -240,7 +241,7 @@ class Plan:
         count_max, bytes_max = planner.plain.count_max, planner.plain.bytes_max
         if (keep_ms := options.keep_outcome_ms) > planner.limits.keep_outcome_ms_max:
             raise keeps_too_long(keep_ms, planner.limits)
-        if not keep_ms and not batch.leases:  # The machine compares the default with what a step inherits.
+        if not keep_ms and not batch.leases:  # For a forward, the machine applies the topic's default itself.
             keep_ms = min(self.topic.later.keep_outcome_ms or 0, planner.limits.keep_outcome_ms_max)
         if batch.is_atomic:
             return _Shape(timing, True, None, count_max, bytes_max, keep_ms)
@@ -307,7 +308,7 @@ class Plan:
         producer, key = options.producer, batch.key_of(index)
         if producer is None and key is None:
             return None
-        # The digest leaves the trace context out. Without one, each node can compute it from the stored record.
+        # The digest must leave out the trace context. If no digest is sent, each node computes it from the record.
         needs_digest = needs_digest or options.ignores_content or batch.records[index] is not self._records[index]
         digest = self._digest(index) if needs_digest or self.topic.default_priority else b""
         return DedupeId(key or "", 0, digest) if producer is None else DedupeId(producer.id, producer.sequence, digest)

@@ -75,8 +75,9 @@ class Publisher:
         return pending
 
     def plan_beside(self, batch: PublishBatch, account: Account | None) -> AppendMany:
-        """Charges and plans a batch that another one's operation will carry, and that a token's quotas admit with it.
+        """Charges and plans a batch that travels in another batch's operation, as the final job of a forward does.
 
+        The token's quotas admit it together with that other batch.
         Raises: FalconQError.
         """
         topic = self._engine.topic_row(batch.topic)
@@ -97,7 +98,10 @@ class Publisher:
         )
 
     def _note_waits(self, batch: PublishBatch, done: Done, result: PublishResult | FalconQError) -> None:
-        """Passes on the result of accepted work, whose sender will wait if it has found no room."""
+        """Passes on the result of accepted work.
+
+        A refusal for lack of room is recorded, because its sender will wait.
+        """
         error = result if isinstance(result, FalconQError) else next(iter(result.errors.values()), None)
         if error is not None:
             self._note_wait(batch, error)
@@ -131,7 +135,7 @@ class Publisher:
             if not usage.has_room(size := batch.payload_bytes):
                 views = self._engine.views()
                 claim = claim_of_batch(views, batch)
-                # The credit counts whole records, so the messages must too, or many small ones would gain room.
+                # `freed_bytes` counts whole records, so `added` must too, or small messages would gain room.
                 added = sum(map(len, batch.records)) if claim.freed_bytes else size
                 usage.check_stored(added, claim, views.backlog_bytes(batch.topic), len(batch.records))
             usage.take(len(batch.records), size)

@@ -1,4 +1,4 @@
-"""Proposes the operations of one batch, in order, and collects their outcomes.
+"""Proposes the operations of one batch, in order, and collects their results.
 
 A batch that the node has no room for is refused as a whole, before anything is proposed. The work of a large batch is
 spread over several loop iterations. If the topic gains partitions meanwhile, the state machine refuses the operations
@@ -33,7 +33,7 @@ WORK_PER_ITERATION = 2_000
 OPERATION_WORK = 20
 """An operation costs as much as this many messages."""
 OUTSTANDING_MAX = 1_000
-"""A batch has at most this many operations without an outcome. Applying them at once takes about 10 ms."""
+"""A batch has at most this many operations without a result. Applying them at once takes about 10 ms."""
 
 _APPENDED = Appended, AppendedMany
 
@@ -99,7 +99,7 @@ class Submission:
             waiter.cancel()
 
     def _start_when_fresh(self, indexes: Sequence[int]) -> None:
-        """A missing topic may have been created through another node a moment ago, with priorities of its own."""
+        """Starts after a brief refresh, since another node may just have created the topic with its own priorities."""
         start = self._planner.gate.join(self._batch.topic, partial(self._start, indexes))
         self._engine.freshness.try_briefly(lambda refusal: start(refusal is None))
 
@@ -201,7 +201,7 @@ class Submission:
             done(result)
 
     def _record(self, result: Result | FalconQError, log_index: int, indexes: Sequence[int]) -> None:
-        """Adds the outcome of the messages of one operation to the batch's result."""
+        """Adds the result of one operation's messages to the batch's result."""
         if isinstance(result, _APPENDED):
             self._add_ranges(result, log_index, indexes)
         elif isinstance(result, AppendedKeyed):

@@ -4,7 +4,7 @@ Rules:
 - A publish of any size enters while a slot is free.
 - A publish enters once its body is here, and leaves before its response is sent: slow clients hold no slot.
 - A token with less than an equal share of the slots enters even when all are taken.
-- Refusals take turns, so clients that repeat at once can't keep the loop busy.
+- Refusals are sent at a limited rate, so clients that retry at once can't keep the loop busy.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from falconq_cluster.errors import FalconQError
 SLOT_BYTES = 1024
 """This much of a batch of small messages costs about as much as a single publish."""
 OVERBOOKING = 2
-"""Small tokens take at most this many times the slots, however many of them there are."""
+"""Tokens below their equal share may enter until this many times `slots_max` slots are taken in total."""
 REFUSALS_COUNT, REFUSALS_MS = 2, 1
-"""Refusals of one turn, and the time between two turns: at most a sixth of a core."""
+"""This many refusals are sent at this interval, which takes at most a sixth of a core."""
 
 
 class AdmissionControl:
@@ -64,7 +64,7 @@ class AdmissionControl:
             del self._taken[token]
 
     async def refusal(self) -> FalconQError:
-        """The refusal of a publish without a slot, when its turn has come; `requests_max` bounds the wait."""
+        """Waits for its turn, and returns the error for a publish that got no slot. `requests_max` bounds the wait."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._refused[turn] = None
         if not self._is_turn_due:

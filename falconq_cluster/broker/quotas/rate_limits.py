@@ -53,7 +53,7 @@ class PublishLimiter:
     __slots__ = ("_bytes", "_messages", "_whose", "quotas")
 
     def __init__(self, whose: str, quotas: Quotas, now_ms: int) -> None:
-        """`whose` is such as "topic 'orders'"."""
+        """`whose` names the owner in refusals, such as "topic 'orders'"."""
         self._whose = whose
         self.quotas = quotas
         self._messages = Bucket(quotas.publishes_per_second, now_ms) if quotas.publishes_per_second else None

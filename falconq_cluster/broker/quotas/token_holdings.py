@@ -1,9 +1,10 @@
 """Quotas of a token on what its topics hold together: remembered keys and messages in flight.
 
 Rules:
-- The node that is asked decides, before it proposes. It counts its own state, and what it has admitted and not applied.
-- A remembered key needs no room, so a repeat gets its first result.
-- A message that is in flight needs no room, so it is redelivered.
+- The node that gets a request decides before it proposes. It counts its own state, plus the requests that it has
+  admitted and that are not applied yet.
+- A remembered key needs no further room, so a retry gets its first result even when the quota is used up.
+- A message that is in flight needs no further room, so it is redelivered even when the quota is used up.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from falconq_cluster.machine.room import NEW_WORK, Claim, count_that_fits, lease
 from falconq_cluster.machine.views.quota_usage import QuotaUsage
 
 SUM_MS = 1000
-"""How old the count of a topic may be that the token does not use at this node: a sum visits all its topics."""
+"""The counts of all the token's topics are renewed at this interval. In between, only those in use are recounted."""
 USE_DEADLINE_MS = 5000
 LOOKUPS_PER_ITERATION = 100
 """Keys that are looked up in the store in one loop iteration."""
@@ -35,7 +36,7 @@ T = TypeVar("T", bound=Hashable)
 
 
 def token_quota_within(limits: TokenLimits, engine: BrokerEngine, waits: AsyncEngine) -> TokenQuota:
-    """A token's share at this node."""
+    """Returns a new `TokenQuota` that enforces these limits at this node."""
     token_quota = TokenQuota(limits)
     if limits.keys_max:
         token_quota.keys = _KeyQuota(limits.whose, limits.keys_max, limits.publish_patterns, engine, waits)
@@ -58,7 +59,7 @@ class _SummedQuota(ABC):
         self._engine = engine
         self._waits = waits
         self._counts: dict[str, int] = {}
-        """By topic; those that hold nothing are absent."""
+        """The count of each topic. A topic that holds nothing is absent."""
         self._total = 0
         self._summed_ms: int | None = None
 
@@ -169,7 +170,7 @@ class _InFlightQuota(_SummedQuota):
 
     @property
     def _room(self) -> int:
-        """Below 0 beyond the quota."""
+        """The number of messages that still fit. It is negative when the quota is exceeded."""
         return self._most - self._total - self._reserved_count
 
     async def refresh(self, count: int) -> None:
@@ -181,12 +182,12 @@ class _InFlightQuota(_SummedQuota):
         views = self._recount(topic)
         ready_count = views.ready_count(topic, consumer, level_min)
         new_count = sum(self._engine.views().pending(topic, consumer)[level_min:])
-        # Room for messages that are not there would be missing for the token's other pulls.
+        # Reserve room only for messages that exist, so that the token's other pulls can use the rest.
         count = min(count, max(1, ready_count + new_count))
         if self._room < count:
             self._recount(*self._counts)  # Messages of its other topics may be settled by now.
             # No operation asks for redeliveries alone, so the scheduler may choose new messages in their place.
-            # Without a limit on this excess, a worker that never acknowledges would fill the table of all.
+            # Without a limit on this excess, a worker that never acknowledges could fill the shared in-flight table.
             excess_max = views.held_per_consumer_max(self._engine.limits.capacity)
             room, again_count = self._room_for(topic, consumer, views), ready_count - self._reserved[topic, consumer]
             if new_count:
@@ -201,7 +202,10 @@ class _InFlightQuota(_SummedQuota):
         return count
 
     def _room_for(self, topic: str, consumer: str, views: QuotaUsage) -> int:
-        """Jobs that wait for room may hold the whole quota, so the consumers that can free that room get a reserve."""
+        """Returns how many more leases the consumer may take.
+
+        Jobs that wait for room may hold the whole quota, so the consumers that can free that room get a reserve.
+        """
         is_awaited = self._engine.room_waits.is_relieved_by(topic)
         claim = Claim(self._engine.limits.reserve_percent) if is_awaited else NEW_WORK
         own_count = views.leased_count(topic, consumer) + self._reserved[topic, consumer]

@@ -27,11 +27,11 @@ from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 REQUESTS, CONNECTIONS = "requests", "connections"
 """Names of quotas, as in HTTP."""
 SHARE = 8
-"""Alone, a token gets 8/9 of `requests_max`; of two that want all, each gets 8/17."""
+"""A single busy token gets 8/9 of `requests_max`, and two busy tokens get 8/17 each."""
 STORED_MS = 1000
-"""How old the sum of stored bytes may be: it visits each topic of the token."""
+"""The sum of a token's stored bytes is reused for this long, because computing it visits each of its topics."""
 TOKENS_MAX = 4096
-"""Tokens whose usage is remembered; issuers of web tokens may name any number."""
+"""Idle tokens are forgotten beyond this number, because an issuer of web tokens may create any number of names."""
 
 
 StoredBytes = Callable[[Sequence[str]], tuple[int, int]]
@@ -63,12 +63,12 @@ class Usage:
     )
 
     def __init__(self, whose: str, now_ms: Callable[[], int], stored_bytes: StoredBytes) -> None:
-        """`whose` is such as "token 'billing'"."""
+        """`whose` names the token in refusals, such as "token 'billing'"."""
         self.whose = whose
         self.requests = 0
-        """In progress."""
+        """The number of the token's requests in progress."""
         self.connections = 0
-        """Open ones whose last request had this token; counted only while there is a limit."""
+        """The open connections whose last request had this token. They are counted only while there is a limit."""
         self.connections_max = 0
         self.token_quota: TokenQuota | None = None
         """None without quotas on keys, messages in flight and polls."""
@@ -78,7 +78,7 @@ class Usage:
         self._mark_bytes: int | None = None
         """What was stored when this node began to admit only writes that close a circle (machine/room.py)."""
         self._stored_ms: int | None = None
-        """When they were summed up."""
+        """When the stored bytes were last summed up."""
         self._topics: Sequence[str] = ()
         self._limiter = PublishLimiter(whose, NO_QUOTAS, now_ms())
 
@@ -172,7 +172,10 @@ class Usages:
         polls_max: int = 0,
         new_token_quota: Callable[[TokenLimits], TokenQuota] = TokenQuota,
     ) -> None:
-        """`defaults` hold for tokens that have no others; `connections_max` and `polls_max` are of each, 0 for none."""
+        """`defaults` fill in a token's unset quotas.
+
+        `connections_max` and `polls_max` limit each token; 0 is no limit.
+        """
         self._polls_max = polls_max
         self._new_token_quota = new_token_quota
         self._connections_max = connections_max
@@ -183,12 +186,15 @@ class Usages:
         self._stored_bytes = stored_bytes
         self._usages: dict[str, Usage] = {}
         self._token_quotas: WeakValueDictionary[TokenLimits, TokenQuota] = WeakValueDictionary()
-        """Web tokens of one name may differ in their roles; going back to earlier ones begins no new count."""
+        """The quotas by their limits.
+
+        Web tokens of one name may differ in roles, and switching back resumes the count.
+        """
         self._requests = 0
-        """In progress, of all tokens."""
+        """The number of requests in progress, over all tokens."""
 
     def of(self, whose: str, quotas: Quotas | None, topics: Sequence[str], *, consumed: Sequence[str] = ()) -> Usage:
-        """The token's usage, with these quotas from now on; None: no limits, not even the defaults.
+        """Returns the token's usage, and sets its quotas. If `quotas` is None, not even the defaults apply.
 
         `topics` and `consumed` are the patterns of the topics to which it may publish, and from which it may consume.
         """

@@ -119,19 +119,19 @@ class Freshness:
         self._timer: Timer | None = None
 
     def confirm(self, done: Confirmed) -> None:
-        """Calls `done` once this node has applied all that is committed now, which a negative response needs.
+        """Calls `done` once this node has applied all that is committed now, as it must before it reports an absence.
 
         It waits as long as a write would wait for a leader, because the alternative is an error.
         """
         self._begin(max(self._limits.fresh_wait_ms, self._limits.no_leader_wait_ms), done)
 
     def try_briefly(self, done: Confirmed) -> None:
-        """Does the same within `fresh_wait_ms`, for a request that can also go on with what this node has."""
+        """Works like `confirm` but waits only `fresh_wait_ms`, for a request that can also use a stale state."""
         self._begin(self._limits.fresh_wait_ms, done)
 
     def _begin(self, wait_ms: int, done: Confirmed) -> None:
         if self._raft.unfit is not None:
-            # A caller that tries again must not hold the loop.
+            # Call back later, so that a caller that retries at once can't block the loop.
             self._clock.call_later(0, partial(done, self._refusal()))
             return
         self._next.append((self._clock.monotonic_ms() + wait_ms, done))

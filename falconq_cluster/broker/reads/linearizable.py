@@ -160,7 +160,7 @@ class LinearizableReads:
         """Waits until the index is applied here."""
         self._deadlines.remove(read, read.deadline_ms)
 
-        def reached(is_reached: bool) -> None:  # noqa: FBT001  # the wait's shape
+        def reached(is_reached: bool) -> None:  # noqa: FBT001  # `IndexWaits.wait` passes it by position.
             read.wait = None
             here = self._raft.applied_index
             text = f"this node has applied entry {here}, but not yet the committed entry {index}; try another node"

@@ -1,1 +1,1 @@
-"""The rule for room (machine/room.py) at the node that proposes: tokens' quotas, low disks, and who waits."""
+"""Applies the rule for room (machine/room.py) to tokens' quotas and low disks, and tracks the writes that wait."""

@@ -1,6 +1,7 @@
-"""Finds the credit of writes, for the limits that a node checks before it proposes: a token's quotas and low disks.
+"""Finds the credit of a write, which is the room that it frees by settling or replacing jobs.
 
-The credit takes reads of the store, so it is looked for only once a write does not fit without it.
+The credit counts toward the limits that a node checks before it proposes: a token's quotas and low disks. Finding it
+takes reads of the store, so that is done only when a write does not fit without it.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ def fill_of(state: State, topic: TopicState) -> float | None:
 
 
 def is_full(state: State, topic: TopicState) -> bool:
-    """Whether another message of the usual size would be refused. With large ones, that is well below the limit."""
+    """Whether a message of the usual size would be refused. With large messages, that happens well below the limit."""
     if (usage := fullest(state, topic)) is None:
         return False
     usual = usage.backlog / max(topic.retained_count + topic.delayed_count, 1)
@@ -34,6 +34,6 @@ def drops_for_size(topic: TopicState) -> bool:
 
 
 def lost_dead_letter_count(state: State, topic: TopicState) -> int:
-    """Returns how many letters retention has dropped from the topic's dead-letter topic, or from the topic as one."""
+    """Returns how many dead letters retention has dropped from this dead-letter topic, or from this topic's."""
     letters = topic if topic.is_dead_letters else dead_letters_of(state, topic)
     return 0 if letters is None else letters.lost_count

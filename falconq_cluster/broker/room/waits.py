@@ -59,7 +59,7 @@ class RoomWaits:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.known: dict[tuple[str, str, tuple[str, str] | None], tuple[RoomWait, int]] = {}
-        """Each wait with the monotonic time at which it is over, in that order. Some may be over already."""
+        """Each wait with the monotonic time at which it ends, sorted by that time. Some may have ended already."""
         self._unannounced: dict[tuple[str, str, tuple[str, str] | None], RoomWait] = {}
 
     def note(self, target: str, error: FalconQError, source: tuple[str, str] | None = None) -> None:
@@ -84,7 +84,7 @@ class RoomWaits:
         return [wait for wait, _ in self.known.values()]
 
     def waits_for(self, topic: str, other: str) -> bool:
-        """Whether the topic is the other one, or its jobs wait for room in that, directly or through further topics."""
+        """Whether `topic` is `other`, or its jobs wait for room in `other`, directly or through further topics."""
         if topic == other or not self.known:
             return topic == other
         targets: dict[str, list[str]] = {}

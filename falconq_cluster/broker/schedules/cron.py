@@ -71,7 +71,7 @@ def has_later_syntax(expression: str) -> bool:
 
 
 def warnings_of(expression: str) -> list[str]:
-    """Returns a sentence for each field of a valid expression that hardly means what its author wanted."""
+    """Returns a warning for each field of a valid expression that probably does not mean what its author wanted."""
     return [
         f"a step begins again in each cycle of the {name}, so {quoted(field)} matches only its first value; "
         "use 'everyMs' for a longer interval"

@@ -46,7 +46,7 @@ from falconq_cluster.machine.stored_settings import TopicConfig
 PAGE_BYTES_MAX = 1 << 20
 """A page of schedules ends once their messages have this size."""
 ASKING_BYTES = 10_000
-"""Asking one consumer about the job of a schedule counts as this many bytes."""
+"""Looking up a schedule's last job for one consumer counts as this many bytes toward `PAGE_BYTES_MAX`."""
 STEP_SCHEDULES = 500
 
 
@@ -69,7 +69,7 @@ class Schedules:
         self._waits = waits
 
     def charge_runs_to(self, usages: Usages) -> None:
-        """Has the runs that this node proposes as the leader count toward the rates of their tokens' requests."""
+        """Makes the runs that this node proposes as the leader count toward their tokens' rate limits for requests."""
         self._engine.upkeep.schedule_shares.charge = usages.charge
 
     @property
@@ -204,7 +204,10 @@ class Schedules:
         return SetKeptSchedule(*fields, keep_ms=settings.keep_ms) if is_late else SetOwnedSchedule(*fields)
 
     def _share(self, account: ScheduleAccount | None) -> int:
-        """Returns how many schedules the token may have. One with quotas leaves a ninth of the free ones to others."""
+        """Returns how many schedules the token may have.
+
+        A token with quotas leaves a ninth of the free places to others.
+        """
         limits, index = self._engine.limits, self._engine.views().state.schedules
         most = index.count + limits.schedules_max + 1
         if account is None or account.quotas is None:
@@ -259,7 +262,7 @@ class Schedules:
         return await self._changed(operation, deadline_ms)
 
     async def _confirmed_now_ms(self, deadline_ms: int) -> int:
-        """Returns the log time once this node is up to date, since an operation carries what follows from both."""
+        """Catches up with the leader and returns the log time, because operations depend on the state and the time."""
         await self._confirm_read(deadline_ms)
         self._engine.thaw()
         if (now_ms := self._engine.raft.log_time_ms()) <= 0:
@@ -307,7 +310,7 @@ class Schedules:
 
 
 def _expected_version(row: ScheduleRow | None, if_version: int) -> int:
-    """Returns the version at which the condition holds, for an operation. Raises: precondition_failed."""
+    """Checks `if_version`, and returns the version that the operation must expect. Raises: precondition_failed."""
     if if_version == ANY_VERSION:
         return ANY_SCHEDULE
     if row is None and if_version == MISSING_VERSION:

@@ -19,7 +19,7 @@ def rewind_of(topic: str, name: str, row: ScheduleRow, *, now_ms: int, limits: B
     if row.next_ms - now_ms <= timing.every_ms + limits.schedule_late_ms_max:
         return None
     if timing.every_ms:
-        # In another phase, no planned time comes twice.
+        # Add 1 ms if the new times would coincide with the old ones, so that no planned time comes twice.
         next_ms = now_ms + timing.every_ms + ((row.next_ms - now_ms) % timing.every_ms == 0)
         return Rewind(topic, name, row.version, row.next_ms, next_ms, ())
     try:

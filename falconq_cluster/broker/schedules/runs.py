@@ -55,8 +55,8 @@ def part_of(topic: TopicState, name: str, message: MessageTemplate, at_ms: int) 
 def due_runs(topic: TopicState, name: str, message: MessageTemplate, *, now_ms: int, late_ms_max: int) -> list[DueRun]:
     """Returns the next run of a schedule that is due.
 
-    If that is missed and skipped, the first one that is made up follows it. In a later entry it might be too late as
-    well, and a schedule that always waits for its turn would never publish.
+    If that run is missed and skipped, the following run is returned too if it is due. In a later entry it might be too
+    late as well, so a schedule that always has to wait for its turn would never publish.
     """
     row = topic.schedules[name]
     runs = [_run_at(topic, name, message, row.next_ms, now_ms=now_ms, late_ms_max=late_ms_max)]
@@ -98,7 +98,7 @@ def next_run_ms(timing: Timing, after_ms: int, *, anchor_ms: int = 0, spans: Seq
 
 
 def _following(row: ScheduleRow, due_ms: int, after_ms: int) -> tuple[int, int]:
-    """Returns the first run after this time, and the number of runs between the due one and that."""
+    """Returns the first run after `after_ms`, and the number of runs that lie between `due_ms` and that run."""
     next_ms = next_run_ms(row.timing, after_ms, anchor_ms=due_ms, spans=row.spans)
     if row.timing.every_ms or after_ms == due_ms:
         return next_ms, (after_ms - due_ms) // (row.timing.every_ms or 1)

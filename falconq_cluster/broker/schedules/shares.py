@@ -1,7 +1,7 @@
 """Holds the runs of schedules to the quotas of the tokens that set them.
 
 - Every run takes one publish of its token's rate, whatever comes of it. So the rate also bounds the leader's CPU time.
-- The runs of a token that is over its rate wait, which costs nothing. Beyond `storedBytes` they wait for room.
+- While a token is over its rate, its runs wait at no cost. While it is over `storedBytes`, they wait for room.
 - Runs go before the token's own publishes at the leader, which get what is left of the rate.
 - A schedule keeps the quotas that its token had, for the time after the token has expired or was revoked.
 """
@@ -32,7 +32,7 @@ class _Share:
     token: TokenRow | None
     """The token that had the owner's name when the count began."""
     usages: dict[OwnerQuotas | None, Usage]
-    """By the quotas that schedules have recorded, or under None by those of `token`."""
+    """The usage for each set of quotas that schedules have recorded. While `token` exists, the only key is None."""
     rests_until_ms: int = 0
 
 
@@ -46,15 +46,15 @@ class Shares:
         )
         self._shares: dict[ScheduleOwner | None, _Share] = {}
         self.charge: Callable[[str, int, int], None] = lambda _whose, _count, _size: None
-        """Counts published messages and their size toward the token's requests at this node."""
+        """This function charges a run's messages and bytes to the rate limits of the token's requests at this node."""
 
     def rest_ms(self, owner: ScheduleOwner | None) -> int:
-        """Returns how long the owner is known to be over its rate."""
+        """Returns how many more milliseconds the owner's runs must wait because of its rate, or 0."""
         share = self._shares.get(owner)
         return 0 if share is None else max(share.rests_until_ms - self._clock.monotonic_ms(), 0)
 
     def admits(self, owner: ScheduleOwner | None, recorded: OwnerQuotas | None) -> bool:
-        """Whether the owner's rate allows a run now. Otherwise `rest_ms` says for how long it does not."""
+        """Whether the owner's rate allows a run now. If it does not, `rest_ms` then returns how long to wait."""
         usage = self._usage(owner, recorded)
         if usage is None or not (wait_ms := usage.wait_ms()):
             return True
@@ -62,7 +62,10 @@ class Shares:
         return False
 
     def spend(self, owner: ScheduleOwner | None, recorded: OwnerQuotas | None, size: int) -> FalconQError | None:
-        """Counts an admitted run with a message of this size, or 0. Returns the refusal if that doesn't fit."""
+        """Charges an admitted run to its owner. Returns the refusal if its message exceeds a quota, or else None.
+
+        `size` is the size of the message, or 0 if the run publishes nothing. A refused run still counts as one publish.
+        """
         usage, refusal = self._usage(owner, recorded), None
         if usage is not None:
             try:

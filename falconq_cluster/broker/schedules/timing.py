@@ -23,7 +23,7 @@ from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.machine.commands.schedules import Timing
 
 STEPS_MAX = 3000
-"""The most local times that are tried for one run. No clock changes by more than a day, which has 1,440."""
+"""At most this many local times are tried for one run. No clock changes by more than a day, which is 1,440 minutes."""
 _ZONE_NAME = re.compile(r"[A-Z][A-Za-z0-9_+-]*(/[A-Za-z0-9][A-Za-z0-9_+-]*){0,2}")
 """This leaves out files such as `localtime`, which mean another zone on each machine, and Python's own."""
 
@@ -56,7 +56,7 @@ def first_run_ms(timing: Timing, now_ms: int) -> int:
 
 
 def _instants(expression: str, zone: ZoneInfo, after_s: int) -> Iterator[int | None]:
-    """Yields the seconds of the runs from about this one on, in order, and None for a match that has no run."""
+    """Yields the runs' times in seconds, in order, from about `after_s` on. A match that has no run yields None."""
     start, is_fixed = datetime.fromtimestamp(after_s, zone).replace(tzinfo=None, fold=0), is_fixed_time(expression)
     if not is_fixed:
         # In the first pass of a repeated hour, the earlier matches of that hour are yet to come again.

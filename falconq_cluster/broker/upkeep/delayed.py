@@ -2,8 +2,8 @@
 
 Rules:
 - Due times are log time (P11).
-- One ReleaseDelayed is outstanding in a term. While they leave more to do, there are more of them, up to a bound:
-  clients wait for the messages, and a single one would spend most of its time waiting for disks (P12).
+- One ReleaseDelayed is outstanding in a term. While due messages remain, more may be outstanding, up to a bound,
+  because clients wait for the messages and a single command would spend most of its time waiting for disks (P12).
 - This module keeps no state that matters: the next due time is in the machine's state, where the next leader finds
   it. A ReleaseDelayed that finds nothing due changes nothing.
 """

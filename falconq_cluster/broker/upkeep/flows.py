@@ -1,7 +1,8 @@
 """The leader releases each final job once its steps have ended, and cancels the steps of cancelled flows.
 
-It walks through the steps of each task in the store, and stops at the first one that has not ended. An event of that
-step's page lets it go on. Beside that it goes round all tasks slowly, which finds the ends that no event announces.
+Each of these duties is stored as a *task*. The leader walks through a task's steps, and stops at the first one that has
+not ended. An event for that step's page of ids resumes the walk. The leader also checks all tasks in a slow *round*,
+which finds the ends that no event announces.
 
 Nothing that is kept here decides anything: a new leader walks from the start, and the machine refuses a verdict that a
 redrive has made obsolete (P33).
@@ -30,7 +31,7 @@ from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.raft.ports import RaftView
 
 TASKS_MAX = 20_000
-"""The leader keeps the walks of this many tasks. Only the round looks at further ones."""
+"""The leader keeps the walks of this many tasks in memory. Further tasks are checked only by the round."""
 GATHER_MS = 10
 """A walk goes on this long after an event, so that it passes many steps at once."""
 ROUND_COUNT, ROUND_EVERY_MS, ROUND_REST_MS = 5, 100, 1_000
@@ -38,7 +39,7 @@ ROUND_COUNT, ROUND_EVERY_MS, ROUND_REST_MS = 5, 100, 1_000
 CATCH_UP_COUNT = 50
 """The first round after an election or a move takes this many at a time, and waits only for `GATHER_MS`."""
 TRIES_MAX = 3
-"""If so many entries have not got a task any further, it waits for the round."""
+"""After this many entries in a row without progress, a task waits for the next round."""
 _TASK_WORK = 10
 
 Page = tuple[int, int]
@@ -51,7 +52,7 @@ class _Task:
     watched: tuple[str, Page] | None = None
     """The topic and the page of the step that it waits for."""
     tried: tuple[JobRef | None, int] = (None, 0)
-    """The job for which it has asked for the last entry, and how many entries in a row that has taken."""
+    """The job for which the task last needed an entry, and the number of entries in a row that were for this job."""
 
 
 class FlowRunner:
@@ -66,7 +67,7 @@ class FlowRunner:
         """The keys of the tasks that wait, by topic and page."""
         self._must_check = self._is_proposed = self._is_catching_up = False
         self._needs_time = False
-        """Whether a step has expired since the last entry. Only another entry proves that nobody got it before."""
+        """Whether a step has expired since the last entry. Only a new entry proves that no worker got it in time."""
         self._round_key, self._round_ms = keys.FLOW_TASK, 0
         """Where the round goes on, and when by the monotonic clock."""
         self._timer: Timer | None = None
@@ -153,7 +154,7 @@ class FlowRunner:
             if len(found) < count:
                 self._round_key, self._is_catching_up, wait_ms = keys.FLOW_TASK, False, ROUND_REST_MS
                 if not found and start == keys.FLOW_TASK:
-                    self._tasks, self.watched = {}, {}  # Those of deleted topics are gone without an entry of ours.
+                    self._tasks, self.watched = {}, {}  # A deleted topic's tasks vanish without an `AdvanceFlows`.
                     return False
             else:
                 self._round_key = found[-1] + b"\0"
@@ -161,7 +162,7 @@ class FlowRunner:
         return True
 
     def _check(self, views: Views, steps: StepViews, key: bytes, advance: AdvanceFlows) -> None:
-        """Lets the task's walk go on, and adds to the entry what that finds."""
+        """Continues the task's walk, and adds the cancellations or the finished task that it finds to `advance`."""
         steps.work += _TASK_WORK
         task, row = self._take_task(key), views.flow_task(key)
         topic = None if row is None else topic_of(views.state, row.job)
@@ -195,7 +196,10 @@ class FlowRunner:
         return None
 
     def _cancel(self, steps: StepViews, task: _Task, row: FlowTaskRow, advance: AdvanceFlows) -> JobRef | None:
-        """Adds cancellations. The task's walk stays at the first of their steps, which it returns, to see them work."""
+        """Adds cancellations to `advance`, and returns the first step that it cancels, if any.
+
+        The task's walk stays at that step, so that the next check sees whether the cancellations have taken effect.
+        """
         walk, first = task.walk, None
         for seen in steps.read(walk):
             is_own = seen.job is not None and (not seen.branch.is_shared or seen.job.facts.first == row.first)
@@ -227,7 +231,10 @@ class FlowRunner:
 
 
 def _cancellations(step: JobRef, job: JobView) -> Iterator[CancelJobs | CancelMessage]:
-    """A message that no consumer has received leaves its topic. Any other one is cancelled for each consumer."""
+    """Yields the operations that cancel a step. A message that no consumer has received is removed from its topic.
+
+    Any other message is cancelled for each consumer.
+    """
     states = job.consumers or [job.together]
     is_untouched = all(each.status in ("waiting", "delayed") and not each.is_held for each in states)
     for state in states[:1] if is_untouched and len({each.id for each in states}) == 1 else states:

@@ -67,19 +67,19 @@ class RetentionSweep:
         self._over: dict[str, None] = {}
         """Topics that may exceed their age or size; each is checked again before it is proposed."""
         self._first_over = ""
-        """The one of those that went first in the last command."""
+        """The topic of `_over` that went first in the last command."""
         self._found: dict[str, tuple[Found, list[LevelGaps]]] = {}
         """topic -> what its consumers' progress allows to be removed, not proposed yet."""
         self._settled: dict[str, RetentionScanner] = {}
         """By topic, a scan that has found settled messages behind unsettled ones, which are not proposed yet."""
         self._full: dict[str, RetentionScanner] = {}
-        """The same if the topic may be too large even without them."""
+        """Like `_settled`, but for topics that may be too large even without their settled messages."""
         self._proposed: dict[str, None] = {}
         """The topics that the outstanding command names. They may have more to remove than one command can."""
         self._changed: dict[str, None] = {}
         """Recently changed topics; they are scanned before the round goes on."""
         self._resting: dict[str, None] = {}
-        """Topics that join those when `_rest_timer` ends."""
+        """Topics that move to `_changed` when `_rest_timer` fires."""
         self._round: deque[str] = deque()
         """Topics left in this round."""
         self._is_round_busy = False
@@ -126,7 +126,7 @@ class RetentionSweep:
         if not self._full:
             return None
         scans = self._take_scans(self._full)
-        # The others would wait with a verdict that grows old, so they only remove what they found.
+        # The other scans would be outdated by their turn, so they only remove the settled messages they found.
         self._settled |= self._full
         self._full.clear()
         return DropOverflow([scan.full_topic for scan in scans])

@@ -43,11 +43,11 @@ WORK_MAX = 100
 MISSED_PER_WORK = 10
 """Counting this many missed times of a cron expression costs as much as a run."""
 STEP_MS_MAX = 10
-"""It also ends after this long, because some times cost much more than others."""
+"""An entry also ends after this much work time, because some run times take much longer to compute than others."""
 CHECK_COUNT, CHECK_EVERY_MS = 20, 1_000
 """This many schedules are checked at this interval for a next run that is too far ahead."""
 CATCH_UP_CHECK_COUNT, CATCH_UP_CHECK_EVERY_MS = 100, 20
-"""The same for the first round after an election, or after log time has gone back."""
+"""The count and the interval of the checks in the first round after an election, or after log time has gone back."""
 
 
 class ScheduleRunner:

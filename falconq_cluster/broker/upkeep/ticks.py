@@ -22,7 +22,7 @@ from falconq_cluster.raft.ports import RaftView
 CHECK_MS = 1000
 INTERVAL_MS_MIN, INTERVAL_MS_MAX = 2000, 60_000
 PARTS = 10
-"""Within those bounds, a restart loses at most one of this many parts of a wait."""
+"""A restart loses at most 1/`PARTS` of a wait, as far as the bounds on the interval allow."""
 EXPIRY_INTERVAL_MS_MAX = JUMP_MS_MIN // 2
 """Most consumers expire after a week without use, so this is the rate at which most unused clusters write."""
 NEVER_MS = 1 << 62
@@ -53,7 +53,8 @@ class Ticks:
 
     def before_stop(self) -> bool:
         """Proposes a last tick if this node leads and the cluster has been quiet. Returns whether it did."""
-        # Even without a wait: the next start would take the quiet time for an outage, which retention leaves out.
+        # Tick even if nothing waits, or the next start would take the quiet time for an outage, which retention
+        # ignores.
         is_wanted = self._raft.is_leader and self._unstored_ms() >= CHECK_MS
         if is_wanted:
             self._tick()

@@ -49,9 +49,9 @@ from falconq_cluster.raft.ports import RaftView
 from falconq_cluster.raft.snapshots.freeze import Freeze
 
 UPKEEP_EVENTS: frozenset[type[Event]] = frozenset(get_args(Event)) - {LevelGrew, InFlightChanged}
-"""Most publishes and pulls have none of them."""
+"""The events that concern upkeep. Most publishes and pulls produce none of them."""
 Notable = ClockSetBack | ConsumerExpired | TopicDeleted | TopicPurged | DeadLettered
-"""What operators want to know of: dead letters on the leader, the others on every node."""
+"""The events that operators want to know of. Dead letters are reported on the leader, the others on every node."""
 
 
 class Upkeep:
