@@ -46,7 +46,7 @@ _LEFT_TO_AIOHTTP = frozenset(
 """These headers change how the request or the connection is read."""
 _SINGLE = SINGLETON_HEADERS | {"connection"}
 _OF_BROWSERS = frozenset(("origin", "sec-fetch-site"))
-_PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate", "falconq-use-reserve"))
+_PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate", "use-reserve"))
 """These headers leave a request plain (`Head.is_plain`), because the lane's fast publish can handle them."""
 
 

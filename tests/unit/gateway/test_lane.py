@@ -154,6 +154,7 @@ async def test_headers_that_the_route_does_not_read_keep_a_head_plain(rig: Rig) 
         return rig.gateway._lane.heads.read(request("POST", "/v1/topics/t/messages", **headers)).is_plain
 
     assert is_plain(X_Request_Id="1", X_Forwarded_For="192.0.2.1", Authorization="Bearer " + "a" * 6000)
+    assert is_plain(Use_Reserve="true")
     assert not any(is_plain(**{name: "a"}) for name in ("Origin", "FalconQ_Other", "Content_Encoding", "ce_id"))
 
 
