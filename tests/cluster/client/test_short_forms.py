@@ -168,7 +168,8 @@ def test_durations_of_the_client_take_units(client):
     client.publish("t", 1, delay_ms="1h")
     assert not client.pull("t", "c", wait_ms="1ms")
     with pytest.raises(ValueError, match="needs a unit"):
-        RetryLater("60")
+        client.publish("t", 1, delay_ms="60")
+    assert RetryLater("60").delay_s == 60  # This is the text of a Retry-After header.
 
 
 @pytest.mark.slow

@@ -96,6 +96,7 @@ async def test_apply_sets_the_options_and_the_command_line_lists_the_keys(url, c
         "0",
         "1",
         "0",
+        "0",
         "2",
         "key_order",
     ]

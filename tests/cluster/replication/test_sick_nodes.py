@@ -86,6 +86,11 @@ async def test_a_node_with_a_stuck_disk_ends_its_waits_and_refuses_every_route(m
         async with AsyncClient(other.url, timeout_s=DEADLINE_SECONDS) as client:
             await client.publish("t", "job")
         assert is_turned_away(await pull)
+
+        async def knows_of_faster_disks():  # Until then, it serves reads, because there may be no better node.
+            return "much slower than those of the other" in str((await cluster.readiness(sick)).body)
+
+        await until("it has compared its disk with the others", knows_of_faster_disks)
         await assert_refuses_everything(cluster, sick)
 
         async def blames_its_disk():

@@ -9,7 +9,7 @@ import msgspec
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.message import KeyMessage, KeysRequest
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.gateway.declarations import PROBLEMS_OF_READS, Body, HttpOperation, HttpReply, describe
+from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, Body, HttpOperation, HttpReply, describe
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import Headers
@@ -68,6 +68,7 @@ LOOK_UP = HttpOperation(
     has_large_responses=True,
     text="Returns the message of each key's latest job, whether or not a consumer has received it. The request changes "
     "nothing, and the read is always linearizable.",
+    headers=(MIN_INDEX,),
     body=Body(content={JSON: UniqueKeysBody}, examples={JSON: {"keys": ["doc-7", "doc-8"]}}),
     replies=(HttpReply(text="The messages.", body=KeyMessagesAnswer),),
     problems=("topic_not_found", *PROBLEMS_OF_READS),
@@ -83,6 +84,7 @@ class UniqueKeysRoutes(Routes):
     async def look_up(self, request: Request) -> Response:
         body = await self._read_body(request, UniqueKeysBody)
         check_wait(body.wait_ms, self._limits.long_poll_ms_max)
+        await self._wait_min_index(request)
         asked = KeysRequest(
             topic=request.topic,
             keys=body.keys,
