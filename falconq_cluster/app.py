@@ -95,7 +95,7 @@ from falconq_cluster.telemetry import Metrics, configure_logging
 log = structlog.get_logger(__name__)
 
 SWITCH_INTERVAL_S = 0.0005
-"""With Python's default, the sync thread would wait 5 ms for the interpreter's lock."""
+"""How often Python switches threads. By default, the thread that syncs the journal would wait 5 ms for the GIL."""
 TRANSFER_TIMEOUT_S = 2.0
 LAST_TICK_MS = 500
 CLOSE_TIMEOUT_S = 5.0
@@ -105,7 +105,8 @@ TRACES_TIMEOUT_S = 1.0
 def run(settings: Settings) -> int:
     """Runs a node until it is signalled to stop; returns the exit code of the process."""
     configure_logging(level=settings.log_level, log_format=settings.log_format, node=settings.node_id)
-    # A failed read of a mapped table is a SIGBUS, after which no Python code can run. This leaves a line on stderr.
+    # A failed read of a memory-mapped LevelDB file is a SIGBUS, which Python code can't handle. faulthandler at least
+    # reports it on stderr.
     faulthandler.enable(all_threads=False)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     for doubt in settings.doubts():
@@ -329,7 +330,10 @@ class _Process:
         log.info("node_stopped")
 
     async def _store_closed(self, closed: asyncio.Future[BaseException | None]) -> None:
-        """Waits until the store is closed, after pending work on it; if that takes too long, the journal suffices."""
+        """Waits until the store has finished its pending work and is closed.
+
+        A timeout is only logged, because the next start replays the missing changes from the journal.
+        """
         try:
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 error = await closed
@@ -340,11 +344,14 @@ class _Process:
             _end_process(stop_for("the store could not be closed", error))
 
     async def _store_elapsed_time(self) -> None:
-        """Lets a quiet leader write a last entry, so that waits go on from here if all nodes are stopping."""
+        """Lets an idle leader append a last entry, which stores the current log time, and waits until it is applied.
+
+        If all nodes are stopping, the next start would otherwise take the idle time for part of the outage.
+        """
         engine, ended = self._node.engine, asyncio.Event()
         if engine.upkeep.ticks.before_stop():
             deadline_ms = self._clock.monotonic_ms() + LAST_TICK_MS
-            with suppress(FalconQError):  # Too many requests wait for an index, which must not prevent the stop.
+            with suppress(FalconQError):  # The wait is refused under overload, but the stop must go on.
                 engine.index_waits.wait(self._node.raft.applied_index + 1, deadline_ms, lambda _: ended.set())
                 await ended.wait()
 
@@ -372,7 +379,7 @@ class _Process:
             await convert_at_start(node, open_store, self._make_network())
 
     def _store_failed(self, error: CorruptionError | OSError) -> None:
-        if self._is_serving:  # The start reports damage by itself.
+        if self._is_serving:  # Damage found earlier is reported by the code that starts the node.
             self._node.store_failed(error)
 
     def _end(self, reason: StopProcess) -> None:
@@ -450,7 +457,7 @@ class _Process:
 
 
 def _same_names(settings: Settings, limits: type) -> dict[str, Any]:
-    """Returns the settings that have the names of fields of this class."""
+    """Returns the settings that are named like a field of the class `limits`, as keyword arguments for it."""
     return {name: getattr(settings, name) for name in limits.__annotations__ if name in Settings.model_fields}
 
 

@@ -35,11 +35,14 @@ from falconq_cluster.telemetry import Metrics
 from falconq_cluster.tls import Tls, TlsFiles
 
 MISSED_HEARTBEATS = 3
-"""A relayed event stream ends after this many. Streams of the dashboard have one with each refresh."""
+"""An event stream that is relayed from another shard ends after this many heartbeat intervals of silence.
+
+For the dashboard's streams, each refresh counts as a heartbeat.
+"""
 
 
 def open_tls(what: str, files: TlsFiles, now_ms: Callable[[], int]) -> Tls:
-    """Loads the certificates of the settings that begin with `what`. Raises: ConfigurationError."""
+    """Loads the TLS files. `what` is the prefix of their settings, "http" or "raft". Raises: ConfigurationError."""
     try:
         return Tls(files, now_ms)
     except OSError as error:
@@ -89,7 +92,7 @@ def open_shards(
     bulletins: Bulletins,
     log: EventLog,
 ) -> Shards:
-    """Creates the node's part in a cluster with shards. Raises: ConfigurationError."""
+    """Creates the object through which this node works with other shards. Raises: ConfigurationError."""
     member = Member(settings.node_id, str(settings.advertised_shard or ""), str(settings.advertised_http))
 
     def spare_bytes() -> int:
@@ -161,5 +164,5 @@ def page_rules(settings: Settings) -> PageRules:
 
 
 def capacity_from(settings: Settings) -> Capacity:
-    """Returns the capacity limits that the node's commands carry."""
+    """Returns the capacity limits from the settings. The node includes them in the commands that it proposes."""
     return capacity_of({name: getattr(settings, name) for name in Capacity.__struct_fields__}, MachineLimits())

@@ -27,7 +27,7 @@ class Clock(Protocol):
         """Milliseconds since an arbitrary start; never goes back."""
 
     def monotonic_ns(self) -> int:
-        """The same reading in nanoseconds, for durations that are shown."""
+        """The monotonic time in nanoseconds, for measuring durations that are reported to users."""
 
     def wall_ms(self) -> int:
         """Milliseconds since 1970, according to the machine; may jump."""
@@ -40,7 +40,10 @@ class Clock(Protocol):
 
 
 def until_tick_ms(clock: Clock, period_ms: int) -> int:
-    """The delay to the next multiple of the period: periodic tasks that keep to it wake the process together."""
+    """Returns the delay until monotonic time is next a multiple of the period.
+
+    Periodic tasks that use this delay run at the same moments, so the process wakes less often.
+    """
     early_ms = 2  # A timer of the loop may fire a little before its tick.
     return period_ms + early_ms - (clock.monotonic_ms() + early_ms) % period_ms
 
@@ -54,7 +57,7 @@ class LoopClock:
     def monotonic_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
 
-    monotonic_ns = staticmethod(time.monotonic_ns)  # Without a frame of its own: each request reads it twice.
+    monotonic_ns = staticmethod(time.monotonic_ns)  # No wrapper, for speed: each request calls it twice.
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -14,7 +14,7 @@ ROWS_MAX = 100
 
 
 class RoomWait(Answer, frozen=True):
-    """Forwards that a limit refuses. The topic is None if the token may not see it."""
+    """The limit that refuses a consumer's forwards, and the topic at that limit (None if the token can't see it)."""
 
     limit: str
     topic: str | None = None
@@ -38,7 +38,7 @@ class ConsumerActivity(Answer, frozen=True):
 
     @property
     def status_text(self) -> str:
-        """The status, followed by the reasons for attention if it is not one itself."""
+        """The status in words. The reasons for attention follow it, unless they include `failing` or `behind`."""
         if self.status == "waiting_for_room" and (wait := self.waiting_for_room) is not None:
             return f"waiting for room ({wait.limit}{f' at {wait.topic}' if wait.topic else ''})"
         is_told = not self.attention or "failing" in self.attention or "behind" in self.attention
@@ -97,7 +97,7 @@ def activity_of(client: Client, topic: str, consumer: str | None = None) -> Sequ
 
 
 def rate_text(rate: float | None) -> str:
-    """Returns a rate with as many digits as tell something. A rate above zero is never shown as 0."""
+    """Returns a rate with one decimal below 10, and none from there on. A rate above zero is never shown as 0."""
     if rate is None:
         return ""
     if 0 < rate < 0.1:  # noqa: PLR2004

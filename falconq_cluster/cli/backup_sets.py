@@ -1,7 +1,8 @@
 """The backups in a directory, and which of them `--keep` deletes.
 
-The files of one run have the same time in their names. They are a whole set if they hold every family. Earlier releases
-did not mark the files of a failed run, so the directory of shards at the beginning of each file decides that.
+The files of one run of the backup command have the same time in their names. They are a whole set if together they hold
+every family. Earlier releases did not mark the files of a failed run as incomplete. So whether a set is whole is
+decided from the directory of shards, which each file has at its beginning.
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ _NAME = re.compile(rf"falconq-(\d{{8}}T\d{{6}}Z)(?:\.(.+?))??({re.escape(_INCOMP
 
 
 class BackupFile(NamedTuple):
-    """What a file's name says. Such files sort by time."""
+    """The parts of a backup file's name. These tuples sort by time."""
 
     stamp: str
     shard: str
-    """It is empty for a cluster without shards."""
+    """The shard's name, which is empty for a cluster without shards."""
     is_marked: bool = False
-    """Whether its run has failed, or has not ended yet."""
+    """Whether the name has `.incomplete`, because the command that wrote the file has failed or is still running."""
 
     @property
     def name(self) -> str:
         return f"falconq-{self.stamp}{self.shard and '.' + self.shard}{_INCOMPLETE * self.is_marked}.backup"
 
     def holds(self, shard: str) -> bool:
-        """The backups from before the cluster had shards are those of its first shard."""
+        """Whether this is a backup of that shard. An empty shard name, as before sharding, means the first shard."""
         return (self.shard or FIRST_SHARD) == (shard or FIRST_SHARD)
 
 
@@ -46,7 +47,10 @@ def files_in(folder: Path, suffix: str = "") -> list[BackupFile]:
 
 
 def outdated(folder: Path, stamp: str, keep: int, shard: str | None) -> list[BackupFile]:
-    """Returns the files to delete after the successful run of this time, which wrote all shards or the given one."""
+    """Returns the backups that `--keep` deletes after a successful run, whose files have the time `stamp`.
+
+    That run has backed up `shard`, or all shards if it is None.
+    """
     files = files_in(folder)
     others = [file for file in files if file.stamp != stamp]
     if shard is not None:
@@ -54,13 +58,14 @@ def outdated(folder: Path, stamp: str, keep: int, shard: str | None) -> list[Bac
         own = [file for file in others if file.holds(shard) and not file.is_marked]
         return [file for file in own[keep - 1 :] if file.stamp not in kept]
     kept = [stamp, *_whole_sets(folder, others, keep - 1)]
-    # A file that is in no set may have been written on purpose, with --shard. It stays as long as the sets around it.
+    # A file outside any whole set may have been written on purpose, with --shard. So it is deleted only once it is
+    # older than all the sets that are kept.
     oldest = min(kept) if len(kept) == keep else ""
     return [file for file in others if file.stamp < (stamp if file.is_marked else oldest)]
 
 
 def _whole_sets(folder: Path, files: Iterable[BackupFile], count: int) -> list[str]:
-    """Returns the times of the first whole sets among the files, up to this count."""
+    """Returns the timestamps of the first `count` backup runs among `files` that hold every family."""
     runs: dict[str, list[BackupFile]] = {}
     for file in files:
         if not file.is_marked:

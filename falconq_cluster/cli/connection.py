@@ -68,7 +68,7 @@ FLAGS = {
 
 @dataclass(frozen=True)
 class Connection:
-    """The cluster that a command uses, and the command's own words for error messages."""
+    """The cluster that a command uses, with the command's arguments and flags, which error messages refer to."""
 
     target: Target
     timeout_s: float
@@ -78,7 +78,7 @@ class Connection:
     """The flags that the command line has."""
 
     def warn_if_typed(self, *flags: str, because: str) -> None:
-        """Warns of those of the flags that the command line has, since they have no effect with its other words."""
+        """Warns that each of these flags has no effect, if the user has typed it."""
         for flag in flags:
             if flag in self.typed:
                 warn(f"{flag} has no effect, because {because}")
@@ -161,7 +161,7 @@ class Connection:
 
 
 def _with_units(found: re.Match[str]) -> str:
-    """Returns what an error says of a field's value and its bounds, with the unit after each number."""
+    """Returns the matched part of an error message, with `ms` after each number."""
     return re.sub(r"(?<= )\d+(?=$|[;,]| (?:to|and|\()\s?)", r"\g<0>ms", found[0])
 
 
@@ -176,7 +176,7 @@ def _locate(target: Target) -> Target | None:
     if own and not why_no_connection([own.url]):
         return own
     url = find_local_cluster()
-    return own if url is None else replace(target, url=url)  # The own node may still be starting.
+    return own if url is None else replace(target, url=url)  # Even a silent `own` may just be starting.
 
 
 def _client(target: Target, timeout_s: float) -> Client:
@@ -215,7 +215,8 @@ def with_connection(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def run(*, ctx: typer.Context, timeout: float, **arguments: Any) -> None:
-        del arguments["url"], arguments["context"]  # Their precedence depends on their source, which `ctx` knows.
+        # `_target_of` reads them from `ctx`, which knows if they were typed.
+        del arguments["url"], arguments["context"]
         try:
             target = _target_of(ctx)
         except ValueError as error:

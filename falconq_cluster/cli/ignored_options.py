@@ -18,9 +18,9 @@ def is_typed(ctx: Any, name: str) -> bool:
 
 
 def overridden(command: Any, words: Sequence[str]) -> Iterator[str]:
-    """Yields a warning for each option with one value that these words, which the command has accepted, give several.
+    """Yields a warning for each single-valued option that is given several different values.
 
-    A value is not shown, because it may hold a password.
+    The command must already have accepted `words`. Values are not shown, because they may hold a password.
     """
     values: dict[Any, list[str | bool]] = {}
     for option, value in _options(command, words):
@@ -32,7 +32,7 @@ def overridden(command: Any, words: Sequence[str]) -> Iterator[str]:
 
 
 def unused_of_root(ctx: Any) -> Iterator[str]:
-    """Yields a warning for an option before the command's name that the command does not use, or has again."""
+    """Yields a warning if a --url or --context before the command's name is unused, or is overridden after it."""
     root = ctx.find_root()
     for name in CLUSTER_OPTIONS:
         if root is ctx or not is_typed(root, name):

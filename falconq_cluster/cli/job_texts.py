@@ -41,7 +41,7 @@ def worker_text(worker: WorkerName | None) -> str | None:
 
 
 def status_text(status: str, *, abandoned: bool, cancel_requested: bool) -> str:
-    """Returns a status with what it does not say by itself."""
+    """Returns a job's status, with a note if the job was abandoned or its cancellation was requested."""
     return status + (" (abandoned)" if abandoned else " (cancel requested)" if cancel_requested else "")
 
 
@@ -57,7 +57,7 @@ def print_traceback(traceback: str | None, *, err: bool = False) -> None:
 
 
 def stop_if_failed(failed: Sequence[FailedJob], verb: str) -> None:
-    """Ends the command with the reasons if an action has left some of its ids unchanged."""
+    """If an action has failed for some jobs, prints the reasons and ends the command."""
     for each in failed[:SHOWN_FAILURES_MAX]:
         warn(f"{each.id} was not {verb}: {each.detail}")
     if len(failed) > SHOWN_FAILURES_MAX:

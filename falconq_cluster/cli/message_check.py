@@ -26,9 +26,9 @@ from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.machine.stored_settings import TopicConfig
 
 USUAL_DEPTH_MAX, USUAL_BYTES_MAX = 64, 1024 * 1024
-"""Nodes accept this much by default. Beyond that, a node is asked, because its limits are settings."""
+"""The JSON depth and the size that nodes accept by default. For a message beyond them, a node is asked."""
 DEPTH_MAX = 200
-"""No setting allows more."""
+"""The deepest nesting of JSON that a node can be configured to accept."""
 _BYTES_MAX = OPERATION_BYTES_MAX - 1024
 """A message must fit into a log entry, beside the fields of its operation."""
 
@@ -53,7 +53,9 @@ class MessageCheck:
             options = read_options(body, self._batch) or NO_OPTIONS
         except FalconQError as error:
             return error
-        if options.unique is not None:  # The limits are asked for with an atomic batch, which refuses these fields.
+        # `_refusal_by_limits` sends the line in an atomic batch, which can't have unique keys. So leave those fields
+        # out.
+        if options.unique is not None:
             line = encode_message(replace(new, unique_key=None, if_waiting=None, replace_within_ms=None))
             line = line.replace(b"\n", b" ")
         return (
@@ -63,7 +65,10 @@ class MessageCheck:
         )
 
     def _refusal_by_topic(self, priority: str | int | None, partition: int | None) -> FalconQError | None:
-        """Reads the settings again before it refuses, because they may change while a pipe is read."""
+        """Checks the priority and the partition against the topic's settings.
+
+        It reads the settings again before it refuses, because they may change while a pipe is read.
+        """
         if self._is_forbidden or (priority is None and partition is None):
             return None
         if self._settings is not None and _refusal_by_settings(self._settings, priority, partition) is None:
@@ -82,7 +87,8 @@ class MessageCheck:
             return FalconQError("body_too_large", f"the message has {len(line)} bytes; at most {_BYTES_MAX} fit")
         if len(line) <= self._accepted_bytes and not depth_exceeds(line, self._accepted_depth):
             return None
-        # An atomic batch that ends with an invalid entry stores nothing, and its error names the first fault.
+        # Ask a node without storing anything: send an atomic batch of this line and an invalid entry. The error names
+        # the first faulty entry, so `place` 1 means that the line itself was accepted.
         try:
             self._client.ask(publish_lines(self._topic, line + b"\n{}", key=new_key()))
         except BodyTooLarge as error:
@@ -110,7 +116,7 @@ def _refusal_by_settings(
 
 
 def _refusal_of_durations(new: NewMessage) -> FalconQError | None:
-    """The client converts a duration with a unit, so no node would see it."""
+    """Checks durations such as `5m`. No node can refuse those, because the client converts them before sending."""
     for field, value in (
         ("delayMs", new.delay_ms),
         ("ttlMs", new.ttl_ms),

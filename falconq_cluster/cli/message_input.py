@@ -24,7 +24,7 @@ SHOWN_BYTES = 20
 _POSITION = re.compile(r" \(byte ([0-9]+)\)$")
 _STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"')
 _STARTS_LIKE_JSON = re.compile(r'\s*(?:[{"]|\[\s*(?:[-\d"\'{\[]|true|false|null|$))')
-"""An argument such as `[INFO] started` does not match, and is published as text."""
+"""Matches an argument that is meant as JSON. `[INFO] started` does not match, and is published as text."""
 
 
 class NotJsonError(ValueError):
@@ -94,7 +94,7 @@ def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iter
 
 
 def _lines(file: io.BufferedIOBase, source: str) -> Iterator[tuple[int, bytes | None]]:
-    """Yields the number and content of each line, and None for the content after each chunk."""
+    """Yields each line's number and content. After each chunk it yields None as content, as the next read may block."""
     rest, first = b"", 1
     for chunk in utf8_chunks(iter(partial(file.read1, CHUNK_BYTES), b""), source):
         *lines, rest = (rest + chunk).split(b"\n")

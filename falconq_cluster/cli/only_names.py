@@ -31,13 +31,16 @@ def only(names: Sequence[str], kind: str, owner: str) -> str:
 
 
 def require_name(typed: str | None, placeholder: str, *, yes: bool) -> None:
-    """Ends a command that neither names its object nor asks, because a script's empty variable must destroy nothing."""
+    """Ends the command if it has --yes but no name, so that an empty variable in a script can't destroy anything."""
     if typed is None and yes:
         raise stop(f"with --yes, name the {placeholder}", EXIT_USAGE)
 
 
 def consumer_of(client: Client, topic: str, typed: str | None, *, prefers_default: bool = False) -> str:
-    """Returns the topic's only consumer. With `prefers_default`, it is `default` among several."""
+    """Returns the typed name, or else the topic's only consumer.
+
+    With `prefers_default`, the consumer named `default` is chosen even if the topic has several.
+    """
     from falconq_cluster.client.calls.only_consumer import DEFAULT, consumer_names
 
     if typed is not None:
@@ -47,7 +50,10 @@ def consumer_of(client: Client, topic: str, typed: str | None, *, prefers_defaul
 
 
 def consumer_to_take_from(client: Client, topic: str, typed: str | None) -> str:
-    """Without a name it is `default`, so that a look at a topic takes no job from an application that has one."""
+    """Returns the typed name, or else `default`. Ends the command if the topic has only other consumers.
+
+    It never picks another consumer, because someone who only wants a look would take an application's jobs.
+    """
     from falconq_cluster.client.calls.only_consumer import DEFAULT, consumer_names
     from falconq_cluster.client.errors import TopicNotFound
 
@@ -68,7 +74,7 @@ def schedule_of(client: Client, topic: str, typed: str | None) -> str:
     if typed is not None:
         return typed
     found = client.schedules(topic, count=SHOWN_NAMES_MAX + 1, fresh=True)
-    if len(found) == 1:  # A page of large messages may end early.
+    if len(found) == 1:  # A page ends early if its schedules have large messages, so there may be more.
         found += client.schedules(topic, after=found[0].schedule, count=SHOWN_NAMES_MAX, fresh=True)
     return only([each.schedule for each in found], "schedule", f"topic {topic}")
 
@@ -76,7 +82,10 @@ def schedule_of(client: Client, topic: str, typed: str | None) -> str:
 def consumer_and_ids(
     client: Client, topic: str, first: str | None, rest: Sequence[str] | None
 ) -> tuple[str | None, list[str]]:
-    """Tells the arguments `[CONSUMER] [ID...]` apart. A consumer's name may look like an id, and then it wins."""
+    """Splits the arguments `[CONSUMER] [ID...]` into the consumer and the ids.
+
+    A first argument that looks like an id is taken as the consumer if a consumer of that name exists.
+    """
     from falconq_cluster.client.errors import ConsumerNotFound, Forbidden
 
     if first is not None and _LIKE_ID.fullmatch(first):
@@ -85,6 +94,6 @@ def consumer_and_ids(
         except ConsumerNotFound:
             return None, [first, *(rest or ())]
         except Forbidden as error:
-            if not rest:  # A token that can't read consumers may still act on one that it names, followed by ids.
+            if not rest:  # The token can't check the name. If ids follow, take `first` as the consumer.
                 raise stop(f"name the CONSUMER before the id, because {error.message}", EXIT_USAGE) from error
     return first, list(rest or ())

@@ -17,7 +17,7 @@ from falconq_cluster import exit_codes
 from falconq_cluster.text import printable
 
 EXIT_NOTHING = 1
-"""There was nothing to deliver, a job has not ended in time, a dry run found changes, or the user declined."""
+"""The exit code if no message came, a job has not ended in time, a dry run found changes, or the user declined."""
 EXIT_USAGE = exit_codes.USAGE
 EXIT_JOB_FAILED = 3
 """The job that was waited for has ended without success."""

@@ -16,9 +16,9 @@ from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.nodes import Nodes
 
 NODE_S = 1.0
-"""A frame waits this long for each node."""
+"""Each refresh of `falconq top` waits this long for each node."""
 ERRORS_MAX = 20
-"""The last error is fetched for this many consumers that have failures."""
+"""The last error is fetched for at most this many consumers that have failures."""
 
 NOT_READY = "not ready"
 
@@ -110,7 +110,7 @@ async def _view(client: AsyncClient) -> Cluster | None:
 
 
 def node_rows(best: Cluster, views_by_node: Mapping[str, Cluster]) -> list[NodeRow]:
-    """Returns all members, combining the view in `best` with what each reports about itself."""
+    """Returns a row for each member that `best` lists, preferring what the member reports about itself."""
     rows = []
     for member in best.nodes:
         own = views_by_node.get(member.id)

@@ -22,7 +22,7 @@ MARKS = ("FALCONQ_HTTP_ADDRESS", "FALCONQ_CONFIG")
 def find_own_node(given: Target) -> Target | None:
     """Returns the node as a target, or None if the environment describes none.
 
-    A token or an authority in `given` takes precedence over the node's.
+    A token or a CA file in `given` takes precedence over the node's.
     """
     if not any(map(variable, MARKS)):
         return None
@@ -38,12 +38,15 @@ def find_own_node(given: Target) -> Target | None:
     ca_file = given.ca_file or (str(node.raft_ca_file) if node.http_cert_file and node.raft_ca_file else None)
     *preferred, last = node.urls
     url = next((each for each in preferred if not _lacks_name(each, ca_file)), last)
-    # Network policies keep a node from reaching the HTTP ports of other shards.
+    # Direct requests are off, because network policies keep a node from reaching the HTTP ports of other shards.
     return replace(given, url=url, token=token, ca_file=ca_file, source="the node's settings", is_direct=False)
 
 
 def _lacks_name(url: str, ca_file: str | None) -> bool:
-    """Whether the node's certificate is refused under this name. The request itself explains any other failure."""
+    """Whether the node's certificate fails verification at this URL, as when it lacks the URL's host name.
+
+    Any other failure gives False, because the command's real request will report it.
+    """
     import ssl
 
     parts = urlsplit(url)

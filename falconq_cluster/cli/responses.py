@@ -40,7 +40,7 @@ def job_fields(job: ListedJob | JobInfo | ConsumerJob) -> dict[str, Any]:
 
 
 def steps_fields(found: JobSteps) -> dict[str, Any]:
-    """Returns a job's steps as `job_fields` does, without the fields that only the lookup of one job has."""
+    """Returns a job's steps as JSON fields, each without the fields that a node sends only for a single job."""
     absent = {
         "hasMessage",
         "message",
@@ -58,7 +58,7 @@ def steps_fields(found: JobSteps) -> dict[str, Any]:
 
 
 def stored_job(target: str) -> Call[dict[str, Any]]:
-    """Returns every field of a lookup, with its message and results as in `as_stored`."""
+    """Returns a call that looks up a job and gives all its fields. Its message and results stay undecoded JSON."""
     from falconq_cluster.client.connections.exchange import Call
 
     def decoded(found: dict[str, msgspec.Raw]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ Force = Annotated[
 
 
 def with_consent(send: Callable[..., T], *, force: bool, yes: bool) -> T:
-    """Calls `send` without its argument `force`, and if that is refused and the user agrees, again with it."""
+    """Calls `send(force=False)`. If that is refused and `force` is set, shows the losses, asks, and forces it."""
     from falconq_cluster.client.errors import PreconditionFailed
 
     try:

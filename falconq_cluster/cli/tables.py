@@ -18,7 +18,7 @@ from falconq_cluster.text import printable
 
 GAP = "  "
 KEPT_CHARS = 5
-"""A shortened value keeps its end, which often tells names apart, as in `orders.dead`."""
+"""A shortened value keeps this many of its last characters, which often tell names apart, as in `orders.dead`."""
 WIDTH_MIN = 14
 """A column is not shortened below this width. If the row still doesn't fit, the terminal wraps it."""
 
@@ -31,7 +31,7 @@ def terminal_width() -> int | None:
 def layout(
     columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int | None, shorten: Collection[str] = ()
 ) -> list[str]:
-    """Returns the header and the rows. The columns in `shorten` give way, widest first, until lines fit `width`."""
+    """Returns the header and the rows. The columns in `shorten` are cut, widest first, until lines fit `width`."""
     cells = [[printable("" if cell is None else str(cell)) for cell in row] for row in (columns, *rows)]
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     if width is not None and shorten:

@@ -1,7 +1,7 @@
 """Runs an application's workers in child processes, because only a process can be ended. This is `falconq worker`.
 
-Each child pulls and settles its jobs itself, so no job passes through the supervisor. It only keeps a record of its
-leases in shared memory, which the supervisor reads when the child has frozen or died.
+Each child pulls and settles its jobs itself, so no job passes through the supervisor. The child only records its leases
+in shared memory, which the supervisor reads when the child has frozen or died.
 
 | module | runs in | job |
 |---|---|---|

@@ -36,7 +36,10 @@ class NoWorker(Exception):
 
 
 def run(program: Program, descriptor: int, supervisor_id: int) -> int:
-    """Returns the exit code. The modules that exist have been imported, outside any event loop, as Django demands."""
+    """Loads and runs the program's workers, and returns the child's exit code.
+
+    The caller has already imported their modules, outside any event loop, as Django demands.
+    """
     host = SupervisedHost(program, Shared(descriptor), supervisor_id)
     try:
         with asyncio.Runner(loop_factory=_event_loop) as runner, ExitStack() as ends:
@@ -56,7 +59,10 @@ def run(program: Program, descriptor: int, supervisor_id: int) -> int:
 
 
 def _event_loop() -> asyncio.AbstractEventLoop:
-    """Returns the loop that a module has set or asked for, since its objects may be bound to it, or else a new one."""
+    """Returns the event loop that the application got or set while it was imported, or else a new one.
+
+    The application's objects may already be bound to that loop.
+    """
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning), suppress(RuntimeError):
         if not (loop := asyncio.get_event_loop()).is_closed():
             return loop
@@ -65,7 +71,7 @@ def _event_loop() -> asyncio.AbstractEventLoop:
 
 
 def _set_up_log(level: str) -> None:
-    """Makes the workers' lines appear, unless the application has turned them off by their logger's name."""
+    """Makes the workers' log lines appear, unless the application has configured their logger by name."""
     log_to_console(level)
     loggers = own, _, root = [logging.getLogger(name) for name in ("falconq.client", "falconq", None)]
     if UNNAMED_LOG.disabled:  # By default, `dictConfig` and `fileConfig` disable every logger that exists.
@@ -79,7 +85,10 @@ def _set_up_log(level: str) -> None:
 
 
 def _call_factory(runner: asyncio.Runner, context: contextvars.Context, ends: ExitStack, factory: Any) -> Any:
-    """A function that yields its workers goes on once they have ended, so that it can close what they use."""
+    """Calls the application's function that makes workers, and returns them.
+
+    If it is a generator or a context manager, `ends` finishes it after the workers end, so it can close what they use.
+    """
     made = context.run(factory)
     if inspect.isgenerator(made) or inspect.isasyncgen(made):
         made = (contextmanager if inspect.isgenerator(made) else asynccontextmanager)(partial(lambda it: it, made))()

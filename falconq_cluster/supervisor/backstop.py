@@ -17,7 +17,11 @@ FROZEN_S = 2.0
 
 
 def main() -> None:
-    """Takes the child's id, the descriptor of its shared memory and its mark from the arguments."""
+    """Waits while the orphaned child keeps reporting, and then kills it and its subprocesses unless it ended cleanly.
+
+    The arguments are the child's process id, the descriptor of its shared memory, and the mark by which its
+    subprocesses are recognised in their environment.
+    """
     child_id, reports, mark = int(sys.argv[1]), Shared(int(sys.argv[2])).reports, sys.argv[3]
     try:
         while (report := reports.read()) is not None and not report.must_be_killed:

@@ -1,9 +1,12 @@
 """The supervisor's view of one child, from its start until its last lease is settled.
 
-Every end takes the same path, whether the child has stopped, asked to be killed, frozen, crashed or missed a deadline:
-all of its processes are killed, and only then are the leases in its ledger settled. So no job overlaps its retry.
-Only a child that has finished its jobs and exited leaves its processes, since a job may have started them on purpose.
-If another child follows it, only those stay that have detached, or else each replacement would add to them.
+Every end takes the same path, whether the child has stopped, asked to be killed, frozen, crashed or missed a deadline.
+All of its processes are killed, and only then are the leases that it has recorded settled. So no job overlaps its
+retry.
+
+The exception is a child that has finished its jobs and exited. Its subprocesses stay, since a job may have started them
+on purpose. But if that child is replaced, only the subprocesses that have left its session stay, or else they would
+pile up with each replacement.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from falconq_cluster.supervisor.verdict import End, Outcomes, judge, limit_at
 log = logging.getLogger("falconq.supervisor")
 
 SILENT_S = 1.0
-"""A child that has not reported for this long is not ready, and the supervisor keeps its leases."""
+"""A child that has not reported for this long is not ready, and the supervisor extends its leases for it."""
 STACKS_S = 0.2
 """How long a child gets to write its stacks."""
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
@@ -142,7 +145,10 @@ class Child:
     # Watching.
 
     async def _wait_for_end(self) -> bool:
-        """Returns when it has exited or must be killed, and whether it has frozen until a time limit."""
+        """Waits until the child has exited or must be killed.
+
+        Returns True only if it must be killed because it has stayed frozen beyond a job's time limit.
+        """
         logged_at = -math.inf
         while self._process.poll() is None and not self._is_aborted:
             self._exchange()
@@ -177,12 +183,15 @@ class Child:
             self._ended_at = min(self._ended_at, now)
 
     def _silent_s(self) -> float:
-        """A child reports only while its workers run."""
+        """Returns the age of the child's last report, or 0 before and after its workers run, when none is due."""
         report = self._report
         return 0.0 if report is None or report.exit_code is not None else time.monotonic() - report.at
 
     def _frozen_deadline(self) -> float:
-        """Returns when a silent child is killed: after the first time limit of its jobs, and the time to clean up."""
+        """Returns the time at which a child that has stopped reporting is killed, or infinity.
+
+        That is the earliest time limit of its running jobs, plus `CANCEL_S` for cleaning up.
+        """
         if self._report is None or self._silent_s() < SILENT_S:
             return math.inf
         limits = [limit_at(self._report, each) for each in self._shared.entries() if each.state == RUNNING]
@@ -213,7 +222,10 @@ class Child:
                     log.exception("The leases of worker process %d could not be extended, and may expire.", self.id)
 
     async def _log_stacks(self, what: str) -> None:
-        """Logs where the child's handlers are, or else its main thread. At its exit, that waits for any other."""
+        """Logs `what` with the stacks of the child's handlers, or with its main thread's stack if no handler runs.
+
+        For an exiting child it logs other threads too, because the main thread may be waiting for one of them.
+        """
         threads = []
         if STACKS_SIGNAL is not None:
             start = self._file.tell()
@@ -227,7 +239,7 @@ class Child:
         places = "".join(f"\nA thread is here:\n{format_frames(each)}" for each in self._stacks)
         log.error("Worker process %d %s.%s", self.id, what, places)
 
-    # Its end.
+    # Killing the child, and settling its leases.
 
     async def _kill(self) -> None:
         self._is_killed = True
@@ -251,7 +263,8 @@ class Child:
             text = "The cause is not known, so %d jobs are released and will run alone: %s."
             log.warning(text, len(suspects), _listed([name for _, _, name in suspects]))
             self._history.suspects += suspects
-            await asyncio.sleep(3 * POLL_S)  # The other children learn of them before they can get them.
+            # Let the other children learn that these jobs must run alone, before the jobs are released.
+            await asyncio.sleep(3 * POLL_S)
         settle = partial(StandIn.settle, outcomes=outcomes)
         settling = asyncio.create_task(for_each_queue(report.queues, entries, settle))
         while not (await asyncio.wait([settling], timeout=POLL_S))[0]:

@@ -47,7 +47,7 @@ def run(
     """Runs the workers of these names until a signal, and returns the exit code. Raises: UsageError.
 
     The children get this process's environment and module path, so a framework's own command can call this too.
-    Its `script` lets each child start as that command did, and must lead to a call of `startup.resume`.
+    Such a command passes itself as `script`. Each child then runs it again, and it must call `startup.resume` there.
     """
     from falconq_cluster.supervisor.probes import serving_probes  # noqa: PLC0415 (the help needs neither)
     from falconq_cluster.supervisor.supervisor import Supervisor  # noqa: PLC0415
@@ -81,7 +81,7 @@ def run(
 
 
 class _LastValue(argparse.Action):
-    """Stores an option's value, and warns if that replaces another, as the whole command does."""
+    """Stores an option's value, and warns if it replaces an earlier one, as the full `falconq` command does."""
 
     def __call__(self, _: object, namespace: argparse.Namespace, values: object, option_string: object = None) -> None:
         if getattr(namespace, self.dest, values) != values:

@@ -12,13 +12,14 @@ from queue import Full, Queue
 from falconq_cluster.supervisor.program import LOG_FORMAT
 
 WAITING_MAX = 1_000
-"""While so many records wait for a log that nobody reads, further ones are dropped."""
+"""The most log records that may wait to be written, as when nobody reads the output. Further ones are dropped."""
 
 
 def log_to_console(level: str) -> None:
     """Like `logging.basicConfig`, but leaves out the lines that a logger's own handler prints, as Django's does."""
     root = logging.getLogger()
-    # This is the handler that `logging.warning` adds by itself, which is nobody's setup.
+    # A call such as `logging.warning` adds a default handler to the root logger. The application has not chosen that
+    # handler, so it is replaced.
     found = [(getattr(each, "stream", None), getattr(each.formatter, "_fmt", None)) for each in root.handlers]
     is_implied = found == [(sys.stderr, logging.BASIC_FORMAT)] and root.level == logging.WARNING
     handler = logging.StreamHandler()
@@ -28,9 +29,10 @@ def log_to_console(level: str) -> None:
 
 @contextmanager
 def logging_in_thread(*loggers: logging.Logger) -> Iterator[None]:
-    """Has a thread call the handlers of these loggers, so that a full pipe can't delay a kill or an extension.
+    """Runs the handlers of these loggers in a separate thread.
 
-    Its exit waits for the last records, as that of any program waits for its output.
+    A full output pipe then can't delay killing a child or extending its leases. Leaving the block waits until the last
+    records are written.
     """
     waiting = Queue[logging.LogRecord | None](WAITING_MAX)
     dropped_count = 0

@@ -1,4 +1,7 @@
-"""What a supervisor has learnt from its earlier children. The cluster keeps the evidence of crashes."""
+"""What a supervisor remembers of its earlier children: how long they took to start, and which jobs crashed them.
+
+This is only in memory. The lasting record of a job's crashes is in the cluster.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +12,23 @@ from falconq_cluster.supervisor.shared import Suspect
 
 REMEMBERED_MAX = 2_000
 START_FACTOR, START_S_MIN = 5, 10.0
-"""A child counts as hung if its start takes so many times as long as the slowest one before, and at least this long."""
+"""A child's start counts as hung after `START_FACTOR` times the slowest earlier start, but at least `START_S_MIN`."""
 
 
 class History:
-    """Only the supervisor's event loop changes it."""
+    """What the supervisor remembers of its earlier children. Only the supervisor's event loop changes it."""
 
     def __init__(self) -> None:
         self.suspects: deque[Suspect] = deque(maxlen=REMEMBERED_MAX)
-        """The messages that must run alone. Workers need this only for a cluster before 0.6.0."""
+        """The jobs that may have crashed a child, and so must run alone next time.
+
+        Workers need this list only with a cluster before 0.6.0, which can't remember such jobs.
+        """
         self._start_s: float | None = None
 
     @property
     def start_s_max(self) -> float:
-        """How long a child may take to start. Nothing is known about the first one."""
+        """How long a child may take to start. There is no limit until one child has started."""
         return math.inf if self._start_s is None else max(START_FACTOR * self._start_s, START_S_MIN)
 
     def add_start(self, seconds: float) -> None:

@@ -1,4 +1,8 @@
-"""A child's side of its supervision: it keeps the ledger, reports its state, and follows the supervisor's orders."""
+"""The child's side of supervision.
+
+It records the child's leases and pulls in shared memory (the ledger), reports the child's state, and follows the
+supervisor's orders.
+"""
 
 from __future__ import annotations
 
@@ -41,13 +45,19 @@ from falconq_cluster.supervisor.shared import (
 log = logging.getLogger("falconq.client")
 
 VERDICTS_MAX = 2_000
-"""More might not fit into the mailbox. Further jobs are released."""
+"""The most given-up jobs that one report lists, so that it fits into shared memory. Further jobs are released."""
 UNANSWERED_MAX = 600
-"""Windows does not tell a process that its parent has died. There a child stops after so many polls without news."""
+"""On Windows, a child stops after this many polls in which the supervisor has written no new orders.
+
+Windows does not tell a process that its parent has died.
+"""
 
 
 class SupervisedHost(Host[Engine]):
-    """Handlers' threads change only the slots of their own jobs. All else happens in the engines' event loop."""
+    """Keeps the supervisor informed of the child's leases and state, through shared memory.
+
+    A handler's thread changes only the slots that record its own jobs. All else happens in the workers' event loop.
+    """
 
     is_supervised = True
 
@@ -57,25 +67,27 @@ class SupervisedHost(Host[Engine]):
         self._states, self._times = shared.states, shared.times
         self.jobs_left = self._jobs_max = program.jobs_max or sys.maxsize
         self._queues: dict[tuple[Engine, str], int] = {}
-        """The position in the report of each engine's topics."""
+        """Maps each engine and topic to its index in `Report.queues`."""
         self._reported: dict[Engine, tuple[str | None, int]] = {}
         """The token and the lease duration of each engine, as the supervisor knows them."""
         self._slots: dict[str, int] = {}
         """The slots in use, by the id of their lease or pull."""
         self._free: list[int] = []
         self._unused = iter(range(SLOT_COUNT))
-        """Slots that were used before are taken first, so that few pages are touched."""
+        """The slots that were never used. Those in `_free` are taken first, so that few memory pages are touched."""
         self._has_ordered_results = False
         self._spent_at: float | None = None
         self._orders_at, self._unanswered_count = 0.0, 0
 
-    # The ledger.
+    # The record of the child's leases and pulls in shared memory.
 
     def forked(self) -> None:
-        self._slots = {}  # The ledger is shared, and a fork that returns from its handler has not finished the job.
+        # A process that a handler has forked shares the slots' memory. It must not mark the job as finished when it
+        # returns from the handler.
+        self._slots = {}
 
     def consumer_found(self) -> None:
-        self._report()  # The supervisor repeats the pulls of a child that dies, and needs their consumer.
+        self._report()  # If this child dies, the supervisor needs the consumer's name to repeat its pulls.
 
     def pull_sent(self, engine: Engine, source: Source, pull_id: str, count: int) -> None:
         if free := self._reserve(1):
@@ -93,7 +105,8 @@ class SupervisedHost(Host[Engine]):
         current = transport and (transport.credentials.last_token, engine.lease_time.ms)
         if current and current != self._reported.get(engine):
             self._reported[engine] = current
-            self._report()  # One of these jobs may freeze the process before the next report.
+            # Report the new token or lease duration now, because one of these jobs may freeze the process.
+            self._report()
         self._record(self._queues[engine, source.topic], HELD, lease_ids, [job.id for job in jobs])
 
     def started(self, work: Work, at: float) -> None:
@@ -114,7 +127,9 @@ class SupervisedHost(Host[Engine]):
                 self.ended(job, error)
         elif (slot := self._slots.get(work.lease.id)) is not None:
             is_more = error is not None or not needs_only_ack(work)
-            if work.ordering is not None:  # Its ack must not overtake a lost result of an earlier job of its key.
+            # Once an ordered job keeps its outcome, the supervisor must not acknowledge ordered jobs for a dead child.
+            # Such an ack could overtake an earlier job of the same key, whose result died with the child.
+            if work.ordering is not None:
                 self._has_ordered_results |= work.keeps_outcome
                 is_more = is_more or self._has_ordered_results
             self._states[slot] = HELD if is_more else SUCCEEDED
@@ -127,7 +142,7 @@ class SupervisedHost(Host[Engine]):
                 free.append(slot)
 
     def _reserve(self, count: int) -> list[int]:
-        """Returns the free slots, which are taken from the end. Unless the ledger is full, `count` are there."""
+        """Tops up the list of free slots to `count`, as far as any are left, and returns it. Take from its end."""
         self._free += islice(self._unused, max(count - len(self._free), 0))
         return self._free
 
@@ -153,7 +168,7 @@ class SupervisedHost(Host[Engine]):
             await asyncio.sleep(POLL_S)
 
     def run_ended(self, error: BaseException | None) -> None:
-        """The main thread may be blocked for good, so this one reports the end."""
+        """Reports the workers' end to the supervisor from this thread, because the main thread may be blocked."""
         if isinstance(error, ProblemError):
             sys.stderr.write(f"falconq: {error.message}\n")
         has_work = any(engine.watch.given_up or engine.watch.has_work for engine in self.engines)
@@ -164,7 +179,9 @@ class SupervisedHost(Host[Engine]):
         )
         self._report(exit_code_of(error), must_be_killed=has_work, has_ended_cleanly=has_ended_cleanly)
         if has_work:
-            time.sleep(EXIT_S)  # The supervisor or its backstop also finds what has left the group.
+            # Give the supervisor or its backstop process time to kill this child, because they also find the
+            # subprocesses that have left its process group.
+            time.sleep(EXIT_S)
             processes.kill_group(os.getpid())
 
     def _follow_orders(self) -> None:
@@ -181,7 +198,7 @@ class SupervisedHost(Host[Engine]):
             self.stop()
 
     def _end_if_spent(self) -> None:
-        """A child that has reached a limit takes no more jobs. Nothing is wrong with those it has, so all may end."""
+        """At the limit of jobs or memory, stops taking jobs, and stops the child once its jobs have finished."""
         most, job_count = self._program.memory_bytes_max, self._jobs_max - self.jobs_left
         if self._spent_at is None and job_count:
             memory_bytes = 0 if most is None else processes.memory_bytes()
@@ -219,7 +236,10 @@ class SupervisedHost(Host[Engine]):
 
 
 def exit_code_of(error: BaseException | None) -> int:
-    """Returns the exit code of a child whose workers have ended so. Being stuck is no error; it is replaced."""
+    """Returns the child's exit code for the error that ended its workers.
+
+    Stuck handlers give 0, because the child is then simply replaced.
+    """
     if error is None or isinstance(error, HandlersStuck):
         return 0
     return exit_codes.exit_code_of(error) if isinstance(error, ProblemError) else exit_codes.FAILED

@@ -25,13 +25,16 @@ from falconq_cluster import __version__
 from falconq_cluster.supervisor.program import VARIABLE, Program, Start
 
 KILL_S = 5.0
-"""A process that waits for a dead disk or mount outlives its SIGKILL. It is given up after this time."""
+"""How long to wait for a killed process to end. One that is stuck on a dead disk or mount outlives its SIGKILL."""
 TRACKER_S = 1.0
-"""How long the resource tracker of `multiprocessing` gets to remove the semaphores and shared memory of the killed."""
+"""How long a kill spares the resource tracker of `multiprocessing`.
+
+In that time the tracker removes the semaphores and shared memory of the killed processes.
+"""
 SELF_END_S = 0.2
-"""How long the processes that a child has left get to notice its exit, as by the end of their input."""
+"""How long an exited child's subprocesses get to end by themselves, for example because their stdin has closed."""
 TERMINATE_S = 1.0
-"""How long they may then clean up after a SIGTERM."""
+"""How long an exited child's subprocesses get to clean up between SIGTERM and SIGKILL."""
 _LOOK_S = 0.01
 _MARK_VARIABLE = "_FALCONQ_WORKER"
 _BOOTSTRAP = (
@@ -55,8 +58,9 @@ def memory_file(size: int) -> IO[bytes]:
     file: IO[bytes]
     try:
         file = open(os.memfd_create("falconq-worker"), "r+b", buffering=0)  # noqa: SIM115, PTH123
-    except (AttributeError, OSError):  # Many builds of Python lack it.
-        # A container with a read-only root has no /tmp. But its /dev/shm is small, and applications fill it.
+    except (AttributeError, OSError):  # Many builds of Python lack `os.memfd_create`.
+        # Prefer /dev/shm, because a container with a read-only root can't write to /tmp. It is only a fallback for
+        # memfd, because it is small and applications fill it.
         folder = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None
         file = tempfile.TemporaryFile(buffering=0, dir=folder)  # noqa: SIM115
     file.truncate(size)
@@ -65,8 +69,11 @@ def memory_file(size: int) -> IO[bytes]:
 
 
 def start(program: Program, memory: IO[bytes], mark: str) -> subprocess.Popen[bytes]:
-    """Starts an ordinary interpreter with the options and the module path of this one. `mark` must be unique."""
-    command = [*_interpreter("startup"), *program.names]  # The names are for lists of processes.
+    """Starts a child as a new interpreter with the options and the module path of this one.
+
+    `mark` must be unique. It goes into the child's environment, to identify the processes that the child starts.
+    """
+    command = [*_interpreter("startup"), *program.names]  # The names only serve to show up in `ps`.
 
     def environment(handle: int) -> dict[str, str]:
         given = Start(program, sys.argv, os.getpid(), handle, _shadowed_in(program.directory))
@@ -88,7 +95,7 @@ def start(program: Program, memory: IO[bytes], mark: str) -> subprocess.Popen[by
 
 
 def _shadowed_in(directory: str) -> list[str]:
-    """Returns the modules of this process for which the directory has another file."""
+    """Returns the names of the loaded modules that a different file of the same name in the directory would hide."""
     found = []
     for name, module in sys.modules.copy().items():
         other = None if "." in name else PathFinder.find_spec(name, [directory])
@@ -129,7 +136,8 @@ def _environment() -> dict[str, str]:
 def kill(child_id: int, mark: str) -> bool:
     """Kills a child, which may have ended, and what it has started. Blocks, and returns whether all have ended."""
     if sys.platform != "win32":
-        signal_group(child_id, signal.SIGSTOP)  # The death of its subprocesses would fail the jobs that wait for them.
+        # Stop the child first, or it would see its subprocesses die and report the jobs that wait for them as failed.
+        signal_group(child_id, signal.SIGSTOP)
     began_at, family = time.monotonic(), set[int]()
     while True:
         living, waited_s = list(_living()), time.monotonic() - began_at
@@ -147,7 +155,7 @@ def kill(child_id: int, mark: str) -> bool:
 
 
 def end_session(child_id: int) -> list[str]:
-    """Ends what a child has left at its exit, unless that has detached. Blocks, and returns the names and ids."""
+    """Ends the processes that remain in an exited child's session. Blocks, and returns their names and ids."""
     left = _wait_for_session(child_id, SELF_END_S)
     names = _named(left)
     for number, timeout_s in (
@@ -184,12 +192,12 @@ def _is_tracker(process_id: int) -> bool:
 
 
 def _named(found: Iterable[_Process]) -> list[str]:
-    """Omits their arguments, which may have secrets."""
+    """Returns each process's name and id for the log, without its arguments, which may contain secrets."""
     return [f"{each.name} ({each.id})" for each in found if not _is_tracker(each.id)]
 
 
 def kill_group(child_id: int) -> None:
-    """Kills a child and the processes that have not left it. A child may call this for itself."""
+    """Kills a child and the other processes in its process group. A child may call this for itself."""
     if sys.platform == "win32":
         subprocess.run(["taskkill", "/F", "/T", "/PID", str(child_id)], capture_output=True, check=False)  # noqa: S603, S607  # nosec
     else:
@@ -197,13 +205,16 @@ def kill_group(child_id: int) -> None:
 
 
 def signal_group(child_id: int, number: int) -> None:
-    """Windows can't do this."""
+    """Sends a signal to the child's process group. This does not work on Windows."""
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(child_id, number)
 
 
 def pass_on_ctrl_c(child_id: int) -> None:
-    """Interrupts the child's group if this process is in the foreground of a terminal, whose Ctrl-C has missed it."""
+    """Sends SIGINT to the child's process group if this process runs in the foreground of a terminal.
+
+    The terminal's Ctrl-C does not reach that group, because the child has a session of its own.
+    """
     if sys.platform != "win32":
         with suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
             if os.tcgetpgrp(terminal.fileno()) == os.getpgrp():
@@ -211,7 +222,7 @@ def pass_on_ctrl_c(child_id: int) -> None:
 
 
 def reap_orphans(own_ids: Collection[int]) -> None:
-    """Process 1 inherits every orphan, which stays a zombie until it is waited for."""
+    """If this is process 1, waits for the ended orphans that it has inherited, which would otherwise stay zombies."""
     if sys.platform == "linux" and os.getpid() == 1:
         with suppress(ChildProcessError):
             while (
@@ -239,7 +250,7 @@ def _read(process_id: int, name: str) -> bytes:
 
 
 def _living() -> Iterator[_Process]:
-    """Yields nothing where there is no /proc, or where it shows the processes of another namespace."""
+    """Yields the living processes, or nothing if /proc is missing or belongs to another PID namespace."""
     with suppress(OSError):
         if (_PROC / "self").readlink().name != str(os.getpid()):
             return

@@ -6,20 +6,24 @@ import signal
 from typing import NamedTuple
 
 VARIABLE = "FALCONQ_WORKER_START"
-"""It has the supervisor's version and the child's `Start` as JSON, and is removed before the application is imported.
+"""The environment variable that passes the supervisor's version and a `Start` to the child, as JSON.
 
-Its name and the version's place must never change, because an upgrade may replace the files under a supervisor.
+The child removes it before it imports the application. The variable's name and the version's position in the JSON must
+never change, because after an upgrade a running supervisor starts children of the new release.
 """
 LOG_FORMAT = "%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s"
 STACKS_SIGNAL = signal.SIGRTMIN + 9 if hasattr(signal, "SIGRTMIN") else getattr(signal, "SIGINFO", None)
-"""It makes a child write the stacks of its threads, even while one holds the GIL. Applications hardly use it."""
+"""The signal that makes a child dump its threads' stacks, even while one holds the GIL. Few applications use it."""
 HANGUP, SUSPEND = getattr(signal, "SIGHUP", None), getattr(signal, "SIGTSTP", None)
 USER_SIGNALS = tuple(getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2") if hasattr(signal, name))
 """The supervisor passes these on to its children, and `HANGUP` too if the application handles it."""
 
 
 Script = tuple[str | None, list[str]]
-"""A main module's name, or None for the file that the first argument names, and its `sys.argv`."""
+"""How to run a main program again, as a pair of its module's name and its `sys.argv`.
+
+If the name is None, the file `sys.argv[0]` is run.
+"""
 
 
 class Program(NamedTuple):
@@ -32,7 +36,7 @@ class Program(NamedTuple):
     jobs_max: int | None
     memory_bytes_max: int | None
     script: Script | None = None
-    """The child runs this instead of importing the names from the directory. See `startup.resume`."""
+    """If set, the child runs this script instead of importing `names`. The script must call `startup.resume`."""
 
 
 class Start(NamedTuple):
@@ -44,4 +48,7 @@ class Start(NamedTuple):
     memory: int
     """The descriptor of the shared memory's file, or its handle on Windows."""
     shadowed: list[str]
-    """The modules that the client may need, and whose names are also those of modules in the program's directory."""
+    """The modules that the supervisor has loaded, and that a file of the same name in `program.directory` would hide.
+
+    The child imports them first, because the client may need them.
+    """

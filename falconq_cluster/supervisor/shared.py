@@ -24,18 +24,25 @@ POLL_S = 0.05
 LINGER_S = 25.0
 """How long a child may take to exit after its workers have ended."""
 SLOT_COUNT = 2**16
-"""Further leases are not recorded, and expire if the child dies. Only the slots in use take up memory."""
+"""How many leases and pulls the shared memory can record. Only the slots in use take up memory.
+
+Further leases are not recorded, and expire if the child dies.
+"""
 MAILBOX_BYTES = 2**22
 
 FREE: Final = 0
 PULLING: Final = 1
 HELD: Final = 2
-"""The job waits for a handler, or has an outcome that only the child could send."""
+"""The state of a leased job that waits for a handler, or has ended with an outcome that only the child can send."""
 RUNNING: Final = 3
 SUCCEEDED: Final = 4
 
 RECORD = struct.Struct("<H81p45p")
-"""The index of the slot's queue in the report, the id of the lease or pull, and the message's id or pull's size."""
+"""The layout of the record that describes one lease or pull in the shared memory.
+
+Its fields are an index into `Report.queues`, the id of the lease or pull, and a detail. The detail is the message's id
+for a lease, and the number of requested messages for a pull.
+"""
 _HEAD = struct.Struct("<II")
 """The length and the checksum of a mailbox's content, or of a job's progress."""
 _PROGRESS_BYTES = _HEAD.size + PROGRESS_BYTES_MAX
@@ -47,7 +54,7 @@ _SIZES = (
     *(each * SLOT_COUNT for each in (8, RECORD.size, _PROGRESS_BYTES)),
 )
 SIZE = sum(_SIZES)
-"""Beyond this, the file has the stacks that the child writes on request."""
+"""The size of the shared memory. When asked for its threads' stacks, the child appends them to the file after it."""
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -67,7 +74,7 @@ class Queue(msgspec.Struct, frozen=True):
     consumer: str
     access: Access
     header: dict[str, str]
-    """It names the worker. Only that worker can repeat its pulls."""
+    """The HTTP header that identifies the worker. A pull can only be repeated with the same header."""
     lease_ms: int
     time_limit_s: float | None
 
@@ -76,26 +83,36 @@ class Queue(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a child. Its engines' event loop writes it, so its age shows whether that loop runs."""
+    """What a child process reports to its supervisor.
+
+    The event loop that runs the child's workers rewrites the report every `POLL_S`, so an old `at` means that this loop
+    is not running.
+    """
 
     at: float
     queues: list[Queue]
     stop_s: float
     given_up: dict[str, tuple[str, str | None] | None]
-    """The jobs whose work must end before they are settled, by lease: an error and traceback, or None for a release."""
+    """The jobs that the child has given up, but that can't be settled while their handlers still run.
+
+    Each lease id maps to the job's error and traceback, or to None if the job is to be released.
+    """
     is_ready: bool
     is_stopping: bool
     is_retiring: bool
-    """Whether another child should take its place now."""
+    """Whether a replacement for this child should start now."""
     is_spent: bool
-    """Whether another child should take its place once it has ended."""
+    """Whether this child has reached its limit of jobs or memory, and should be replaced once it has ended."""
     handles_hangup: bool
     """Whether the application has a handler for SIGHUP, or ignores it."""
     exit_code: int | None
-    """This is set when its workers have ended."""
+    """The child's exit code, or None while its workers still run."""
     must_be_killed: bool
     has_ended_cleanly: bool
-    """Whether its workers have ended and interrupted no job. Its exit then spares what it has started."""
+    """Whether the child's workers have ended without interrupting a job.
+
+    If so, the processes that the child has started are not killed along with it.
+    """
 
 
 class Orders(msgspec.Struct, frozen=True):
@@ -107,7 +124,7 @@ class Orders(msgspec.Struct, frozen=True):
 
 
 class Entry(NamedTuple):
-    """A slot of the ledger that is in use."""
+    """One lease or unfinished pull of a child, as read from its slot in the shared memory."""
 
     state: int
     queue: int
@@ -116,7 +133,7 @@ class Entry(NamedTuple):
     at: float
     """When the pull was sent, or when the handler was started. It means nothing in the other states."""
     progress: bytes
-    """The latest that its handler has reported, as JSON."""
+    """The latest progress that the job's handler has reported, as JSON."""
 
 
 class Mailbox(Generic[T]):
@@ -153,14 +170,14 @@ class Shared:
         self.reports, self.orders = Mailbox(reports, Report), Mailbox(orders, Orders)
         self.times = times.cast("d")
         self.pulls_taken_at = taken_at.cast("d")
-        """Its one value is the time up to which the supervisor has claimed the child's pulls.
+        """Holds one time. The supervisor has taken over the child's pulls that were sent up to then.
 
-        The supervisor writes it and then reads the ledger. The child frees a pull's slot and then reads this. So the
-        supervisor never releases jobs that the child starts.
+        The supervisor writes this time and then reads the slots, whereas the child frees a pull's slot and then reads
+        this time. So at least one sees the other's write, and the supervisor never releases jobs that the child starts.
         """
 
     def write_progress(self, slot: int, lease_id: str, data: bytes) -> None:
-        """The checksum covers the lease's id, so a slot needs no clearing for its next job."""
+        """Stores a job's progress. The checksum covers the lease's id, so a slot's next job can't inherit it."""
         start, head = slot * _PROGRESS_BYTES, _HEAD.pack(len(data), zlib.crc32(lease_id.encode() + data))
         self._progress[start : start + _HEAD.size + len(data)] = head + data
 
@@ -170,7 +187,7 @@ class Shared:
         return data if zlib.crc32(lease_id + data) == checksum else b""
 
     def entries(self) -> list[Entry]:
-        """Returns the slots in use. A child that runs may reuse a slot meanwhile, which then has a later time."""
+        """Returns the slots in use. If a running child reuses a slot during the read, that entry has a later `at`."""
         found = []
         for slot, state in enumerate(self.states[:SLOT_COUNT].rstrip(b"\0")):
             if state != FREE:

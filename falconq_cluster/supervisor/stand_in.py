@@ -29,7 +29,10 @@ log = logging.getLogger("falconq.supervisor")
 
 
 class StandIn:
-    """Its methods log what fails. The leases then expire, as they would without a supervisor."""
+    """Extends and settles the leases of one topic on behalf of a child.
+
+    A failed request is only logged. Its leases then expire, as they would without a supervisor.
+    """
 
     def __init__(self, queue: Queue) -> None:
         self._queue, access = queue, queue.access
@@ -39,7 +42,7 @@ class StandIn:
         self._timeout_s = max(queue.lease_ms / 1000 / 2, TIMEOUT_S_MIN)
 
     async def extend(self, entries: Sequence[Entry]) -> None:
-        """Extends the leases among the entries, and releases what the pulls among them have leased."""
+        """Extends the entries that are leases. For those that are unfinished pulls, releases the jobs they leased."""
         queue = self._queue
         leases = [Extend(each.id, queue.lease_ms) for each in entries if each.state != PULLING]
         for start in range(0, len(leases), LEASES_MAX):
@@ -47,7 +50,10 @@ class StandIn:
         await self.settle([each for each in entries if each.state == PULLING], {})
 
     async def settle(self, entries: Sequence[Entry], outcomes: Mapping[str, BaseException | None]) -> None:
-        """Gives the leases their progress and outcomes, and releases the others, and what the pulls have leased."""
+        """Sends each leased job's last progress, and then settles the job with its outcome in `outcomes`.
+
+        Jobs without an outcome are released, and so are the jobs that the child's unfinished pulls have leased.
+        """
         progress = [Progress(each.id, msgspec.Raw(each.progress)) for each in entries if each.progress]
         for start in range(0, len(progress), LEASES_MAX):
             call = settle(self._queue.topic, self._queue.consumer, progress=progress[start : start + LEASES_MAX])
@@ -67,7 +73,7 @@ class StandIn:
         await self._send(pulls)
 
     async def _leases_of(self, sent: Entry) -> list[str]:
-        """Repeats a pull whose response the child has not read, which gives the same leases."""
+        """Returns the lease ids of a pull whose response the child has not read, by repeating it with the same id."""
         queue = self._queue
         call = pull(queue.topic, queue.consumer, count=int(sent.detail), lease_ms=queue.lease_ms)
         headers = {**call.headers, **queue.header, "Pull-Id": sent.id, **(call.retry_headers or {})}

@@ -20,8 +20,11 @@ from falconq_cluster import __version__
 from falconq_cluster.supervisor.program import STACKS_SIGNAL, USER_SIGNALS, VARIABLE, Program, Start
 
 resume: Callable[[], int] | None = None
-"""In a child that runs its program's script, this runs the workers, and returns the exit code. The script must import
-their modules first. What it does around the call thus applies to every job."""
+"""The function that runs the workers and returns the exit code. It is set only in a child with a `Program.script`.
+
+That script must import the workers' modules and then call this. Whatever the script sets up around the call therefore
+applies to every job.
+"""
 
 
 def main() -> None:
@@ -44,7 +47,7 @@ def main() -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # A crash or a kill would lose what earlier jobs have printed.
     for each in USER_SIGNALS:
-        signal.signal(each, _ignore)  # Subprocesses would inherit SIG_IGN.
+        signal.signal(each, _ignore)  # Not SIG_IGN, because subprocesses would inherit that.
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=_restore_user_signals)
     os.set_inheritable(descriptor, False)

@@ -1,4 +1,7 @@
-"""Keeps a number of children running, until a signal comes, or one ends for a reason that a new one would share."""
+"""Keeps a number of child processes running.
+
+It stops on a signal, or when a child ends for a reason that would also end its replacement.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,18 @@ from falconq_cluster.supervisor.shared import POLL_S
 log = logging.getLogger("falconq.supervisor")
 
 CHILDREN_PER_PROCESS_MAX = 4
-"""Children that are being replaced still use memory. With this many in all, a replacement waits for one to end."""
+"""Limits all children, including those that are being replaced, to this multiple of `--processes`.
+
+A child that is being replaced still uses memory, so at the limit a replacement waits until a child has ended.
+"""
 DEBOUNCE_MS = 200
 
 
 class Supervisor:
-    """It imports none of the application's code. Other threads may ask whether it is ready and live."""
+    """Starts and replaces the child processes, without importing any of the application's code.
+
+    Other threads may call `is_ready` and `is_live`.
+    """
 
     def __init__(self, program: Program, count: int, *, reloads: bool) -> None:
         self._program, self._count, self._reloads = program, count, reloads
@@ -40,23 +49,26 @@ class Supervisor:
         self._other_signals: deque[int] = deque()
         self._handles_hangup = False
         self._successors: set[Child] = set()
-        """The children that were started while one that they replace was still there."""
+        """The children that were started while the child that they replace was still running."""
         self._may_overlap = True
-        """This is cleared when such a child fails to start, as it does if its predecessor holds a port or a lock."""
+        """Whether a replacement may start while the child that it replaces is still running.
+
+        It becomes False once such a start fails, as it does if the old child holds a port or a lock.
+        """
 
     def is_ready(self) -> bool:
-        """Whether each place has a child that responds, takes jobs, and got a response to its last pulls."""
+        """Whether at least `count` children respond, take jobs, and got responses to their last pulls."""
         return (
             not self._signals.has_come and sum(each.is_ready for each in self._children.copy().values()) >= self._count
         )
 
     def is_live(self) -> bool:
-        """Whether no child is frozen without a limit that will end it."""
+        """Whether every child either works, or will be killed at a deadline if it stays frozen."""
         return all(each.is_live for each in self._children.copy().values())
 
     def run(self) -> int:
         """Returns the exit code of the first child that has failed, or 0. Only the main thread may call it."""
-        # An ignored signal stays so, as under `nohup`.
+        # Handle the terminal's signals only if they are not being ignored, as SIGHUP is under `nohup`.
         of_terminal = [each for each in (HANGUP, SUSPEND) if each and signal.getsignal(each) != signal.SIG_IGN]
         with (
             logging_in_thread(log, logging.getLogger("falconq.client")),
@@ -137,7 +149,11 @@ class Supervisor:
         await asyncio.sleep(POLL_S)
 
     def _pass_on_signals(self) -> None:
-        """A hangup that the application does not handle stops the command, whose terminal may have been closed."""
+        """Passes the queued signals on to the children.
+
+        If the application does not handle SIGHUP, that signal stops the command, because its terminal may have been
+        closed.
+        """
         children = self._children.values()
         self._handles_hangup |= any(each.handles_hangup for each in children)
         while self._other_signals:
@@ -151,7 +167,10 @@ class Supervisor:
                 self._signals(number, None)
 
     def _suspend(self, number: int) -> None:
-        """Ctrl-Z reaches only this process, because each child has a session of its own."""
+        """Suspends the children and then this process, and resumes the children when this process is resumed.
+
+        Ctrl-Z reaches only this process, because each child has a session of its own.
+        """
         for child in self._children.values():
             child.set_suspended(is_suspended=True)
         handler = signal.signal(number, signal.SIG_DFL)
@@ -162,14 +181,15 @@ class Supervisor:
 
     @contextmanager
     def _watching_files(self) -> Iterator[None]:
-        """With `reloads`, it misses no change of a Python file once it has been entered."""
+        """With `reloads`, sets `_has_changed` when a Python file changes. Watching begins before the block runs."""
         if not self._reloads:
             yield
             return
         import watchfiles  # noqa: PLC0415 (it is optional)
 
         is_over, is_python = threading.Event(), watchfiles.PythonFilter()
-        # With a filter of its own, `watch` would not yield for as long as another file keeps changing.
+        # Changes are filtered below. Given a filter, `watchfiles.watch` would not yield while an ignored file keeps
+        # changing.
         batches = watchfiles.watch(
             self._program.directory,
             watch_filter=None,

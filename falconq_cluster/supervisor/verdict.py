@@ -28,7 +28,7 @@ FLUSH_FAILED = 120
 
 
 Outcomes = Mapping[str, Failed | None]
-"""By lease, with None for an acknowledgement. A lease that is missing is released."""
+"""The outcome of each job by lease id, with None for an acknowledgement. A lease that is not listed is released."""
 
 
 class End(NamedTuple):
@@ -47,7 +47,7 @@ class End(NamedTuple):
 class Verdict(NamedTuple):
     outcomes: Outcomes
     exit_code: int | None
-    """This is None if the child is to be replaced."""
+    """The exit code for the supervisor to end with, or None if the child is to be replaced."""
     crash: str = ""
 
 
@@ -71,7 +71,10 @@ def judge(report: Report | None, entries: Sequence[Entry], end: End) -> Verdict:
 
 
 def _cause(report: Report, unjudged: Sequence[Entry], end: End, crash: str) -> Failed | None:
-    """Returns why the process has ended, unless these jobs had nothing to do with that."""
+    """Returns the failure to charge to the `unjudged` jobs, which were still running when the child ended.
+
+    Returns None unless the child has crashed, passed a job's time limit, or was killed while frozen.
+    """
     if crash:
         return Failed(f"the worker's process {crash}")
     if late := next((each for each in unjudged if end.at > limit_at(report, each)), None):

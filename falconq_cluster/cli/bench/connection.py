@@ -1,4 +1,4 @@
-"""A connection that costs so little that a load does not measure itself.
+"""A minimal HTTP client, which uses so little CPU time that the benchmark measures the cluster and not itself.
 
 Rules:
 - One request at a time; a connection that broke is opened again at the next node.
@@ -21,7 +21,7 @@ HEAD_END = b"\r\n\r\n"
 LENGTH = b"\r\ncontent-length:"
 NO_CONTENT = 204
 PAUSE_S = 0.05
-"""After a failed connection, so that a dead node costs no processor time."""
+"""The pause after a failed connection, so that retrying a dead node does not use up CPU time."""
 
 
 class Answer(NamedTuple):
@@ -33,7 +33,7 @@ class Answer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request without what depends on the node."""
+    """An HTTP request without its host and headers, which the connection adds for its node."""
 
     method: str
     target: str
@@ -53,7 +53,7 @@ class _Exchange(asyncio.Protocol):
         self._body_start = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # That of uvloop is one without saying so.
+        # uvloop's transport has the methods of `asyncio.Transport`, but is not a subclass of it.
         self._transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -61,7 +61,7 @@ class _Exchange(asyncio.Protocol):
         self._fail(ConnectionError(f"the connection was closed: {exc!r}"))
 
     def ask(self, data: bytes) -> asyncio.Future[Answer]:
-        """Raises: ConnectionError, in the future too."""
+        """Sends a request. Raises: ConnectionError, either at once or through the returned future."""
         if self._transport is None:
             raise ConnectionError("the connection was closed")
         self._answer = asyncio.get_running_loop().create_future()
@@ -107,7 +107,7 @@ class _Exchange(asyncio.Protocol):
 
 
 class Connection:
-    """An open connection to one of the nodes, from `first` on."""
+    """A connection to one node at a time. It starts with the node at index `first`, and moves on after a failure."""
 
     def __init__(self, urls: Sequence[str], credentials: Credentials, *, first: int, timeout_s: float) -> None:
         self._nodes = [urlsplit(url) for url in urls]

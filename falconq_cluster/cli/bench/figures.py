@@ -15,16 +15,16 @@ import msgspec
 
 EXACT_BITS = 7
 SLICES = 200
-"""Points of the picture."""
+"""The measured time is divided into at most this many intervals, each of which is one point of the chart."""
 PAUSE_S_MIN = 0.05
 
 
 class Latencies:
-    """Durations, by how often each came."""
+    """A histogram of latencies."""
 
     def __init__(self) -> None:
         self.counts: dict[int, int] = {}
-        """Microseconds, with their last bits cut off -> how often."""
+        """Maps a latency in microseconds, rounded down to `EXACT_BITS` significant bits, to how often it occurred."""
         self.max_us = 0
 
     def add(self, seconds: float) -> None:
@@ -44,7 +44,7 @@ class Latencies:
         return sum(self.counts.values())
 
     def percentile_ms(self, percent: float) -> float:
-        """0 if there are none."""
+        """Returns the latency at this percentile, or 0 if none was recorded."""
         left = self.count * percent / 100
         for key in sorted(self.counts):
             left -= self.counts[key]
@@ -54,11 +54,11 @@ class Latencies:
 
 
 class Shown(msgspec.Struct, frozen=True, rename="camel"):
-    """The base: fields are in camelCase in JSON."""
+    """The base class of the results that are printed. Their fields are in camelCase in JSON."""
 
 
 class Operation(Shown, frozen=True):
-    """One kind of request."""
+    """The throughput and latencies of one kind of request."""
 
     name: str
     requests: int
@@ -78,14 +78,14 @@ class Event(Shown, frozen=True):
 
 
 class Pause(Shown, frozen=True):
-    """A time without any answer."""
+    """A period in which no request succeeded."""
 
     at_s: float
     ms: float
 
 
 class Point(Shown, frozen=True):
-    """A part of the measured time."""
+    """The figures of one interval of the measured time, which is one point of the chart."""
 
     at_s: float
     requests: int
@@ -117,7 +117,7 @@ class Figures:
         self._answered_s = 0.0
 
     def answered(self, name: str, *, began_s: float, now_s: float) -> None:
-        """Counts a good answer; one to a request of the warm-up does not count."""
+        """Records the latency of a successful request, unless it began during the warm-up."""
         if began_s < 0:
             return
         if name not in self._latencies:
@@ -174,7 +174,7 @@ class Figures:
         ]
 
     def recent(self, now_s: float, *, seconds: float = 1.0) -> Latencies:
-        """Latencies of the last time, for those who watch."""
+        """Returns the latencies of the last `seconds`, for the live progress display."""
         found = Latencies()
         for place in range(int(max(now_s - seconds, 0) / self._slice_s), int(max(now_s, 0) / self._slice_s) + 1):
             if place in self._slices:
@@ -193,5 +193,8 @@ def longest(pauses: Iterable[Pause]) -> Pause | None:
 
 
 def pause_before(pauses: Iterable[Pause], *, after_s: float, until_s: float) -> Pause | None:
-    """The longest pause that began in this time: what a change of the leader cost that was seen at its end."""
+    """Returns the longest pause that began between the two times.
+
+    If a new leader was seen at `until_s`, this is the outage that the change of leader caused.
+    """
     return longest(pause for pause in pauses if after_s <= pause.at_s <= until_s)

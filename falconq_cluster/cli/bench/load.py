@@ -1,4 +1,6 @@
-"""A load: connections that ask in a closed loop or at a fixed rate, and a watch on the leader.
+"""Generates the load of `falconq bench`, and notes each change of the leader.
+
+Each connection sends its next request as soon as it has a response, or else at a fixed rate.
 
 Rules:
 - At a fixed rate, a latency counts from when its request was due, also if no connection was free then: a cluster that
@@ -27,27 +29,27 @@ from falconq_cluster.client import AsyncClient, ProblemError
 from falconq_cluster.client.connections.credentials import Credentials
 
 REQUEST_S = 15.0
-"""Longer than a node waits for a leader."""
+"""The timeout of a request. It is longer than a node waits for a leader."""
 FAILED = 400
 REFUSED_S = 0.05
-"""Refusals at full speed would keep a node from what it accepted."""
+"""The pause after a refused request. Without it, refusals would take the node's time from the accepted requests."""
 WATCH_S = 0.1
 LOOK_S = 0.5
 TIMER_S = 0.002
-"""How late a timer of the event loop may be. It is not the cluster's fault."""
+"""A timer of our own event loop may be this late without the delay counting toward the request's latency."""
 NO_ANSWER, TIMED_OUT, NOT_SENT = "no_answer", "timed_out", "not_sent"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """How hard the cluster is asked, and how long."""
+    """The settings of one run: what is sent to which nodes, how fast, and for how long."""
 
     plan: Plan
     urls: Sequence[str]
     credentials: Credentials
     connections: int
     rate: float | None
-    """Turns a second of all connections; None: each asks again as soon as it has its answer."""
+    """Iterations per second, over all connections. With None, each sends again as soon as it has its response."""
     warm_up_s: float
     seconds: float
 
@@ -66,11 +68,11 @@ class Running:
 
     @property
     def now_s(self) -> float:
-        """Below 0 while it warms up."""
+        """Seconds since the measurement began. It is negative during the warm-up."""
         return time.monotonic() - self._start
 
     def stop(self) -> None:
-        """Ends it when the requests that are under way have their answers."""
+        """Ends the load once the requests in progress have their responses."""
         self._stopped.set()
 
     @property
@@ -131,7 +133,10 @@ class Running:
             connection.close()
 
     async def _due(self) -> float | None:
-        """Waits until the next turn is due, and returns when that was; None without a rate."""
+        """Waits until the next iteration is due, and returns the time from which its latency counts.
+
+        Returns None if there is no fixed rate.
+        """
         if self.load.rate is None:
             return None
         due_s = next(self._turns) / self.load.rate - self.load.warm_up_s
@@ -158,7 +163,7 @@ class Running:
 
 
 def _code_of(body: bytes, status: int) -> str:
-    """The code of a problem, or the status."""
+    """Returns the error code in a response's body, or else one made from the HTTP status."""
     try:
         return str(msgspec.json.decode(body)["code"])
     except (msgspec.DecodeError, KeyError, TypeError):

@@ -66,7 +66,7 @@ def _curve(places: Iterable[tuple[float, float]]) -> str:
 
 
 def _errors(points: Sequence[Point], x: Callable[[float], float]) -> list[str]:
-    """A red mark on the axis for each part with errors."""
+    """Returns a red mark on the time axis for each interval that had errors."""
     shown = [
         f'<circle cx="{x(each.at_s):.1f}" cy="{HEIGHT - BOTTOM}" r="4" fill="#d00000">'
         f"<title>{each.errors} errors</title></circle>"
@@ -78,7 +78,7 @@ def _errors(points: Sequence[Point], x: Callable[[float], float]) -> list[str]:
 
 
 def _events(events: Sequence[Event], x: Callable[[float], float]) -> list[str]:
-    """A dashed line for each; their words stand at two heights, since they may be close together."""
+    """Returns a dashed line and a label for each event. Labels alternate between two heights to avoid overlaps."""
     parts = []
     for number, event in enumerate(events):
         at = f"{x(event.at_s):.1f}"

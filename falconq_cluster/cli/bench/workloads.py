@@ -1,4 +1,4 @@
-"""The workloads of `falconq bench`: what each connection asks, again and again.
+"""The workloads of `falconq bench`: the requests that each connection repeats.
 
 Rules:
 - A connection that reads has a consumer of its own. At the end of the topic it starts again; that is not measured.
@@ -19,20 +19,23 @@ from falconq_cluster.cli.bench.connection import Request
 
 PUBLISH, BATCH, CONSUME, PULL, MIXED, FAILOVER = "publish", "batch", "consume", "pull", "mixed", "failover"
 READING = frozenset({CONSUME, PULL, MIXED})
-"""They need messages from the start."""
+"""The workloads that read messages, and so need a topic that is filled beforehand."""
 LEASE_MS = 60_000
 
 
 class Ask(Protocol):
-    """Sends a request and measures it, unless it has no name. None: it failed, and that is counted."""
+    """Sends a request and returns the response's body. A failure is counted, and returns None.
+
+    The latency is recorded under `name`, unless that is None.
+    """
 
     async def __call__(self, name: str | None, request: Request, *, due_s: float | None = None) -> bytes | None: ...
 
 
 Done = Callable[[str, int], None]
-"""Takes an operation and how many messages it moved."""
+"""A callback that takes a kind of request, such as "publish", and the number of messages that one request handled."""
 Step = Callable[[float | None], Awaitable[None]]
-"""One turn of a connection; it takes when it was due, or None if it is never late."""
+"""One iteration of a connection's workload. It takes the time at which it was due, or None without a fixed rate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,12 +69,12 @@ _read_pulled = msgspec.json.Decoder(_Pulled).decode
 
 
 def message(size: int) -> dict[str, str]:
-    """A message of this size; random, since nodes may pack what they store."""
+    """Returns a message of this size. It is random, because nodes may compress what they store."""
     return {"message": "".join(random.choices(string.ascii_letters, k=max(size - 2, 0)))}  # noqa: S311 (no secret)  # nosec B311
 
 
 def step_of(plan: Plan, number: int, ask: Ask, done: Done) -> Step:
-    """What the connection with this number does."""
+    """Returns the function that the connection with this number calls for each iteration of the workload."""
     match plan.workload:
         case "publish" | "failover":
             return _publishing(plan, ask, done)

@@ -144,7 +144,10 @@ def _back_up_shards(connection: Connection, client: Client, files: _Files, names
 
 
 def _shard_names(client: Client) -> list[str]:
-    """Returns the shards that hold topics. The first shard comes last, so that its backup knows every home."""
+    """Returns the shards that hold topics.
+
+    The first shard comes last. It records each family's home, so its backup then covers all families in the others.
+    """
     from falconq_cluster.client.errors import RouteNotFound
 
     try:
@@ -162,7 +165,7 @@ class _Files:
         self.written: dict[str | None, tuple[Path, int, Checked]] = {}
         """The file of each shard, its size and its contents."""
         self._removed: dict[str | None, list[str]] = {}
-        """The deleted files, by the shard with whose new file they are reported."""
+        """The paths of the deleted old backups, by the shard under whose new backup they are reported."""
 
     def _path(self, shard: str | None, *, is_marked: bool = False) -> Path:
         is_named = not self._target.is_dir()
@@ -171,7 +174,8 @@ class _Files:
     def write(self, client: Client, shard: str | None) -> None:
         if (final := self._path(shard)).exists():
             raise stop(f"{final} already exists; choose another name", EXIT_USAGE)
-        # The file of one of several shards is marked from the beginning, because the process may be killed.
+        # In a run over several shards, each file is named as incomplete until `finish` renames it, because the process
+        # may be killed before all shards are written.
         file = self._path(shard, is_marked=shard != self._only_shard)
         with _disk_errors(file):
             for part in files_in(self._target, PART) if self._keep else ():  # A killed process leaves such files.
@@ -180,7 +184,7 @@ class _Files:
             self.written[shard] = file, *save(file, client, shard)
 
     def finish(self) -> None:
-        """Gives the files of a whole set their final names, and then deletes the outdated ones."""
+        """Once all shards are written, gives their files the final names, and then deletes the outdated backups."""
         with _disk_errors(self._target):
             for shard, (file, size, checked) in self.written.items():
                 if file != (final := self._path(shard)):
@@ -261,7 +265,7 @@ def _write(output: IO[bytes], client: Client, shard: str | None) -> tuple[int, C
     arriving = _Arriving(client.backup(shard=shard), output)
     try:
         checked = check_backup(arriving)
-        arriving.read(1)  # The response ends after the backup.
+        arriving.read(1)  # Read on to the end of the response.
     except (CorruptionError, ConnectionError) as error:
         if isinstance(error, BrokenPipeError):
             raise

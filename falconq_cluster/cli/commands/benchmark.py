@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 TOPIC = "falconq-bench-"
 BACKLOG = 20_000
-"""Reading workloads start with this many messages, and seek back when they reach the end."""
+"""For workloads that read, the topic is first filled with this many messages. Readers seek back at its end."""
 DEV_NODES = 3
 DEV_PORTS = range(20_000, 30_000)
 KILL_SHARE = 1 / 3

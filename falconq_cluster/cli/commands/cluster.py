@@ -65,7 +65,10 @@ def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Conn
 
 
 def _with_reports(cluster: Cluster) -> Cluster:
-    """Fills in what only the leader knows directly, from the reports that all members send each other."""
+    """Fills in each member's log index and lag if a follower has responded, since only the leader tracks those.
+
+    The values come from the reports that all members send each other.
+    """
     reports = {each.id: each.report for each in cluster.nodes if each.report is not None and each.connected}
     if cluster.leader == cluster.node or cluster.leader not in reports:
         return cluster

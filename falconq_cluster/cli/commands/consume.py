@@ -118,7 +118,10 @@ def _print(message: Message, *, is_full: bool) -> None:
 
 
 def _warn_if_missing(connection: Connection, client: Client, topic: str) -> None:
-    """A pull from a missing topic succeeds, so that workers can start first, but then a typo looks like no messages."""
+    """Warns if the topic does not exist, because a mistyped name would otherwise look like an empty topic.
+
+    A pull from a missing topic succeeds, so that workers can start before it is created.
+    """
     from falconq_cluster.client.errors import Forbidden, TopicNotFound
 
     try:
@@ -182,7 +185,7 @@ def ack(
         verb, group, items = ("released", "release", ids) if release else ("acknowledged", "ack", ids)
     ok, failed = 0, []
     with connection.client() as client:
-        consumer = consumer_of(client, topic, consumer, prefers_default=True)  # A pull without a name uses that.
+        consumer = consumer_of(client, topic, consumer, prefers_default=True)  # As `falconq pull` does without a name.
         for start in range(0, len(items), LEASES_MAX):
             part: dict[str, Any] = {group: items[start : start + LEASES_MAX]}
             settled = client.settle(topic, consumer, **part)
@@ -195,7 +198,7 @@ def ack(
 
 
 def _read_result(argument: str) -> object:
-    """Warns of a result that is likely to be dropped, because the response to an acknowledgement does not say so."""
+    """Parses --result, and warns if the cluster is likely to drop it, since the ack's response would not say so."""
     from falconq_cluster.client.results import check_storable, encode_result
 
     try:

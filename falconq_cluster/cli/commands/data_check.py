@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 POLL_S = 0.5
 MAX_WAIT_S = 3600
 ABSENCE_S_MAX = 60
-"""A member that has found damage restarts, which takes less than this."""
+"""Stop waiting for a member that shows no running check or repair for this long.
+
+A member that has found damage restarts, which takes less time.
+"""
 
 
 @with_connection
@@ -68,7 +71,10 @@ def check(
 
 @contextmanager
 def _started(connection: Connection, shard: str | None) -> Iterator[tuple[Client, Cluster]]:
-    """Starts the checks. A node of an earlier release can neither do that nor show them, so each other one is tried."""
+    """Starts the checks, and yields the client that did so with its response.
+
+    A node of an earlier release can neither start nor show checks. If one responds, each address is tried in turn.
+    """
     from falconq_cluster.client.errors import RouteNotFound
 
     located = connection.located
@@ -94,7 +100,7 @@ def _started(connection: Connection, shard: str | None) -> Iterator[tuple[Client
 def _results(
     client: Client, shard: str | None, before: Mapping[str, DataCheck], max_wait_s: float
 ) -> Iterator[tuple[str, DataCheck | str]]:
-    """Yields each member when its pass has ended, or with the reason why it is no longer waited for."""
+    """Yields each member's name with its finished check, or with the reason why it is no longer waited for."""
     deadline_s = time.monotonic() + max_wait_s
     working_s = dict.fromkeys(before, time.monotonic())
     told: set[str] = set()
@@ -106,7 +112,7 @@ def _results(
         for member in members:
             if member.id not in working_s or (now := _check_of(member)) is None:
                 continue
-            if now.repairing and member.id not in told:  # The repair may wait for the person who waits here.
+            if now.repairing and member.id not in told:  # The repair may need the user to act.
                 told.add(member.id)
                 warn(f"{member.id}: its store is damaged; its /readyz says what the repair waits for")
             if now.percent is not None or now.repairing:
@@ -122,7 +128,7 @@ def _results(
 
 
 def progress_of(member: Member) -> str | None:
-    """The member's last whole pass and its running one, for a table."""
+    """Returns a table cell with the time of the member's last complete check, and the progress of a running one."""
     known = _check_of(member)
     if known is None:
         return None

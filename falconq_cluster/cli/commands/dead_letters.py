@@ -104,7 +104,7 @@ def list_dead_letters(
 
 
 def _cause(letter: DeadLetter) -> str:
-    """Says why the message became a dead letter. A rejection comes after any error that an earlier nack gave."""
+    """Says why the message became a dead letter. For a rejected one, errors of earlier tries are left out."""
     if letter.reason is None:
         return "published here directly"
     if letter.reason != "maxDeliveries":
@@ -229,9 +229,10 @@ def _topic_with_other_consumers(client: Client, topic: str, filters: dict[str, A
 
 
 def _staying(client: Client, topic: str, count: int | None) -> tuple[int, int]:
-    """Warns of dead letters whose consumer is deleted, and returns their number and that of the letters it has read.
+    """Warns of dead letters that a redrive will leave in place, because their consumer was deleted.
 
-    A node counts them as redriven. This reads only one page, so that a large redrive starts at once.
+    Returns their number, which a node includes in its count of redriven ones, and the number of dead letters read. This
+    reads only one page, so that a large redrive starts at once.
     """
     from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
 
@@ -305,13 +306,16 @@ def _filters(consumer: str | None, key: str | None, error: str | None) -> dict[s
 
 
 def _own_ids(client: Client, topic: str, filters: dict[str, Any]) -> list[str]:
-    """Leaves out the dead letters of other topics that share the dead-letter topic."""
+    """Returns the ids of the matching dead letters, without those of other topics that share the dead-letter topic."""
     letters = _oldest_first(client, topic, PAGE, filters)
     return [each.id for each in letters if each.origin is None or each.origin.topic == topic]
 
 
 def _ids_of(client: Client, topic: str, wanted: list[str]) -> list[str]:
-    """Replaces each original id by those of its dead letters. The others stay, so that a node reports wrong ones."""
+    """Returns `wanted`, with each id of an original message replaced by the ids of its dead letters.
+
+    Other ids are kept as they are, so that the node reports those that are wrong.
+    """
     from falconq_cluster.client.errors import Forbidden
 
     found: dict[str, list[str]] = {each: [] for each in wanted}
@@ -326,7 +330,10 @@ def _ids_of(client: Client, topic: str, wanted: list[str]) -> list[str]:
 
 
 def _id_of(client: Client, topic: str, wanted: str) -> str:
-    """Works like `_ids_of`, for the oldest dead letter with this id or original id."""
+    """Returns the id of the oldest dead letter whose own id or original message's id is `wanted`.
+
+    If the token may not read dead letters, `wanted` is returned as it is.
+    """
     from falconq_cluster.client.errors import Forbidden
 
     with suppress(Forbidden):
@@ -335,7 +342,10 @@ def _id_of(client: Client, topic: str, wanted: str) -> str:
 
 
 def _followed(client: Client, topic: str, job_id: str) -> list[str]:
-    """Returns the ids of a job's dead letters. After a redrive, these no longer name the id of its publish."""
+    """Returns the ids of a job's dead letters, by looking up the job.
+
+    A search of the dead letters misses those of a redriven job, because they no longer name its first id.
+    """
     from falconq_cluster.client.errors import BadRequest, MessageNotFound, UnknownField
 
     with suppress(BadRequest, MessageNotFound, UnknownField):

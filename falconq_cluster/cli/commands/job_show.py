@@ -77,7 +77,7 @@ def show_job(
         "cancelRequested",
         *(_TOLD_FOR_EACH_CONSUMER if consumers else ()),
     }
-    if "status" in found:  # Nodes before 0.4.0 have only the state, which calls a retry delayed.
+    if "status" in found:  # Nodes before 0.4.0 send only `state`, which shows a retrying job as delayed.
         hidden |= {"state", "deliveries"}
         found["status"] = _status(found)
     if found.get("jobId") == found["id"]:
@@ -116,7 +116,10 @@ def _status(job: dict[str, Any]) -> str:
 
 
 def _why_no_message(found: dict[str, Any], *, sees_consumers: bool) -> str | None:
-    """Nodes before 0.5.0 don't tell an absent message from null."""
+    """Returns why the job has no message to show, or None if it has one.
+
+    Nodes before 0.5.0 send null both for an absent message and for the message `null`.
+    """
     if found.get("hasMessage", bytes(found["message"]) != b"null"):
         return None
     causes = "it is no longer stored" + ("" if sees_consumers else ", or the token lacks the role consume")
@@ -161,7 +164,7 @@ def _show_steps(found: JobSteps, *, as_json: bool) -> None:
 
 
 def _details(job: dict[str, Any]) -> dict[str, object]:
-    """Returns what the table has no room for. The error comes last, because its traceback follows."""
+    """Returns the details that the table of consumers omits. The error is last, as its traceback is printed next."""
     from falconq_cluster.client.job_info import WorkerName
 
     letter, count = job.get("deadLetter"), job.get("redrives")

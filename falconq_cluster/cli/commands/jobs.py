@@ -203,7 +203,7 @@ def cancel(
     if steps:
         if consumer is None or ids or (unique_key, status, error) != (None, None, None):
             raise stop("--steps cancels one job for all consumers, so pass only the topic and its id", EXIT_USAGE)
-        with connection.client() as client:  # The id stands in the place of a consumer.
+        with connection.client() as client:  # With --steps, the argument `consumer` holds the job's id.
             show_progress(client.cancel_flow(topic, consumer, partition_key=key), as_json=as_json)
         return
     if unique_key is not None:
@@ -241,7 +241,10 @@ def _check_selection(ids: list[str] | None, status: Status | None, key: str | No
 def _selected(
     client: Client, topic: str, consumer: str, status: str, key: str | None, error: str | None, *, verb: str, yes: bool
 ) -> list[str]:
-    """Lists all ids before any is changed, since a job that fails again would return to the list."""
+    """Returns the ids of all matching jobs, after asking for confirmation.
+
+    All are listed before any is changed, because a retried job that fails again would return to the list.
+    """
     ids = [job.id for job in client.jobs(topic, consumer, status, key=key, error=error)]
     if ids:
         confirm(f"{verb} {counted(len(ids), f'{status} job')} of consumer {topic}/{consumer}?", yes=yes)

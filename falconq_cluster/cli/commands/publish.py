@@ -60,7 +60,7 @@ class Draft:
     fields: dict[str, Any]
     """The arguments of a `NewMessage`. They take precedence over the flags."""
     repeated: str | None = None
-    """A name that the entry or its headers have more than once."""
+    """A field or header name that occurs more than once in the entry, if there is one."""
 
 
 class Progress:
@@ -83,7 +83,7 @@ class Progress:
             self.failed_count += 1
             self.exit_code = max(self.exit_code, code := exit_code_of(error))
             if self.failed_count <= SHOWN_FAILURES_MAX:
-                if error is not self._explained[0]:  # A whole batch shares one error, and explaining it may probe.
+                if error is not self._explained[0]:  # A batch shares one error, and explaining it may need the network.
                     self._explained = error, explanation or self._connection.explain(error)
                 self.clear()
                 warn(f"{as_text(new.message)[:SHOWN_CHARS_MAX]} {_fate(code, 'was')}: {self._explained[1]}")
@@ -131,7 +131,7 @@ class Reader:
 
 
 class Composer:
-    """Combines drafts with the flags, and finds the ones that the cluster would refuse."""
+    """Builds messages from the input's entries and the flags, and finds those that the cluster would refuse."""
 
     def __init__(self, connection: Connection, client: Client, topic: str, flags: Mapping[str, Any]) -> None:
         from falconq_cluster.cli.message_check import MessageCheck
@@ -285,7 +285,7 @@ def publish(
             "if_waiting": if_waiting and if_waiting.value,
             "replace_within_ms": to_ms(replace_within_s),
         }
-        if len(values) != 1:  # A node refuses a single message as a whole.
+        if len(values) != 1:  # A single message needs no check, because it can't be published in part.
             composer = Composer(connection, client, topic, shared)
             composer.check_all(Draft(f"message {n}", {"message": value}) for n, value in enumerate(values, 1))
             composer.check_all(draft for path in paths if not _is_pipe(path) for draft in reader.preview(path))
@@ -320,7 +320,10 @@ def _send(client: Client, topic: str, news: Iterable[NewMessage | None], progres
 
 
 def _send_with_key(client: Client, topic: str, news: Iterable[NewMessage | None], progress: Progress, key: str) -> None:
-    """Forms batches by content alone, so that each message has the same idempotency key in every run."""
+    """Sends batches whose boundaries depend only on the messages, not on timing.
+
+    Each message therefore has the same idempotency key in every run.
+    """
     from falconq_cluster.client.producers.accumulator import Collected
 
     collected, numbers = Collected(), count()
@@ -405,7 +408,7 @@ def _batch_entries(entry: Entry) -> Iterator[Draft]:
 
 
 def _fields(raw: msgspec.Raw) -> tuple[dict[str, msgspec.Raw], str | None]:
-    """Returns the fields of a JSON object, or none for another value, and a name that it has more than once."""
+    """Returns a JSON object's fields, and a field name that is repeated, if any. Other values give `{}, None`."""
     from falconq_cluster.gateway.parsing.publish import repeated_name
 
     try:

@@ -50,7 +50,7 @@ def _is_read_by_programs(log_format: object = None) -> bool:
 
 class _ServeCommand(Command):
     def warn(self, ctx: Any, text: str) -> None:
-        """Keeps every line of a node's log JSON."""
+        """Writes the warning as JSON if the node's log is JSON, so that every line of that log can be parsed."""
         if not _is_read_by_programs(ctx.params["log_format"]):
             super().warn(ctx, text)
             return

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 FAMILIES_MAX = 100_000
 BATCH_FAMILIES = 50
-"""A drain moves about this many families at a time, because they pause together."""
+"""A drain moves about this many families at a time, because all families of one move are paused together."""
 NONE_OPEN = "No shard is open, so new families go to shard-0. Choose their shards with 'falconq shard open'."
 Plan = list[tuple[str, list[str]]]
 """Each move's target and families."""
@@ -120,7 +120,7 @@ def _known_moves(client: Client, shard: str) -> list[Move]:
 def _plan(client: Client, shard: str, sizes: Mapping[str, int]) -> tuple[Plan, Plan]:
     """Returns the running moves of the shard's families to the other shards, and the moves that are still needed."""
     listed = client.families(shard, count=FAMILIES_MAX, with_empty=True)
-    # The copies that a finished move leaves behind are deleted only a moment later.
+    # Check each home, because a family that has just moved away is listed until its old copy is deleted.
     own = {each.family: each for each in listed if client.home(each.family).shard == shard}
     running = [(other, move.families) for other in sizes for move in client.moves(other) if own.keys() & move.families]
     begun = {family for _, families in running for family in families}
@@ -128,7 +128,10 @@ def _plan(client: Client, shard: str, sizes: Mapping[str, int]) -> tuple[Plan, P
 
 
 def plan_drain(families: Sequence[Family], sizes: Mapping[str, int]) -> Plan:
-    """Returns targets with their batches. Each set of linked families goes to the shard with the fewest bytes."""
+    """Returns the moves that drain a shard, each as a target shard and a batch of families.
+
+    Families that are linked, as by a dead-letter topic, go together to the target with the fewest bytes so far.
+    """
     groups: dict[str, set[str]] = {}
     for family in families:
         group = set().union(*(groups.get(name, {name}) for name in (family.family, *family.links)))

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 POLL_S = 0.25
 RETRY_REFUSED_S = 5.0
-"""The audit log records each refusal, so members with the wrong data are offered only this often."""
+"""If the cluster refuses the new shard's members, wait this long to ask again. Each refusal adds to the audit log."""
 
 
 @with_connection
@@ -113,7 +113,7 @@ class _Split:
         return homes.pop()
 
     def move(self, source: str, families: list[str], file: Path, wait_s: float, family_dots: int | None) -> None:
-        """Performs the steps up to the switch of the homes."""
+        """Pauses the families, backs up their shard, and waits until the new shard has become their home."""
         echo(f"[1/4] Pausing {', '.join(families)} in {source}.", err=True)
 
         def is_fenced() -> bool:
@@ -149,7 +149,7 @@ class _Split:
         )
 
     def _is_accepted(self) -> bool:
-        """Switches the families' homes if the new members are running with the right data."""
+        """Returns whether the new shard has the families, after trying to accept its members if they are running."""
         from falconq_cluster.client.errors import PreconditionFailed
 
         found = self._client.shards()

@@ -29,7 +29,7 @@ app = App(help="Add shards, and choose which topics they hold.")
 Name = Annotated[str, typer.Argument(metavar="SHARD", help="Name of the shard.")]
 OLD_COPY_MS = 5000
 FOLLOW_S = 10.0
-"""How long `adopt` waits for the shards to copy the directory."""
+"""How long `adopt` waits for the other shards to copy shard-0's directory of shards."""
 SEPARATED = (
     "new families may now get different homes; topics that are joined by forward or deadLetterTopic need the same "
     "one, so name them alike or use 'falconq shard place'"
@@ -58,7 +58,7 @@ def _notices(found: Shards) -> Iterator[str]:
     """Yields each problem that needs an operator, with the command to run next."""
     if found.unavailable:
         yield f"This node does not serve: {found.unavailable}."
-        return  # Its directory may be out of date.
+        return  # This node's list of shards may be out of date.
     for shard in found.shards:
         name, status = shard.name, shard.status
         for move in shard.moves:
@@ -270,7 +270,10 @@ def plan_transfers(shards: Sequence[Shard], hosts: Mapping[str, Mapping[str, str
 
 
 def _reachable_hosts(shard: Shard, cluster: Cluster) -> dict[str, str]:
-    """Returns the host of each connected member. A pod's address does not identify its machine, but its report does."""
+    """Returns the host of each connected member.
+
+    The name that a member reports is preferred to its address, because a pod's address does not identify its machine.
+    """
     reported = {node.id: node.report and node.report.host_name for node in cluster.nodes if node.connected}
     return {
         member.id: reported[member.id] or (member.shard_address or member.http_address or "").rpartition(":")[0]
@@ -327,7 +330,7 @@ def accept(
                 with connection.explained():
                     found = with_consent(partial(client.accept_shard, shard), force=force, yes=yes)
                 show(found, as_json=as_json, text=f"{shard} serves again")
-            except typer.Exit as end:  # One --force accepts the losses of all shards, so all are listed first.
+            except typer.Exit as end:  # Go on, so the user sees every shard's losses before using --force.
                 if force:
                     raise
                 exits.append(end)
@@ -365,7 +368,10 @@ def adopt(
 
 
 def _await_copies(client: Client, adopted: Shards, timeout_s: float) -> tuple[Shards, list[str]]:
-    """Returns the latest list of shards, and those that respond but have not copied the adoption in time."""
+    """Waits until every responding shard has copied the directory of shards as `adopted` shows it.
+
+    Returns the latest list of shards, and the names of those that have not copied it in time.
+    """
     found = adopted
 
     def late() -> list[str]:

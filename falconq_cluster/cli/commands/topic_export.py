@@ -133,7 +133,10 @@ def _settings(client: Client, topic: TopicAnswer) -> dict[str, Any]:
 
 
 def _for_yaml(document: dict[str, Any]) -> bytes:
-    """Returns JSON that means the same as YAML, which has no surrogate pairs and refuses or folds some characters."""
+    """Returns the document as JSON that a YAML parser reads with the same meaning.
+
+    YAML has no surrogate pairs, and refuses or folds some characters.
+    """
     from falconq_cluster.declarations.yaml_documents import json_as_yaml
 
     text = msgspec.json.format(msgspec.json.encode(document)).decode()
@@ -152,7 +155,8 @@ def _write_messages(
             delayed_ids.add(delayed.id)
             job = _look_up(client, topic.name, delayed.id) if topic.outcome_bytes else None
             entry = _entry(client, topic.name, delayed, bytes(delayed.message), job)
-            # A standalone node releases no overdue messages while it is only read.
+            # A delayed message may be overdue, because time stands still on a node that was restored with --standalone
+            # and is only read.
             if (due_at := datetime.fromisoformat(delayed.due_at or "")) <= datetime.now(UTC):
                 overdue.append((due_at, spool.tell()))
                 spool.write(_line(entry))
@@ -165,7 +169,7 @@ def _write_messages(
                 continue
             if consumers:
                 job = _unsettled(client, topic.name, message.id, consumers)
-            else:  # A topic without outcomes has no kept job, and needs no request for each message.
+            else:  # The lookup only fetches `keepOutcomeMs`, which no job has if the topic stores no outcomes.
                 job = _look_up(client, topic.name, message.id) if topic.outcome_bytes else None
             if job is not None or not consumers:
                 due.write(_line(_entry(client, topic.name, message, message.raw, job)))
@@ -219,7 +223,10 @@ def _unsettled(client: Client, topic: str, message_id: str, consumers: Sequence[
 
 
 def _held_key(client: Client, topic: str, found: Message | _Delayed) -> str | None:
-    """Returns the job's unique key, unless it has given that up. Publishing that one would merge two jobs."""
+    """Returns the job's unique key, or None unless it is that key's latest job and still awaits its first try.
+
+    Exporting the key for any other job could merge two jobs when they are published again.
+    """
     from falconq_cluster.client.errors import MessageNotFound, RouteNotFound
     from falconq_cluster.machine.format.records import UNIQUE_KEY
 
@@ -250,5 +257,5 @@ def _line(entry: _Entry) -> bytes:
 
 
 def _on_one_line(raw: bytes) -> msgspec.Raw:
-    """JSON has line breaks only between its tokens, where a space means the same."""
+    """Replaces line breaks by spaces, which is safe because JSON has them only between its tokens."""
     return msgspec.Raw(raw.replace(b"\r", b" ").replace(b"\n", b" "))

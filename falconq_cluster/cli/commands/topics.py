@@ -44,7 +44,7 @@ QUEUE_ATTRIBUTES = {
     "maxDeliveries": "RedrivePolicy",
     "deadLetterTopic": "RedrivePolicy",
 }
-"""The settings of a topic that the clients of its SQS queue ignore, each with the attribute that they follow."""
+"""Maps each topic setting that SQS clients ignore to the SQS queue attribute that applies to them instead."""
 HIDDEN_DEFAULTS = {"defaultPriority": "", "workQueue": False, "keepOutcomeMs": 0}
 """A node leaves out these settings while they have these values."""
 
@@ -76,7 +76,10 @@ def list_topics(*, shard: ShardName = None, as_json: AsJson = False, connection:
 def of_topics(
     connection: Connection, client: Client, topic: str | None, read: Callable[[Client, str], list[T]]
 ) -> Iterator[list[T]]:
-    """Yields what `read` finds in one topic, or in all. After it is shown, this names what could not be read."""
+    """Yields what `read` finds in one topic, or in all topics if `topic` is None.
+
+    After the caller's block has shown it, this reports the topics and shards that could not be read.
+    """
     from falconq_cluster.client.errors import Forbidden, TopicNotFound
 
     if topic is not None:
@@ -155,7 +158,7 @@ def _show_topics(found: list[TopicAnswer]) -> None:
 
 
 def _room_of(topic: TopicAnswer) -> dict[str, object]:
-    """Returns how full the topic is and what it has lost, as far as that applies."""
+    """Returns the topic's fill and its number of lost dead letters, leaving out either if it has none."""
     facts = {"fill": fill_text(topic.fill), "lost dead letters": topic.lost_dead_letter_count}
     return {name: value for name, value in facts.items() if value}
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from falconq_cluster.node.verification import Verified
 
 STEP_PERCENT = 10
-"""A log gets one line for each step of this size, while a terminal shows every percent."""
+"""If stderr is not a terminal, progress is printed in steps of this many percent. A terminal shows every percent."""
 
 
 class Progress:

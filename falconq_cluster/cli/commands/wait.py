@@ -46,7 +46,7 @@ def wait(
 def print_result(
     client: Client, topic: str, job_id: str, *, consumer: str | None = None, steps: bool, as_json: bool
 ) -> None:
-    """Waits for the client's timeout, and prints the result, or ends the command with the reason why there is none."""
+    """Waits for the job, up to the client's timeout, and prints its result. Without one, ends the command."""
     from falconq_cluster.client import JobError, JobFailed, WaitTimeout
     from falconq_cluster.client.waiting import ONE_CONSUMER
 
