@@ -2,13 +2,15 @@
 
 Rules (P15):
 - A consumer expires when it was not used for its `expire_after_ms`, by elapsed time, and none of its leases is open.
-- Nobody chose the default expiry of a week, so it must not cause repeated work: the next pull would create the consumer
-  again, at the topic's first message. So such a consumer stays until the topic keeps no message that it has finished.
-- With `retention.acked`, the topic removes what only the expired consumer needed. So one that shares its topic
-  expires only after another has worked for a week without it, and all others have settled what it has finished.
+- The default expiry of a week must not cause repeated work, but the next pull would create an expired consumer again,
+  at the topic's first message. So a consumer with that default stays while the topic keeps a message that it has
+  finished.
+- With `retention.acked`, an expiry makes the topic remove the messages that only the expired consumer needed. So if the
+  topic has other consumers, an unused one expires only after another has worked for a week since its last use, and all
+  others have settled the messages that it has finished.
 - In a work queue, the default expiry does not apply, and no consumer expires while it has unfinished jobs.
-- These extensions hardly ever make a topic refuse a new consumer, because they end once it has more than half of the
-  allowed consumers. Only the unfinished jobs of a work queue still keep a consumer then.
+- These exceptions end once a topic has more than half of the allowed consumers, so they hardly ever make it refuse a
+  new one. From then on, only unfinished jobs in a work queue keep an unused consumer from expiring.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ def is_unused(consumer: ConsumerState, elapsed_ms: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Expiry:
-    """Judges consumers at one moment."""
+    """Decides whether consumers have expired, as of one moment."""
 
     state: State
     rows: BufferedRows
@@ -63,7 +65,11 @@ class Expiry:
         return topic.config.retention.acked and self._have_others_settled(topic, ends)
 
     def _awaits_others(self, topic: TopicState, consumer: ConsumerState) -> bool:
-        """Whether its topic removes settled messages, and no other consumer has worked for a week without it."""
+        """Whether the consumer must not expire yet, because the topic would then remove messages that only it needs.
+
+        This applies to a topic with `retention.acked` and several consumers, until another one has worked for a week
+        since this one's last use.
+        """
         if not topic.config.retention.acked or self.state.cluster.version < IDLE_CONSUMERS_VERSION:
             return False
         worked_ms = (each.used_ms - max(each.resumed_ms, consumer.used_ms) for each in topic.consumers.values())
@@ -74,10 +80,12 @@ class Expiry:
 
         Each level maps to the offset below which those messages lie.
         """
-        # After a step back, a stamp no longer tells whether its message was published before the consumer's last use.
+        # Once the cluster's clock has been set back, a message's timestamp no longer tells whether it was published
+        # before the consumer's last use.
         unused_from_ms = self.log_time_ms - (self.elapsed_ms - consumer.used_ms) + _DRIFT_MS_MAX
         has_true_stamps = not self.state.clock.set_back_ms
-        # The counters can't tell trimmed messages from the others, until retention has taken them out of flight.
+        # If retention has removed a message that is still in flight or awaits a retry, `unsettled_count` still includes
+        # it. That count must then not be compared with the number of retained messages.
         has_trimmed = any(
             topic.partitions[held.partition].levels[held.row.level].is_trimmed(held.offset)
             for held in consumer.in_flight.lowest_of_levels()

@@ -2,7 +2,7 @@
 
 Rules:
 - The state holds digests, never tokens.
-- Each change makes a new mapping, so that its readers notice it.
+- Each change replaces `state.tokens` by a new mapping, so that readers notice the change by comparing identities.
 - The digest of a revoked secret stays in the store, so that repeating a declaration can't make it valid again.
 """
 
@@ -23,12 +23,12 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import REVOKED_SECRETS_VERSION
 
 TOKENS_MAX = 10_000
-"""Each change copies the mapping; this many take 0.2 ms."""
+"""The most tokens that can exist. Each change copies the mapping of all tokens, which takes 0.2 ms for this many."""
 CHANGE_MS_MAX = 600_000
 """For this long after its revocation, a token can be created again with its secret, if it has other settings."""
 _PROPOSAL_MS_MAX = 60_000
-"""Two equal declarations give lifetimes that differ by less than this. They differ at all because each expiry is
-computed before its entry gets a log time."""
+"""Two tokens count as having the same lifetime if their lifetimes differ by at most this. Equal requests give slightly
+different lifetimes, because the expiry time is computed before the log entry gives the token its creation time."""
 
 
 def manage_token(tx: Transaction, operation: CreateToken | RevokeToken) -> Done | Refused:
@@ -55,7 +55,7 @@ def _create(tx: Transaction, operation: CreateToken) -> Done | Refused:
     if known is None and len(tokens) >= TOKENS_MAX:
         return Refused("overloaded", f"there are {TOKENS_MAX} tokens, which is the maximum; revoke unused ones")
     quotas = operation.quotas if isinstance(operation, CreateLimitedToken) else NO_QUOTAS
-    # A token that expires counts as created anew, so that its row tells its lifetime.
+    # A token with an expiry always gets a new creation time, so that `expires_ms - created_ms` is its lifetime.
     created_ms = known.created_ms if known and is_same_secret and not operation.expires_ms else tx.log_time_ms
     row = TokenRow(operation.digest, operation.roles, created_ms, operation.expires_ms, quotas)
     if row == known:
@@ -95,7 +95,10 @@ def _revoke(tx: Transaction, operation: RevokeToken) -> Done | Refused:
 
 
 def copy_tokens(tx: Transaction, copied: Mapping[str, CopiedToken | None]) -> None:
-    """Takes over another shard's changes. A restored shard 0 thereby learns which secrets were revoked meanwhile."""
+    """Applies the changes of tokens that were copied from another shard. None stands for a revoked token.
+
+    This is also how shard 0, after a restore, learns which secrets were revoked since its backup.
+    """
     tokens = tx.state.tokens = dict(tx.state.tokens)
     for name, token in sorted(copied.items()):
         if (old := tokens.get(name)) is not None and (token is None or token.digest != old.digest):

@@ -3,8 +3,8 @@
 `machine/room.py` has the rule, and this module says what counts toward each limit:
 
 - Messages count toward all of them.
-- Outcomes count toward `retention.bytes` only in a topic that drops nothing. In another one, the results alone must
-  stay below it.
+- Outcomes count toward `retention.bytes` only in a topic that refuses messages when it is full. In a topic that drops
+  messages instead, the jobs' results are counted separately, and must stay below `retention.bytes` too.
 - The dead letters of a work queue count toward the queue's retention, since nothing else bounds them, unless the
   consumers of the dead-letter topic have handled them.
 """
@@ -34,10 +34,11 @@ TOPIC_FULL = "topic_full"
 def refusal_of_full(
     tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int = 0
 ) -> Refused | None:
-    """Why the topic is too full for these messages, of which `kept_count` have their outcomes kept.
+    """Returns a refusal if the topic has no room for these messages, of which `kept_count` are kept jobs.
 
-    It also sets the topic's *mark* when a write fits only because it closes a circle, and removes the mark when one
-    fits in the ordinary way (machine/room.py).
+    A circular write, such as a forward into the job's own topic, may pass where others are refused. The first one that
+    does so records the topic's number and size of jobs as its *mark*, which bounds further growth. A write that fits in
+    the ordinary way removes the mark (machine/room.py).
     """
     claim = tx.claim
     if not topic.mark and not claim.is_circular:
@@ -198,7 +199,7 @@ def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:
 
 
 def _may_give_way(topic: TopicState, parts: Sequence[Append | Part], count_all: int) -> bool:
-    """Whether dropping messages of the same or lower levels makes room for each part, after the parts before it."""
+    """Whether each part, taken in order, would fit if messages of its own or a less urgent priority were dropped."""
     retention, bytes_all = topic.config.retention, topic.retained_bytes
     counts, sizes = [0] * len(topic.config.levels), [0] * len(topic.config.levels)
     for (_, number), level in levels_of(topic):

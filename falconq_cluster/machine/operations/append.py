@@ -1,9 +1,9 @@
-"""Append: records are stored in a level and get their offsets.
+"""Append: published messages get their offsets, and are stored in a level (one priority of one partition).
 
 Rules:
 - Offsets are dense over all levels of a partition, in the order of operations.
 - An operation is accepted as a whole or changes nothing.
-- Records are stored as received. Only the keys of kept jobs are read.
+- Records are stored as they were received. They are parsed only to read the partition keys of kept jobs.
 - A message with a key is stored in the partition that the key has now, or refused (P16).
 - A repeated append returns the result of the first.
 """
@@ -67,7 +67,8 @@ from falconq_cluster.machine.transaction import Transaction
 
 _DEFAULTS = TopicConfig()
 PARTITIONS_CHANGED = "partitions_changed"
-"""Refusal of an append that was routed by another number of partitions; its origin routes it again (P16)."""
+"""The code that refuses an append whose partition was chosen for an outdated number of partitions. The origin then
+chooses the partition again (P16)."""
 
 
 def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused:
@@ -100,7 +101,7 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
 
 
 def append_keyed(tx: Transaction, operation: AppendKeyed | AppendEach) -> AppendedKeyed | Refused:
-    """Stores the messages whose keys are new, in one record batch, and leaves the others out.
+    """Stores the messages whose idempotency keys are new, in one record batch, and leaves the others out.
 
     Every key is remembered as if its message had been appended alone.
     """
@@ -167,7 +168,7 @@ def _store_records(
             refused |= dict.fromkeys(group, refusal)
     if not positions:
         return None, refused
-    # They follow each other without a gap.
+    # The stored groups have consecutive offsets, so one position describes them all.
     whole = replace(positions[0], count=sum(position.count for position in positions))
     return _appended(tx, topic, whole, first_id), refused
 
@@ -258,7 +259,7 @@ def _keys_of(part: Part) -> list[bytes | None]:
     try:
         return record_keys(part.records, 0)
     except RecordError:
-        return []  # The records are malformed, so no gateway packed them. An append must not stop the process.
+        return []  # Only a faulty proposer sends malformed records, and they must not stop the process.
 
 
 def _keep_ms(operation: AppendKeyed | AppendEach) -> int:
@@ -276,7 +277,8 @@ def store(
 ) -> BatchPosition:
     """Stores one record batch at the partition's end. The caller has validated it.
 
-    `first_id` is (log index, number) of messages that already have ids. `only_for` is as in `RecordBatch`.
+    If the messages already have ids, `first_id` is the first one, as (log index, number). `only_for` is the hash of the
+    only consumer that may receive them, or 0 for all consumers.
     """
     partition = topic.partitions[part.partition]
     level = partition.levels[part.level]
@@ -356,7 +358,8 @@ def _appended(tx: Transaction, topic: TopicState, position: BatchPosition, first
 def _refusal(tx: Transaction, operation: Append | AppendMany, topic: TopicState | None) -> Refused | None:
     partitions = _DEFAULTS.partitions if topic is None else topic.config.partitions
     if operation.routed_by not in (0, partitions) and (topic is not None or operation.may_create):
-        # Even a repeat is routed again first. Otherwise a producer's next sequence could overtake this one.
+        # Even a retry of a stored append is refused here, so that the origin chooses its partition again. Otherwise the
+        # producer's next sequence number could overtake this one.
         text = f"topic {operation.topic!r} has {partitions} partitions now, not {operation.routed_by}"
         return Refused(PARTITIONS_CHANGED, text)
     if topic is not None:

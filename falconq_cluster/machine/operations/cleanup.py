@@ -1,4 +1,4 @@
-"""Due work besides the end of leases: unused consumers, dead messages, old attempts, redrives, key queues, skipping.
+"""Applies `Expire`, which does the work that becomes due for consumers and redrives as time passes.
 
 Rules (P12, P15):
 - The proposer names consumers and dead-letter topics that may have due work; each is checked again by elapsed time.
@@ -27,11 +27,14 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import STORED_RETRIES_VERSION
 
 ATTEMPTS_LATE_MS = 60_000
-"""Delay before Expire drops an expired attempt: a consumer that continues to pull drops it earlier by itself."""
+"""`Expire` forgets a pull's remembered result (an attempt) this long after it has expired. It can wait, because a
+consumer that keeps pulling forgets expired attempts by itself."""
 TIMERS_LATE_MS = 1000
-"""Expire runs the timers of key rates this late, because a waiting pull runs them by itself."""
+"""`Expire` waits this long before it runs a due timer of a rate per key, because a waiting pull runs such timers sooner
+by itself."""
 EXPIRED_MAX = 100
-"""Consumers, and also topics, that one operation checks."""
+"""One `Expire` handles at most this many consumers, and in addition at most this many dead-letter topics with an
+unfinished redrive."""
 
 
 def is_due(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms: int) -> bool:
@@ -52,7 +55,10 @@ def is_due(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms:
 
 
 def check_cost(state: State, topic: TopicState, consumer: ConsumerState) -> int:
-    """Returns the number of levels that `is_due` visits. It visits none while the topic has not changed."""
+    """Returns the cost of `is_due`, as the number of levels (priorities of partitions) that it would visit.
+
+    The cost is 0 if the consumer has no key queues, or the topic has not changed since a check found no work.
+    """
     has_index = consumer.key_index is not None or is_keyed(state, topic, consumer)
     is_known = not has_index or consumer.idle_count == topic.change_count
     return 0 if is_known else len(topic.partitions) * len(topic.config.levels)
@@ -65,7 +71,7 @@ def _has_retry_work(state: State, topic: TopicState, consumer: ConsumerState, el
 
 
 def expire(tx: Transaction, operation: Expire) -> None:
-    """Does the due work of the named consumers and redrives; LeftUndone names the rest."""
+    """Does the due work of the named consumers and redrives, and lists those with work left in a `LeftUndone` event."""
     left: list[tuple[str, str]] = []
     for name in operation.consumers[:EXPIRED_MAX]:
         found = _find(tx.state, *name)

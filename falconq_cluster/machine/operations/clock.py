@@ -1,11 +1,12 @@
 """Steps of log time: large jumps forward, and an operator's step back (P11).
 
-A jump forward may come from wrong clocks, so it must not remove messages. The machine remembers it, and retention
-leaves it out of their age.
+A jump forward may come from wrong clocks, so it must not make retention remove messages. The machine remembers each
+jump, and retention subtracts it from the age of messages.
 
-A step back lowers log time by a stored offset, while the stamps of log entries go on rising. Stored times stay as they
-are, so a stamp can lie in the future. Only the delays that were given while log time was ahead are moved along, because
-they would last longer by the whole step. Elapsed time never steps, so it tells which those are.
+A step back lowers log time by a stored offset, while the timestamps of log entries go on rising. Stored times are not
+changed, so a message's timestamp can lie in the future. The exception is the due time of a message that was delayed
+while log time was too high: it is corrected, or the delay would last longer by the whole step. Elapsed time never
+steps, so it shows which due times need this.
 """
 
 from __future__ import annotations
@@ -28,13 +29,14 @@ JUMP_MS_MIN = 3_600_000
 JUMPS_MAX = 32
 SHIFTING = Refused("overloaded", "delayed messages are being moved after a reset of the clock; retry a little later")
 _ERROR_MS_MIN = 1000
-"""A due time that seems late by less than this is right, because log time and elapsed time always drift a little."""
+"""A due time is not corrected if it is too late by less than this, because log time and elapsed time always drift apart
+a little."""
 _KEYS_EACH = 4
-"""The due key and the body of delayed messages are both deleted and written."""
+"""Correcting one due time changes this many keys: the due key and the body's key are each deleted and written anew."""
 
 
 def note_jump(tx: Transaction, last: MetaRow) -> None:
-    """Remembers a large jump since the last entry."""
+    """Records the jump if log time has risen much more than elapsed time since the `last` entry."""
     jump_ms, clock = tx.ahead_ms - (last.log_time_ms - last.elapsed_ms), tx.state.clock
     if jump_ms >= JUMP_MS_MIN and last.log_time_ms and tx.state.cluster.version >= CLOCK_STEPS_VERSION:
         jumps = (*clock.jumps, (tx.log_time_ms - jump_ms, tx.log_time_ms))
@@ -42,7 +44,7 @@ def note_jump(tx: Transaction, last: MetaRow) -> None:
 
 
 def adopt_jumps(tx: Transaction, source: ClockRow) -> None:
-    """Adds the jumps of a shard whose messages arrive here. A period that both have jumped over counts once."""
+    """Adds the jumps of log time of a shard whose topics are moving here. Overlapping jumps are merged into one."""
     jumps: list[tuple[int, int]] = []
     for start_ms, end_ms in sorted((*tx.state.clock.jumps, *source.jumps)):
         if jumps and start_ms <= jumps[-1][1]:
@@ -59,7 +61,10 @@ def note_future_stamp(tx: Transaction) -> None:
 
 
 def note_upgrade(tx: Transaction) -> None:
-    """Records the clock facts that rows from before EXACT_DELAYS_VERSION lack, as if they were all written now."""
+    """Fills in, at the upgrade to `EXACT_DELAYS_VERSION`, what older versions did not record about the clock.
+
+    An earlier step back counts as made now, and existing delayed messages count as delayed under the present clock.
+    """
     clock = tx.state.clock
     if clock.offset_ms:
         clock = replace(clock, set_back_index=tx.id_index)
@@ -94,7 +99,8 @@ def set_clock_back(tx: Transaction, operation: SetClockBack) -> Done | Refused:
         if topic.redrive_left and topic.redrive.until_ms > now_ms:
             topic.redrive = replace(topic.redrive, until_ms=now_ms)
             tx.put(keys.topic_key(name), topic.row())
-        # Otherwise the sweep would also delete the outcomes of jobs that end after the step back.
+        # A running sweep deletes the outcomes of jobs that ended up to `removed_ms`. Lower that time, or it would also
+        # delete those of jobs that end after the step back.
         if topic.sweep is not None and topic.sweep.removed_ms >= now_ms:
             topic.sweep = replace(topic.sweep, removed_ms=now_ms - 1)
             tx.put(keys.topic_key(name), topic.row())
@@ -119,7 +125,8 @@ def shift_due_times(tx: Transaction, shift: DueShift) -> None:
             continue
         if topic is None or topic.number != waiting.topic or keys.is_purged(waiting, topic.purged_to):
             tx.delete(key)
-            tx.state.delays.removed(waiting.record_count)  # The erasure takes their bodies.
+            # Their bodies are erased with the deleted topic or the purge.
+            tx.state.delays.removed(waiting.record_count)
             continue
         body = tx.stored(keys.delayed_key(waiting))
         bytes_left -= len(body)
@@ -134,7 +141,8 @@ def shift_due_times(tx: Transaction, shift: DueShift) -> None:
 
 def _correction(clock: ClockRow, step_ms: int, topic: TopicState, due_ms: int, body: bytes) -> tuple[int, bytes]:
     """Returns by how much a due time is too late after the step back, and the `DelayedRow` for the corrected time."""
-    # A step before version 11 moves all due times. So does any step in a FIFO queue, whose sends must stay in order.
+    # A step back made before cluster version 11 moves every due time by the whole step. In a FIFO queue every step does
+    # so, because the messages must stay in order.
     if clock.ahead_ms is None or (topic.sqs is not None and is_fifo(topic.name)):
         return step_ms, body
     row = decode_row(body, DelayedRow)

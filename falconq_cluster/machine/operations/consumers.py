@@ -1,10 +1,10 @@
 """Consumers as resources: create, configure, seek, pause and delete.
 
 Rules (P12, P15):
-- Deleting or moving a consumer abandons its number; the cursors, attempts and leases of that number are erased later.
-  So no operation writes more keys than the topic has partitions.
-- A move ends all leases.
-- A change keeps every setting that it does not name, and never moves the consumer.
+- A consumer's cursors, attempts and leases are stored under its number. A deletion or a seek only stops using that
+  number, and the rows are erased later. So no operation writes more keys than the topic has partitions.
+- A seek ends all of the consumer's leases.
+- A change keeps every setting that it does not name, and never changes the consumer's position.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
     config = with_consumer_settings(CREATED_CONFIG if consumer is None else consumer.config, operation.given)
     later = before = CONSUMER_DEFAULTS if consumer is None else consumer.later_settings
     if config.ordering is Ordering.NONE:
-        later = replace(later, messages_per_key=1)  # The option ends with the ordering that it belongs to.
+        later = replace(later, messages_per_key=1)  # The setting needs an ordering, so it is reset without one.
     later = later.updated(operation.later_settings())
     if mistakes := consumer_mistakes(config) + later_mistakes(later, config.ordering):
         return Refused("bad_request", " ".join(sentence for _, sentence in mistakes))
@@ -230,11 +230,12 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     if refusal is not None:
         return refusal
     _unlink(tx, topic, consumer)
-    # The object is new too: changes that this entry made before the move are written under the old number.
+    # The consumer gets a new number and a new object. Changes that this entry made before the seek refer to the old
+    # object, so they are still written under the old number.
     moved = new_consumer(tx, topic, consumer.name, created_ms=consumer.created_ms)
     moved.config, moved.is_paused = consumer.config, consumer.is_paused
     moved.store_later(consumer.later_settings)
-    if (rates := consumer.rates) is not None:  # The usage of the keys is erased with the old number.
+    if (rates := consumer.rates) is not None:  # What each partition key has used of its rate is not carried over.
         moved.rates, moved.pause = DeliveryLimits(rates.total, rates.per_key, rates.usage), consumer.pause
         if consumer.keys_paused_ms:
             # The seek has dropped the pauses of keys, so the consumer may no longer need `rates`.
@@ -269,7 +270,7 @@ def refusal_of_deletion(tx: Transaction) -> Refused | None:
 def place(tx: Transaction, topic: TopicState, consumer: ConsumerState, start: Start, offsets: Sequence[int]) -> None:
     """Set the cursors of a new consumer to its start position.
 
-    `offsets` are those of the start time, by partition, as found by the proposer.
+    If the start is a time, `offsets` has the offset for that time in each partition, as the proposing node found it.
     """
     for partition in topic.partitions:
         match start.kind:
@@ -301,7 +302,8 @@ def _cursors_at(tx: Transaction, partition: PartitionState, offset: int) -> list
 def _cursor_at(tx: Transaction, level: LevelState, offset: int) -> Cursor:
     found = _batch_at(tx, level, offset) if offset > level.trimmed_to else None
     if found is None or found[1] + found[0].record_count <= level.trimmed_count:
-        # No retained message is before the offset; trimmed ones do not count as lost for a new start.
+        # No retained message lies before the offset, so start at the first one. Messages that retention removed earlier
+        # don't count as lost to this consumer.
         return start_cursor(tx, level)
     batch, before_count = found
     if offset >= batch.end:
@@ -317,7 +319,10 @@ def _cursor_at(tx: Transaction, level: LevelState, offset: int) -> Cursor:
 
 
 def _gaps_between(tx: Transaction, level: LevelState, start: Cursor, stop: int) -> tuple[int, bool]:
-    """Counts the messages in gaps from the cursor to `stop`. Also returns whether the read budget covered them all."""
+    """Counts the removed messages (gaps) from the cursor to `stop`, and returns whether the count is complete.
+
+    It is incomplete if the entry's budget of reads has run out.
+    """
     work, count = tx.key_work, 0
     reads_end = work.reads_left // 2
     for batch in level.batches(tx.reader, start.batch_offset):

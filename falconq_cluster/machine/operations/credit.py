@@ -25,7 +25,10 @@ def claim_of_forward(
     settles: tuple[TopicState, str, Iterable[tuple[int, int, bytes]]],
     claim: Claim,
 ) -> Claim:
-    """Credits the claim of a forward that settles these leases of a consumer. `read` returns a record batch."""
+    """Returns the claim with the number and size of the messages that the forward frees by acknowledging them.
+
+    `settles` has the topic, the consumer's name and the leases. `read` returns the stored record batch of a key.
+    """
     topic, name, leases = settles
     consumer, count, size, read_bytes = topic.consumers.get(name), 0, 0, 0
     # With a second consumer, the message may stay for as long as that one likes.

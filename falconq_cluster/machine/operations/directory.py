@@ -1,6 +1,6 @@
 """The operations that change the shards' directory in shard 0, and copy it into the other shards.
 
-`shards/` decides what to write. The machine only makes sure that those decisions rest on its present state.
+The package `shards/` decides what to write. The machine only refuses changes that were based on an outdated directory.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ def manage_directory(tx: Transaction, operation: DirectoryOperation) -> Done | R
 
 
 def _change(tx: Transaction, entries: tuple[Entry, ...]) -> Done | Refused:
-    """Writes the entries. A group becomes shard 0 by writing that shard's entry with its own cluster id."""
+    """Writes the entries into the directory, unless one of them is outdated.
+
+    A Raft group that is not shard 0 yet becomes it if the entries include one for shard 0 with the group's cluster id.
+    """
     state, directory = tx.state, tx.state.directory
     first = next((entry for entry in entries if isinstance(entry, Shard) and entry.number == FIRST), None)
     if not all(is_current(state, entry) for entry in entries):
@@ -69,7 +72,8 @@ def _change(tx: Transaction, entries: tuple[Entry, ...]) -> Done | Refused:
         if first is None or first.cluster_id != state.cluster.cluster_id:
             return OUTDATED
         if directory.layout is not None:
-            # An unreachable shard may have seen positions that the restored data lacks. The log time exceeds them all.
+            # Positions number the directory's changes. After a restore, an unreachable shard may know higher ones than
+            # the restored data has. So continue from the log time, which exceeds them all.
             write(tx, replace(first, position=max(tx.log_time_ms, directory.last_position + 1)))
         _set_copy(tx, CopyState(directory.copy.serial + 1, first.name, FIRST, first.cluster_id))
     for entry in entries:
@@ -80,7 +84,11 @@ def _change(tx: Transaction, entries: tuple[Entry, ...]) -> Done | Refused:
 
 
 def is_current(state: State, entry: Entry) -> bool:
-    """Whether the entry replaces the one that its author read, and sends away no topic that shard 0 has."""
+    """Whether the directory entry may be written.
+
+    The entry that it replaces must be unchanged since its author read it. And a family's first entry must not name
+    another shard while shard 0 has topics of that family.
+    """
     old = state.directory.entries.get(entry.key)
     if entry.position != (0 if old is None else old.position):
         return False
@@ -105,7 +113,10 @@ def _copy(tx: Transaction, operation: CopyDirectory) -> Done | Refused:
 
 
 def follows(present: CopyState, following: CopyState) -> bool:
-    """Whether a copy was prepared for the present state. A deposed leader's copy may reach the log after later ones."""
+    """Whether `following` is the very next update of this shard's copy of the directory.
+
+    An update from a deposed leader may reach the log after newer ones, and must then be refused.
+    """
     return following.serial == present.serial + 1
 
 
@@ -134,7 +145,10 @@ def _plant_before_v10(tx: Transaction, old: Entry | None, entry: Home) -> None:
 
 
 def _create(tx: Transaction, seed: TopicSeed) -> None:
-    """Creates a topic from its seed. Numbers and elapsed times are valid in one log only, so they are replaced."""
+    """Creates an empty topic, with its consumers, from the rows that another shard has sent (its seed).
+
+    Their internal numbers and elapsed times are valid only in that shard, so they are replaced.
+    """
     number = tx.next_number()
     topic = add_topic(tx.state, seed.name, replace(decode_row(seed.row, TopicRow), number=number, version=number))
     if tx.state.cluster.version >= PURGE_REPAIR_VERSION:

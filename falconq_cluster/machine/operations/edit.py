@@ -1,10 +1,10 @@
 """Edits of published messages: change of level or due time, and cancellation.
 
 Rules:
-- Only a message that no consumer has received can be edited; blocked and delayed ones can. A dead letter can always be
-  taken out.
-- The machine never searches: a message that had its id before it entered its level has a key with its position, and
-  for all others the proposer names the position, which is checked against the batch.
+- Only a message that no consumer has received can be edited. That includes delayed messages, and those that wait for an
+  earlier message of their key or partition. A dead letter can always be removed.
+- The machine never searches for a message by its id. If the message was delayed or moved, a stored key maps its id to
+  its position. Otherwise the proposing node names the position, and the machine checks the id in the batch there.
 """
 
 from __future__ import annotations
@@ -114,8 +114,8 @@ def take_from_level(
 ) -> bytes:
     """Replaces the message by a tombstone and returns its record. Raises: RecordError.
 
-    `batch` is the batch that contains the offset. It is split around the message. If it `is_read` by a consumer, the
-    tombstone keeps the record for that consumer's leases and attempts, as an expired message does.
+    `batch` contains the offset, and is split around the message. `is_read` says that a consumer may have received the
+    message. The tombstone then keeps the record, because that consumer's leases and repeated pulls may still read it.
     """
     level, level_id, record = partition.levels[number], (partition.number, number), b""
     value, position = tx.stored(keys.batch_key(level.prefix, batch)), offset - batch.base
@@ -208,7 +208,10 @@ def _refusal_of_change(tx: Transaction, operation: ChangeMessage) -> Refused | N
 
 
 def no_room_to_edit(tx: Transaction, size: int) -> Refused | None:
-    """Why the entry can't rewrite this many more bytes; its first batch may have any size (P12)."""
+    """Charges `size` bytes to the entry's budget for edits, or returns a refusal if they don't fit.
+
+    The entry's first edit may have any size (P12).
+    """
     if tx.edit_bytes and tx.edit_bytes + size > tx.limits.edit_bytes_max:
         return Refused("overloaded", "too many messages of large batches are being changed; retry a little later")
     tx.edit_bytes += size
@@ -223,7 +226,10 @@ def _wanted_ms(tx: Transaction, operation: ChangeMessage) -> int | None:
 
 
 def _until_ms(tx: Transaction, operation: ChangeMessage) -> int | None:
-    """Returns `DelayedRow.until_ms` for the requested due time. A message that is to be due now counts as delayed."""
+    """Returns `DelayedRow.until_ms`, the elapsed time at which the requested delay ends, or 0 for a fixed due time.
+
+    A request to make the message due now counts as a delay of 1 ms.
+    """
     is_delay = operation.delay_ms >= 0 or operation.due_ms <= tx.log_time_ms
     return until_ms_of(tx, max(operation.delay_ms, 1) if is_delay else 0)
 
@@ -295,7 +301,8 @@ def take_stored(
         return Refused("overloaded", f"{text}; retry when fewer consumers are blocked")
     refusal = no_room_to_edit(tx, found.batch.size)
     if refusal is None and is_stored_again and topic.quotas.stored_bytes:
-        refusal = refusal_of_moved(tx, topic, _size_of(tx, found))  # The tombstone keeps the old size.
+        # The message then counts twice toward the quota, because its tombstone keeps its size.
+        refusal = refusal_of_moved(tx, topic, _size_of(tx, found))
     if refusal is not None:
         return refusal
     tx.blocked_left -= len(blocked)
@@ -307,7 +314,10 @@ def take_stored(
 
 
 def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) -> list[ConsumerState] | Refused:
-    """Returns the consumers that hold the message back for its order, or a refusal if one may have received it."""
+    """Returns the consumers for which the message is blocked behind an earlier one of its key or partition.
+
+    Returns a refusal instead if any consumer may have received the message.
+    """
     partition, blocked = found.partition.number, []
     # If a message was redriven to one consumer, the others skip it at once. That must not prevent its cancellation.
     receivers = [each for each in topic.consumers.values() if not found.batch.is_skipped_by(each.name, tx.log_time_ms)]
@@ -319,7 +329,8 @@ def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) 
     if receivers and _is_taken(tx, receivers, found):
         return _DELIVERED
     if topic.name in tx.unlinked_from:
-        # This entry may have delivered the message to that consumer, and the record is read only after the entry.
+        # Earlier in this entry, a consumer was deleted or moved by a seek. The entry may have delivered the message to
+        # it before that, and the record for that response is read only after the entry.
         return Refused("overloaded", "a consumer of the topic was just moved or deleted; retry")
     return blocked
 

@@ -1,9 +1,10 @@
-"""Erasure: the keys of what is deleted or over leave the store, a bounded number with each command.
+"""Erasure: removes the keys of deleted topics, consumers and the like from the store, a bounded number per command.
 
 Rules (P12):
 - A command deletes at most `trim_keys_max` keys, with about `trim_bytes_max` of values; the oldest deletion goes
   first.
-- It stores the next key, since a scan from the start would pass over all deleted keys each time.
+- Each deletion records the key at which to continue, because a scan from the start would have to skip all keys that are
+  already deleted.
 - Changes of the current entry are not in the store yet and are left to a later command.
 """
 
@@ -55,7 +56,8 @@ def erase_deleted(tx: Transaction) -> None:
         taken.keys_left -= 1  # for the deletion's own row
         if taken.is_full or taken.seeks_left < 1 or tx.made(number):
             break
-        # A topic's deletion covers the keys of its purges, and the store still shows those that this command erased.
+        # This command has just erased purged messages of this topic. The store still shows their keys, so leave the
+        # deletion of the whole topic to the next command, or it would erase them twice.
         if deletion.is_topic and deletion.topic in purged:
             break
         if deletion.purged_to:
@@ -70,7 +72,9 @@ def _trim_deletion(tx: Transaction, number: int, deletion: DeletionRow, taken: _
     purged = tx.state.topics.get(deletion.purged_name)
     for first, stop in _ranges(deletion):
         if keys.TABLES[first[:1]].since > tx.state.cluster.version:
-            continue  # An older release does not count these seeks.
+            # This table is newer than the cluster version. An older release would not spend a seek on it, and all nodes
+            # must use up their budgets alike.
+            continue
         start = max(first, deletion.next_key)
         has_any = False
         taken.seeks_left -= start < stop
@@ -92,7 +96,8 @@ def _trim_deletion(tx: Transaction, number: int, deletion: DeletionRow, taken: _
                 taken.keys_left -= len(tx.job_pages) - pages_before
             if waiting is not None:
                 tx.delete(keys.due_key(waiting))
-                # After a move, two purges of a topic cover the same keys, and the store shows them to both.
+                # After a topic has moved between shards, two of its purges can cover the same key. The store shows the
+                # key to both, so count its messages only once.
                 if key not in taken.delayed_keys:
                     taken.delayed_keys.add(key)
                     tx.state.delays.removed(waiting.record_count)
@@ -116,7 +121,8 @@ def _still_waiting(tx: Transaction, key: bytes) -> keys.Waiting | None:
         return None
     waiting = keys.read_delayed_key(key)
     if tx.state.clock.offset_ms and tx.reader.get(keys.due_key(waiting)) is None:
-        return None  # It was reached before log time stepped back, or dropped by that step.
+        # The due key is gone already: it became due before the clock was set back, or that step deleted it.
+        return None
     return waiting if waiting.due_ms > tx.log_time_ms else None
 
 

@@ -1,4 +1,4 @@
-"""Cancels a flow, and ends the leader's tasks for flows (machine/delivery/flows.py)."""
+"""Cancels flows, and applies the steps that the leader proposes for them (machine/delivery/flows.py)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,10 @@ def cancel_flow(tx: Transaction, operation: CancelFlow) -> Done | Refused:
 
 
 def advance_flows(tx: Transaction, operation: AdvanceFlows) -> None:
-    """Applies each part by itself. The leader sees in the state what is left, and proposes that again."""
+    """Applies each cancellation, and finishes each flow task, independently of the others.
+
+    Failures are not reported. The leader sees in the state what is left to do, and proposes it again.
+    """
     tx.events.append(FlowsAdvanced())
     for each in operation.cancellations[:ADVANCES_MAX]:
         if misplaced(tx.state, each.topic) is not None:

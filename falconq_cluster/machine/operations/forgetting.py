@@ -1,7 +1,9 @@
 """Forgetting: results, pages of jobs, histories and unique keys are deleted when their time is over.
 
-The leader's ApplyRetention does this for the topics that it names, in the order of the timers (P12, P25). It has a
-fixed rate, which clients can exceed. So while it is behind, an entry that sets timers also runs the topic's due ones.
+A *page* stores the outcomes of 64 kept jobs, a *history* records a job's death, and a stored *timer* says when to
+delete or check such a row. The leader's `ApplyRetention` runs the due timers of the topics that it names, oldest first
+(P12, P25). Clients can add timers faster than that. So while the leader is behind, an entry that sets timers in a topic
+also runs some of that topic's due timers.
 
 A *sweep* deletes some of these rows ahead of their timers. An operator's sweep deletes those of all jobs that had ended
 at the time of the request. The leader also begins a sweep when an eighth of a topic's histories and keys may have
@@ -43,23 +45,25 @@ from falconq_cluster.machine.transaction import Transaction
 BEHIND_MS = 5000
 """The leader is behind if a timer has been due for this long."""
 _KEYS_PER_TIMER = 8
-"""This is more than any timer takes, apart from one key for each consumer."""
+"""An upper estimate of the keys that running one timer costs. One more key is added for each consumer of the topic."""
 _HISTORY_KEYS = 6
-"""Checking a history reads and writes a few rows, and may look for its dead letter by two seeks."""
+"""Checking one history costs as much as this many keys: it reads and writes a few rows, and may need two seeks to find
+the dead letter."""
 _BYTES_PER_KEY = 4096
 _FACTS_KEYS = 10
-"""Deleting the facts and tries of a page adds this many keys to the cost of a timer."""
+"""A timer costs this many more keys if it also deletes what a page records about its jobs' publishes and tries."""
 _SOON_MS = 2000
-"""Jobs are not forgotten singly if their whole page goes within this time."""
+"""Single jobs are not deleted from a page of outcomes if the whole page will be deleted within this time."""
 _PAGE_KEYS = 100
-"""One step of a sweep deletes at most this many notes of a page."""
+"""One step of a sweep deletes at most this many rows of notes (errors and progress) of one page of jobs."""
 _SWEEP_SHARE = 8
 _SHORT_SHARE = 4
-"""Room is short if the outcomes take a quarter of a limit."""
+"""A topic is short of room if its outcomes take at least 1/_SHORT_SHARE of its smallest byte limit."""
 _NO_LETTERS = -1 << 31
 """`_letters_gone` returns this if the topic has no dead-letter topic."""
 _ERASURE_WAIT_MS = 10_000
-"""An operator's sweep waits this long for a purge's erasure to begin, because the erasure ends the purged jobs."""
+"""After a recent purge, a sweep that an operator has requested keeps repeating for up to this long. The purged jobs
+count as ended only once their batches are erased, and before that the sweep can't delete their outcomes."""
 _RECENT_PURGE_MS = 600_000
 
 
@@ -83,7 +87,7 @@ def help_forgetting(tx: Transaction) -> None:
 
 
 def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
-    """Runs the topic's due timers for about this many keys, and returns how many of those are left."""
+    """Runs the topic's due timers within a budget of about `keys_left` keys, and returns the remaining budget."""
     if keys_left < 1 or not has_outcomes_to_forget(topic, tx.elapsed_ms):
         return keys_left
     rows, stop = tx.key_store.rows, keys.topic_range(keys.KEPT, topic.number)[1]
@@ -110,7 +114,11 @@ def forget_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
 
 
 def _forget_page(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int) -> int:
-    """Deletes the page, and then the rows that say how its jobs ended. Returns the remaining budget of keys."""
+    """Runs the timer of a page of kept jobs, and returns the remaining budget of keys.
+
+    If the time of all its jobs is over, it deletes the page and then the rows that say how they ended. Otherwise it
+    forgets at most the jobs whose time is over.
+    """
     page = topic.number, timer.log_index, timer.number
     row = tx.job_pages.read(key := keys.job_key(keys.JOBS, *page), JobsRow)
     if not row.is_finished or (row.until_ms > tx.elapsed_ms and row.over_at(tx.elapsed_ms) != row.members):
@@ -132,7 +140,7 @@ def _forget_page(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int
 
 
 def _release_ends(tx: Transaction, topic: TopicState, at: Kept, ended_ms: int) -> int:
-    """Stops counting the jobs of a page that one consumer has ended, and returns the cost in keys.
+    """Stops counting one consumer's ended jobs of one page toward the topic's limits. Returns the cost in keys.
 
     This applies to a job whose keep time is over, or which had ended by the log time `ended_ms`.
     """
@@ -143,7 +151,10 @@ def _release_ends(tx: Transaction, topic: TopicState, at: Kept, ended_ms: int) -
 
 
 def _forget_facts(tx: Transaction, topic: TopicState, timer: Kept, keys_left: int) -> int:
-    """Deletes a page's facts, notes and tries. The tries go last, because they record whether any notes exist."""
+    """Deletes the rows about the publishes (facts), reports (notes) and tries of a page's jobs.
+
+    The tries go last, because they record whether any notes exist.
+    """
     page = topic.number, timer.log_index, timer.number
     tx.job_pages.change(keys.job_key(keys.JOB_FACTS, *page), FactsRow).published_ms = 0
     first, end = (keys.job_key(keys.JOB_NOTES, *page[:2], each << PAGE_BITS) for each in (page[2], page[2] + 1))
@@ -197,7 +208,7 @@ def _letters_gone(state: State, topic: TopicState) -> int:
 
 
 def sweep_outcomes(tx: Transaction, topic: TopicState, keys_left: int) -> int:
-    """Continues the topic's sweep for about this many keys, and returns how many of those are left."""
+    """Begins or continues the topic's sweep within a budget of about `keys_left` keys, and returns what remains."""
     if keys_left < 1 or not needs_sweep(tx.state, topic):
         return keys_left
     if topic.sweep is None:
@@ -232,7 +243,10 @@ def _awaits_erasure(tx: Transaction, topic: TopicState, sweep: Sweep) -> bool:
 
 
 def _sweep_history(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
-    """Examines the next history. Returns where to go on, the cost in keys, and whether something was deleted."""
+    """Deletes the next history of a dead or cancelled job, if it is no longer needed.
+
+    Returns the position at which the sweep continues, the cost in keys, and whether something was deleted.
+    """
     start = keys.job_key(keys.DEAD_JOB, topic.number, at.log_index, at.number, at.consumer)
     key = tx.key_store.rows.first_key(start, keys.topic_range(keys.DEAD_JOB, topic.number)[1])
     if key is None:
@@ -243,7 +257,7 @@ def _sweep_history(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -
 
 
 def _sweep_key(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
-    """Examines the row of the next unique key."""
+    """Deletes the row of the next unique key, if it is no longer needed."""
     first, stop = keys.topic_range(keys.UNIQUE, topic.number)
     if (key := tx.key_store.rows.first_key(keys.unique_key(topic.number, at.consumer), stop)) is None:
         return Kept(tx.elapsed_ms + 1, 0, 0, 0) if sweep.ended_ms else None, 1, False
@@ -252,7 +266,10 @@ def _sweep_key(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tu
 
 
 def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
-    """Deletes the next result, or makes the next page's timer due now, if the jobs had ended before the sweep."""
+    """Examines the next timer, and acts on it early if its jobs had ended before the sweep began.
+
+    A result is deleted at once. The timer of a page of jobs is made due now.
+    """
     rows = tx.key_store.rows
     key = rows.first_key(keys.kept_key(topic.number, at), keys.topic_range(keys.KEPT, topic.number)[1])
     if key is None:
@@ -297,7 +314,7 @@ def _sweep_page(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> t
 
 
 def _sweep_ends(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:
-    """Stops counting the ended jobs whose messages stay, for the next page and consumer."""
+    """Stops counting ended jobs toward the topic's limits although their messages stay, for one page and consumer."""
     start = keys.job_key(keys.JOB_ENDS, topic.number, at.log_index, at.number, at.consumer)
     if (key := tx.key_store.rows.first_key(start, keys.topic_range(keys.JOB_ENDS, topic.number)[1])) is None:
         return None, 1, False
@@ -310,4 +327,6 @@ _SWEEPS: Mapping[int, Callable[[Transaction, TopicState, Sweep, Kept], tuple[Kep
     KeptKind.PAGE: _sweep_page,
     KeptKind.ENDS: _sweep_ends,
 }
-"""Every sweep examines histories and unique keys. An operator's sweep then goes on with timers, pages and ends."""
+"""The function for each phase of a sweep, apart from the phases for histories and timers. Every sweep examines
+histories and then unique keys. An operator's sweep continues with timers, pages of jobs, and the consumers' rows of
+ended jobs."""

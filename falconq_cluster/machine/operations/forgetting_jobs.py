@@ -1,11 +1,11 @@
-"""Forgets some jobs of a page, so that no job holds the room of its neighbours (P25).
+"""Deletes the outcomes of single kept jobs, so that they need not wait for the jobs stored with them (P25).
 
-The 64 jobs of a page are usually forgotten together (`forgetting.py`). But one of them may be dead, or wait for hours,
-and a topic may keep its messages long after their jobs have ended.
+A *page* stores the outcomes of 64 jobs, which are usually deleted together (`forgetting.py`). But one of the jobs may
+be dead or wait for hours, and a topic may keep its messages long after their jobs have ended. So:
 
-- A removed job leaves its page when its own time is over, unless it has a history.
-- An ended job whose message stays can still be looked up, and a seek or a new consumer can run it again. So it keeps
-  its place, but loses its texts and stops counting.
+- A job whose message was removed leaves its page when its own keep time is over, unless it has a history of a death.
+- An ended job whose message stays can still be looked up, and a seek or a new consumer can run it again. So it stays in
+  its page, but loses its errors and progress, and its outcome no longer counts toward the topic's limits.
 
 Nothing here is done before cluster version 12.
 """
@@ -34,16 +34,20 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 SEEK_KEYS = 3
-"""A seek near the last one takes as long as deleting this many keys."""
+"""A seek in the store, near the previous one, takes as long as deleting this many keys."""
 _CONSUMERS_MAX = 8
-"""A forgotten job is cleared from the rows of this many consumers. The others keep its bits until the page goes."""
+"""A forgotten job is removed from the rows of at most this many consumers. The rows of further consumers still name it
+until its whole page is deleted."""
 
 Page = tuple[int, int]
 """The log index and the number of a page."""
 
 
 def forget_members(tx: Transaction, topic: TopicState, page: Page, members: int, keys_left: int) -> int:
-    """Forgets these removed jobs, except those with a history. Returns the keys left, or 0 if it must be repeated."""
+    """Deletes from the page the jobs in the bit mask `members`, except those with a history of a death.
+
+    Returns the remaining budget of keys, or 0 if the budget ran out and the call must be repeated.
+    """
     row, cost = _jobs_row(tx, topic, page), 1
     for member, _ in _keys_of(tx, topic, keys.DEAD_JOB, page, members if row.dead_count else 0, is_once=True):
         members, cost = members & ~member, cost + 1
@@ -64,14 +68,17 @@ def forget_members(tx: Transaction, topic: TopicState, page: Page, members: int,
 
 
 def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str, members: int) -> int:
-    """Stops counting these jobs, which the consumer has ended, and deletes their texts. Returns the cost in keys."""
+    """Stops counting the jobs in the bit mask `members`, which the consumer has ended, toward the topic's limits.
+
+    It also deletes their errors, tracebacks and progress. Returns the cost in keys.
+    """
     row, cost = _jobs_row(tx, topic, page), 2
     members &= row.members
     noted = members & tx.job_pages.read(keys.job_key(keys.JOB_TRIES, topic.number, *page, consumer), TriesRow).noted
     for member in _bits(noted):
         key = keys.job_key(keys.JOB_NOTES, topic.number, page[0], _number(page, member), consumer)
         if (value := tx.key_store.rows.get(key)) is not None and (notes := decode_row(value, NotesRow)).is_counted:
-            # Without its steps, the job would seem to have forwarded nothing.
+            # Keep the steps in the row, or a lookup would show the job as having forwarded nothing.
             rest = NotesRow(steps=notes.steps, is_counted=False, links=notes.links)
             tx.put_outcome(topic, key, encode_row(rest) if rest.has_forwarded else None)
         cost += 1
@@ -83,10 +90,14 @@ def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str,
 
 
 def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) -> int:
-    """Takes the jobs out of the page's facts, ends and tries. Returns how many keys that has written."""
+    """Removes the jobs in the bit mask `members` from the page's rows about their publishes, ends and tries.
+
+    Returns the number of keys written.
+    """
     count, key = 0, keys.job_key(keys.JOB_FACTS, topic.number, *page)
     facts = tx.job_pages.read(key, FactsRow)
-    if facts.keys or facts.job_ids or facts.sources or facts.flows or facts.flow_states:  # A final job has a flow.
+    # `facts.awaited` needs no check: only a final job has an item there, and it is in `facts.flows` too.
+    if facts.keys or facts.job_ids or facts.sources or facts.flows or facts.flow_states:
         facts, count = tx.job_pages.change(key, FactsRow), 1
         facts.keys = [each for each in facts.keys if not members >> each[0] & 1]
         facts.job_ids = [each for each in facts.job_ids if not members >> each[0] & 1]

@@ -6,11 +6,14 @@ Cursors count the messages of a level, so a removed message must stay countable.
 records or size, which stands for successive messages of its level. Readers skip it like a cancelled message.
 
 Rules (P12, P15):
-- The proposer has scanned the consumers (machine/views/settled_scan.py). A newer consumer stops the removal, and so
-  does a step back of log time, which may have revived an expired message.
-- A gap takes its offsets from its first message on, even if other levels lie between its messages. That is harmless
-  because no reader sees them, but a gap must never be joined across a cursor.
-- Neighbouring gaps become one, so their number follows what the level keeps, and not what has passed through it.
+- The proposing node has scanned the consumers for settled messages (machine/views/settled_scan.py). Nothing is removed
+  if a consumer was created since. The same holds if the clock was set back since, which may have made an expired
+  message valid again.
+- A gap claims consecutive offsets from its first message on, even if some of them belong to other levels of the
+  partition. That is harmless, because no reader sees a gap's offsets. But two gaps must never be joined across a
+  cursor.
+- Neighbouring gaps are joined, so the number of gaps depends on how many messages the level still keeps, and not on how
+  many it has ever had.
 """
 
 from __future__ import annotations
@@ -39,11 +42,13 @@ from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
 JOINED_MAX = 1 << 31
 """The most messages in one gap, whose key has four bytes for their number."""
 EXPIRED_CONSUMERS_MAX = 250
-"""A gap ahead of the cursors changes a row of each consumer, so a topic with more of them gets no such gaps."""
+"""In a topic with more consumers than this, expired messages are not removed before the consumers have passed them,
+because such a removal changes a row of each consumer."""
 _NEAR_COUNT = 2048
-"""Batches with fewer messages between them are compacted together. Before cluster version 10, it limits joining."""
+"""Removed batches share one range for compaction if fewer than this many messages lie between them. Before cluster
+version 10, this is also the most messages that a joined gap may have."""
 _PAGE_KEYS = 3
-"""Removing a page of jobs writes their ids, their offsets and a timer."""
+"""Removing the messages of one page of kept jobs writes this many keys: one each for ids, offsets and a timer."""
 _CONSUMERS_PER_KEY = 40
 """Visiting this many consumers takes as long as writing a key."""
 
@@ -55,7 +60,10 @@ def removes_expired(topic: TopicState) -> bool:
 
 @dataclass(slots=True)
 class Budget:
-    """What one command may still remove. The scan counts as the command does, and names no more than that."""
+    """The keys and bytes that one command may still spend on removing messages.
+
+    The leader's scan counts with this class too, so that it proposes no more than the command can remove.
+    """
 
     keys_left: int
     bytes_left: int
@@ -77,11 +85,17 @@ class Budget:
         return scan.is_unused or (self.keys_left > 0 and self.bytes_left > 0)
 
     def enter_level(self, topic: TopicState, cursors_count: int) -> None:
-        """Counts the rows of the partition, the topic and this many consumers' cursors, and a look at each consumer."""
+        """Charges the fixed cost of changing one level.
+
+        That is writing the rows of the partition, the topic and `cursors_count` cursors, and visiting each consumer.
+        """
         self.keys_left -= 2 + cursors_count + len(topic.consumers) // _CONSUMERS_PER_KEY
 
     def take(self, batch: RecordBatch, settled: int, *, has_outcomes: bool = False) -> None:
-        """Counts the deletion of the batch, a row for each piece after the first, and the pages of its jobs."""
+        """Charges the cost of removing from the batch the messages in the bit mask `settled`.
+
+        That is deleting the batch, writing the further pieces that it is split into, and updating its jobs' outcomes.
+        """
         if has_outcomes:
             self.keys_left -= _PAGE_KEYS * (1 + (batch.record_count >> PAGE_BITS))
         self.keys_left -= (2 if batch.log_index else 1) * (1 + len(cuts_of(settled, batch.record_count)))
@@ -109,7 +123,7 @@ class Removed:
 
 
 def remove_settled(tx: Transaction, operation: RemoveSettled) -> None:
-    """Replaces the named messages by gaps. Where it can't, the leader's scan looks at their batches again."""
+    """Replaces the named messages by gaps. Batches that it has to leave are noted for the leader's next scan."""
     budget, removed = Budget.of(tx.limits), Removed()
     for named in operation.levels:
         topic = tx.state.topics.get(named.topic)
@@ -126,7 +140,9 @@ def remove_level(tx: Transaction, topic: TopicState, named: SettledBatches, budg
         change = _LevelChange(tx, topic, level_id, removed)
     for key, bits in named.batches:
         batch, settled = keys.read_batch_key(key), int.from_bytes(bits, "little")
-        if batch.is_gap:  # Only the scan counts these, so that a gap and its neighbour are never taken apart.
+        # An existing gap is named only to be joined with a neighbour. It is not charged to the budget here, so that the
+        # budget can't run out between the two. The leader's scan has already allowed for it.
+        if batch.is_gap:
             is_taken = change is not None and change.take_gap(batch)
         else:
             is_taken = change is not None and not budget.is_spent and change.take(batch, settled)
@@ -163,7 +179,8 @@ class _LevelChange:
         self._stops: list[int] = []
         """The numbers of messages that the consumers' cursors have passed, in ascending order."""
         for consumer in topic.consumers.values():
-            # Move the cursors past trimmed messages now. That counts the gaps, so it must precede any new gap.
+            # Calling `cursors_of` moves the cursors past trimmed messages. That reads the level's count of gaps, so it
+            # must happen before any new gap is added.
             if removes_expired(topic):
                 consumer.cursors_of(topic.partitions[level_id[0]])
             for cursor in consumer.cursors.get(level_id[0], ())[level_id[1] : level_id[1] + 1]:
@@ -192,7 +209,7 @@ class _LevelChange:
         return True
 
     def take_gap(self, gap: RecordBatch) -> bool:
-        """Offers a stored gap for joining. Returns False if it has changed since the scan."""
+        """Adds an existing gap, so that it can be joined with others. Returns False if it changed since the scan."""
         if self._level.is_trimmed(gap.end - 1):
             return True
         if (value := self._read(gap)) is None:
@@ -251,7 +268,8 @@ class _LevelChange:
         last, end = self._new[-1].header, piece.header.before_count + piece.header.count
         is_next = last.before_count + last.count == piece.header.before_count
         if self._tx.state.cluster.version >= JOINED_GAPS_VERSION:
-            # A cursor within the first gap keeps its offset. A read may have moved it there on this node alone.
+            # A cursor inside the first gap does not prevent the join, because its offset stays valid. Nor may it
+            # matter: a read may have moved it there on this node only, and all nodes must decide alike.
             first, count_max = piece.header.before_count, JOINED_MAX
         else:
             first, count_max = last.before_count + 1, _NEAR_COUNT

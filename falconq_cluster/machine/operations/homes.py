@@ -1,8 +1,9 @@
-"""Placement and the fence: at any time, at most one shard accepts the operations of a family of topics.
+"""Gives each family of topics a home, and ensures that at most one shard accepts its operations at any time.
 
 Rules:
 - A family with an entry in the directory lives in that shard. Any other family lives in shard 0.
-- Only shard 0 places families, and it never sends away one of which it has a topic. So its log decides every race.
+- Only shard 0 assigns homes, and it never assigns a new family to another shard while it has a topic of that family
+  itself. So the order of its log decides between concurrent requests.
 - Each shard checks each operation against its own copy of the directory, whatever the gateway believed.
 """
 
@@ -43,9 +44,11 @@ def fence(tx: Transaction, operation: AnyOperation) -> Refused | None:
         if topic not in state.topics and operation.creates_topic:
             place(tx, topic, beside=linked)
         elif topic in state.topics and operation.deletes_topic:
-            place(tx, topic)  # If it is created again, it must still be beside the topics that it worked with.
+            # Record the home now, so that a topic created again with this name is in the same shard as the topics that
+            # this one was used with.
+            place(tx, topic)
     if isinstance(operation, SetTopic) and state.cluster.version >= LINK_LAST_VERSION:
-        linked = ""  # `set_topic` checks it after everything else.
+        linked = ""  # `set_topic` checks the linked topic's shard itself, after its other checks.
     return misplaced(state, topic) or (not_beside(state, topic, linked) if linked else None)
 
 
@@ -94,7 +97,8 @@ def topics_of(state: State, family: str) -> Iterator[str]:
     patterns = [family + "*"] if len(family) == FAMILY_CHARS_MAX else [family, family + ".*"]
     names = state.topics.matching(patterns)
     if directory.family_of(family) == directory.family_of(family + ".x") == family and len(patterns) > 1:
-        return names  # Fast path: the family has all the dots that count, so no longer name begins another one.
+        # Fast path: adding a dot and more to this family's name never gives another family, so no filter is needed.
+        return names
     return (name for name in names if directory.family_of(name) == family)
 
 

@@ -1,4 +1,4 @@
-"""Raises a log's ids above those that another log has issued under the same topic names (P14)."""
+"""Makes this shard's future message ids higher than those that another shard has issued for the same topics (P14)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.transaction import Transaction
 
 RAISED_INDEX_MAX = 9 * 10**12
-"""This leaves 10^12 entries until ids outgrow the 13 digits that they have in the sequence numbers of SQS."""
+"""The log index in message ids can be raised to at most this. An SQS sequence number has 13 digits for that index, so
+10^12 further entries still fit."""
 
 
 def raise_ids(tx: Transaction, operation: RaiseIds) -> Done | Refused:

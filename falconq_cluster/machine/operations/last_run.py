@@ -20,13 +20,13 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import SCHEDULE_HISTORY_VERSION
 
 CHECKS_MAX = 200
-"""An entry begins no further run after this many checks, and asks at most this many consumers for one run. Each check
-reads up to two rows."""
+"""A check asks one consumer whether it has settled a schedule's last message, and reads up to two rows. An entry begins
+no further run of a schedule after this many checks, and makes at most this many for one run."""
 _LOOKUP_CHECKS = 3
 """Finding the message costs as much as asking this many consumers."""
 
 _Position = tuple[int, int, int, int]
-"""This is as in `ScheduleRow.last_message`."""
+"""A message's partition, level and offset, and the number of messages that entered its level before it."""
 
 
 def check_count(topic: TopicState, row: ScheduleRow) -> int:
@@ -54,8 +54,9 @@ def last_id(tx: Transaction, topic: TopicState, row: ScheduleRow) -> tuple[int, 
 def is_settled(tx: Transaction, topic: TopicState, row: ScheduleRow) -> bool | str:
     """Whether no consumer holds the schedule's last message, or has yet to receive it.
 
-    In a topic without consumers, a retained message is unsettled, because the first consumer will get it. If more
-    consumers remain to be asked, the result is the name of the last one that was asked.
+    In a topic without consumers, a retained message is unsettled, because the first consumer will get it. If the topic
+    has too many consumers for one call, the result is the name of the last one checked, after which the next call
+    resumes.
     """
     position, has_history = row.last_message, tx.state.cluster.version >= SCHEDULE_HISTORY_VERSION
     batch = None if position is None else _batch_at(tx, topic, position)

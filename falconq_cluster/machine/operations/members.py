@@ -1,8 +1,9 @@
-"""The record of the cluster: its id, its members, and whose disks count (P4, P5).
+"""Changes the cluster's record: its id, its members, and the disk with which each counts toward a majority (P4, P5).
 
 Rules:
 - A cluster forms once.
-- `CountMember` and `DropMember` are never refused, because they took effect as soon as they were in the log.
+- `CountMember` and `DropMember` are never refused, because Raft uses the changed membership as soon as they are in the
+  log, before they are applied.
 - A replaced disk never counts again: the record keeps the newest `RETIRED_MAX` ids of such disks, and a command that
   would bring one back changes nothing.
 """
@@ -34,7 +35,8 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import EXACT_DELAYS_VERSION, EXPIRED_GAPS_VERSION, PURGE_REPAIR_VERSION
 
 RETIRED_MAX = 100
-"""How many ids of replaced disks are kept. They add 3.5 KB to each hello, and cover a disk a week for two years."""
+"""The record keeps the ids of this many replaced disks, which is enough for one replacement a week for two years. They
+add 3.5 KB to the greeting (hello) with which nodes open a connection."""
 
 MEMBERS_MAX = 7
 """Each acknowledgement waits for a majority, so more members cost speed."""
@@ -44,7 +46,7 @@ RecordOperation = Form | SetDisk | RaiseVersion | MemberOperation | CountMember 
 
 
 def change_record(tx: Transaction, operation: RecordOperation) -> Done | Refused:
-    """Does what the operation says; only what an operator asks for can be refused."""
+    """Applies the operation to the cluster's record. Only `AddMember` and `RemoveMember` can be refused."""
     match operation:
         case Form():
             _form(tx, operation)

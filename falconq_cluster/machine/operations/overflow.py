@@ -1,9 +1,10 @@
 """Overflow: messages are dropped for size only if those that are still needed exceed the topic's limit.
 
-The topic's counters include expired and cancelled messages, and with `retention.acked` settled ones. How many depends
-on the leader's upkeep. So one operation removes all of those that a scan found, and then leaves out whatever has
-arrived since that scan began, and the levels that it had no room to finish. What remains was needed at one moment, and
-only its excess is dropped (P15).
+A topic's counters still include expired and cancelled messages, and with `retention.acked` settled ones, until the
+leader removes them. These must not cause a needed message to be dropped. So one operation first removes all such
+messages that the leader's scan has found. It then measures the topic without the messages that have arrived since the
+scan began, and without the levels that were left unfinished. All that is still counted was needed at one moment, and
+only the part of that above the limit is dropped (P15).
 """
 
 from __future__ import annotations
@@ -16,8 +17,12 @@ from falconq_cluster.machine.transaction import Transaction
 
 
 def drop_overflow(tx: Transaction, operation: DropOverflow) -> None:
-    """Does as much as one command may. The leader scans the topics again afterwards."""
-    # Removing settled messages must not use up the work for dropping, or a busy topic would grow without a limit.
+    """Removes settled and expired messages, and then drops what still exceeds each topic's limit.
+
+    It stops at the budget of one command. The leader scans the topics again afterwards.
+    """
+    # Dropping has a budget of its own. If removing settled messages could use it up, a busy topic would grow without a
+    # limit.
     trimmed, dropped, budget, removed = Work.of(tx), Work.of(tx), Budget.of(tx.limits), Removed()
     consumers_left, levels_left = CONSUMERS_MAX, LEVELS_MAX
     for full in operation.topics:

@@ -2,7 +2,8 @@
 
 Rules:
 - If pauses overlap, the latest end applies, and only a resume shortens it. Jobs that are leased go on.
-- A key can be paused only if the consumer's keys take turns already. Switching that on would reorder its messages.
+- A partition key can be paused only if the consumer already serves its keys in turns. A pause does not switch turns on,
+  because that would change the order of the consumer's messages.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def can_pause_keys(state: State, topic: TopicState, consumer: ConsumerState) -> 
 
 
 def pause_for(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: PauseFor) -> Refused | None:
-    """Applies an operator's request."""
+    """Pauses the consumer or one of its partition keys, as an operator has asked. A duration of 0 ends the pause."""
     if not 0 <= operation.duration_ms <= RETURN_MS_MAX or len(operation.reason) > PAUSE_REASON_CHARS_MAX:
         text = f"a pause lasts at most {RETURN_MS_MAX} ms, and its reason has up to {PAUSE_REASON_CHARS_MAX} characters"
         return Refused("bad_request", text)

@@ -1,9 +1,9 @@
-"""Pull: a consumer takes the next messages, and its cursors move past them.
+"""Applies `consume`, a pull without leases: a consumer takes the next messages, and its cursors move past them.
 
 Rules:
 - A pull is validated before anything changes.
-- A repeated attempt returns the first result and moves nothing.
-- A consumer with messages in flight is refused: they would be left behind for ever.
+- A retry with the same attempt id returns the first result, and moves no cursor.
+- The pull is refused if the consumer has messages in flight, because this kind of pull would never deliver them again.
 """
 
 from __future__ import annotations

@@ -71,19 +71,22 @@ def refusal_of_redriven(tx: Transaction, topic: TopicState, size: int) -> Refuse
 
 
 def refusal_of_keys(topic: str, most: int, retry: dict[str, int]) -> Refused:
-    """Why the topic may remember no other key; `retry` has the member `retryAfterMs`."""
+    """Returns the refusal for a topic that has used up its quota of idempotency keys. `retry` has `retryAfterMs`."""
     advice = "use producers with sequences or a shorter dedupeWindowMs"
     return _refused(topic, REMEMBERED_KEYS, most, advice, retry)
 
 
 def in_flight_left(topic: TopicState, claim: Claim, own_count: int) -> int | None:
-    """How many more messages a consumer with `own_count` of them may have in flight; None without a quota."""
+    """Returns how many more messages a consumer may lease under the topic's quota `inFlight`, or None without one.
+
+    `own_count` is the number that the consumer has leased now.
+    """
     most = topic.quotas.in_flight
     return leases_that_fit(most, topic.held_count.value, claim, own_count) if most else None
 
 
 def refusal_of_in_flight(topic: TopicState) -> Refused:
-    """Why no new message of the topic is delivered."""
+    """Returns the refusal of a pull from a topic that has used up its quota `inFlight`."""
     return _refused(topic.name, IN_FLIGHT, topic.quotas.in_flight, "settle some messages")
 
 

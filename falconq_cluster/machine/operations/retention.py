@@ -3,11 +3,14 @@
 Rules:
 - Trimming only moves counters, and ends delivery at once; erasing deletes the keys of whole batches later.
 - Both are bounded for each command (P12).
-- The proposer has scanned the consumers (machine/views/retention_scan.py); only newer ones are checked here.
-- Where the counters may include settled or expired messages, only `overflow.py` drops messages for size. But messages
-  may expire faster than they can be removed. So once a topic exceeds its limits by `SLACK_COUNT` or `SLACK_BYTES`,
-  expired messages count like live ones.
-- Batches in a remembered attempt are not erased before it expires (P13), but those around them are.
+- The proposing node has already checked the consumers' progress (machine/views/retention_scan.py). Only consumers that
+  were created after its scan are checked here.
+- If a topic's counters may include settled or expired messages, only `overflow.py` drops its messages for size, after
+  it has removed those. But messages may expire faster than they can be removed. So once a topic that does not remove
+  settled messages exceeds its limits by `SLACK_COUNT` or `SLACK_BYTES`, this module drops messages too, and counts
+  expired ones like live ones.
+- A pull's result is remembered for retries as an *attempt*. Its batches are not erased before the attempt expires
+  (P13), but the batches around them are.
 - Batches written by the current entry are not in the store yet; a later command erases them.
 """
 
@@ -70,17 +73,21 @@ _KEYS_LEAST = 3
 lease writes fewer."""
 
 _SEEKS_TO_ERASE = 2
-"""Erasure scans a level's batches and its records of dead letters."""
+"""Erasing in one level takes this many seeks: one for its batches, and one for the keys that mark dead-lettered
+messages."""
 LEVELS_MAX = 10_000
-"""Levels that one command checks, over all topics; the last topic may exceed it."""
+"""One command stops taking further topics once it has checked this many levels (priorities of partitions)."""
 CONSUMERS_MAX = 20_000
-"""Consumers of the scanned topics that one command checks; the first topic may exceed it."""
+"""The topics whose scans one command applies have at most this many consumers together. The first topic is always
+taken, even if it has more."""
 SLACK_COUNT, SLACK_BYTES = 5_000, 64 * 1024 * 1024
 """A topic may exceed its limits by this much while the leader removes its expired messages."""
 _PAIRS_MAX = 10_000
-"""Cursors of consumers newer than the scan that one command checks."""
+"""Consumers that were created after the leader's scan must be checked when it is applied. For one topic, a command
+checks at most this many of their cursors."""
 _COUNTED_MAX = 1_000
-"""Cursors that an append to a full topic checks, to count its settled messages."""
+"""The settled messages of a full topic are counted only if its consumers have at most this many cursors together.
+Otherwise none counts as settled."""
 _OLDER_TOPICS_MAX = 2_000
 """The upgrade to cluster version 11 marks at most this many topics as having expiring messages. The others are marked
 with their next expiring message."""
@@ -94,9 +101,10 @@ _LevelId = tuple[int, int]
 
 
 def settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int:
-    """Returns how many retained messages are certainly settled, or 0 unless the topic exceeds its message limit.
+    """Returns how many retained messages are settled and about to be removed, so that limits need not count them.
 
-    The leader removes them only a moment later. The result is exact for one consumer, and too low for several.
+    It counts only if the topic, with `coming_count` new messages, would exceed its message limit, and otherwise returns
+    0. The result is exact for one consumer, and may be too low for several.
     """
     is_over = 0 < topic.config.retention.messages < topic.retained_count + coming_count
     return settled_by_all(topic) if is_over and removes_settled(state, topic) else 0
@@ -131,7 +139,10 @@ def note_expiring(tx: Transaction, topic: TopicState) -> None:
 
 
 def note_older_expiring(tx: Transaction) -> None:
-    """Assumes that topics with a limit have expiring messages from before EXPIRED_GAPS_VERSION, which noted none."""
+    """At the upgrade to `EXPIRED_GAPS_VERSION`, marks non-empty topics with a size limit as having expiring messages.
+
+    Older versions did not record which topics have such messages, so any of them may.
+    """
     topics = (tx.state.topics[name] for name in tx.state.topics.sorted_names)
     limited = (
         each
@@ -242,7 +253,7 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
 
 
 def is_over(state: State, topic: TopicState, now_ms: int, elapsed_ms: int) -> bool:
-    """Whether the topic exceeds a limit of age or size that an ApplyRetention enforces, also with its outcomes."""
+    """Whether an `ApplyRetention` has work in the topic: outcomes to delete, or messages beyond its age or size."""
     if has_outcomes_to_forget(topic, elapsed_ms) or needs_sweep(state, topic):
         return True
     if not drops_by_scan(state, topic) and is_over_size(state, topic):
@@ -261,12 +272,18 @@ def is_over_size(state: State, topic: TopicState) -> bool:
 
 
 def is_far_over_size(topic: TopicState) -> bool:
-    """Whether the topic has used up its slack, so that expired messages count like live ones."""
+    """Whether the topic may drop messages, and exceeds a limit by more than `SLACK_COUNT` or `SLACK_BYTES`.
+
+    Messages are then dropped without waiting for the expired ones to be removed first.
+    """
     return topic.config.overflow != REJECT and any(_over_size(topic, SLACK_COUNT, SLACK_BYTES))
 
 
 def is_near_dropping(topic: TopicState) -> bool:
-    """Whether the topic has used half of its slack, so that more tombstones could cost it live messages."""
+    """Whether the topic may drop messages, and exceeds a limit by more than half of `SLACK_COUNT` or `SLACK_BYTES`.
+
+    Tombstones count toward the limits, so more of them could make the topic drop live messages.
+    """
     return topic.config.overflow != REJECT and any(_over_size(topic, SLACK_COUNT // 2, SLACK_BYTES // 2))
 
 
@@ -345,7 +362,10 @@ def _erase(tx: Transaction, topic: TopicState, scan: RetentionScan, work: Work) 
 
 
 def _erase_gaps(tx: Transaction, named: LevelGaps, work: Work) -> bool:
-    """Deletes trimmed batches after those that attempts need, and returns whether it got to the end."""
+    """Deletes the trimmed batches that lie after batches which remembered pulls (attempts) still need.
+
+    Returns whether it has finished all ranges in `named`.
+    """
     topic = tx.state.topics.get(named.topic)
     if topic is None or topic.number != named.topic_number:
         return True
@@ -429,7 +449,7 @@ class Trimming:
         self._first: dict[_LevelId, RecordBatch] = {}
         """The batch of the oldest retained message, of each level visited so far."""
         self._ends: dict[bytes, list[int]] = {}
-        """By key, `record_ends` of the batches that were measured."""
+        """For each batch that was read to measure it, by its key: the batch's size up to the end of each record."""
 
     def run(self) -> None:
         """Trim by age, then by size."""
@@ -451,9 +471,9 @@ class Trimming:
             self.trim_to_size(SLACK_COUNT, SLACK_BYTES)
 
     def drop_acked(self, scan: RetentionScan) -> tuple[int, int]:
-        """Trims what every consumer has settled: those in the scan, and those that are newer.
+        """Trims the messages that the scan found settled, unless a consumer that was created since still needs them.
 
-        Returns upper bounds of the number and the size of such messages that the command had no room for.
+        Returns upper bounds of the number and the size of the settled messages that stay because the budget ran out.
         """
         topic, left_count, left_bytes = self._topic, 0, 0
         if not topic.config.retention.acked or not topic.consumers:
@@ -487,7 +507,7 @@ class Trimming:
         return self._work.batches_left > 0 and (self._work.trim_seeks_left > 0 or level_id in self._batches)
 
     def trim_to_size(self, spared_count: int, spared_bytes: int) -> None:
-        """Drops messages until the topic is within its limits, not counting this many of them and of their bytes."""
+        """Drops messages until the topic exceeds its limits by at most `spared_count` messages and `spared_bytes`."""
         if not is_over_size(self._tx.state, self._topic) or not self._measure_heads():
             return
         order = [
@@ -565,7 +585,7 @@ class Trimming:
         return state.cluster.version >= EXACT_SIZES_VERSION and bool(state.byte_limits_of(self._topic))
 
     def _is_measured(self, level: LevelState, batch: RecordBatch) -> bool:
-        """Whether a trimmed part of the level's first batch counts with its real size, for which the batch is read."""
+        """Whether trimming a part of this batch must read it for the exact size, instead of using the average size."""
         return batch.record_count > 1 and not batch.is_gap and (level.head_bytes > 0 or self._has_byte_limit)
 
     def _may_cut(self, level: LevelState, batch: RecordBatch) -> bool:
@@ -578,7 +598,9 @@ class Trimming:
         if key not in self._ends:
             self._work.measured_bytes_left -= batch.size + _BYTES_PER_RECORD * batch.record_count
             ends = record_ends(self._tx.stored(key))
-            if ends[-1] != batch.size:  # A split before cluster version 10 gave it a share of another batch's size.
+            # The batch was split off before cluster version 10, so the size in its key is only an estimate. Divide that
+            # size evenly among the records.
+            if ends[-1] != batch.size:
                 ends = [batch.size_of(0, end + 1) for end in range(batch.record_count)]
             self._ends[key] = ends
         return self._ends[key]
@@ -618,11 +640,13 @@ class Trimming:
                 batch = self._first[level_id] = self._next(level_id, level)
                 level.first_offset, level.first_ms = batch.base, batch.stamp_ms
         if not level.retained_count:
-            level.purge(self._topic.partitions[level_id[0]].next_offset)  # Only gaps may be left.
+            # Discard any gaps (placeholders of removed messages) that the level still has.
+            level.purge(self._topic.partitions[level_id[0]].next_offset)
         self._topic.retained_count -= stored_count
         self._topic.retained_bytes -= size
         self._work.trimmed_count += stored_count
-        self._work.trimmed_bytes += max(size, 0)  # An earlier average may have been too high.
+        # `size` can be negative, if it corrects an earlier estimate that was too high.
+        self._work.trimmed_bytes += max(size, 0)
         self._work.batches_left -= 1
         self._tx.partition_changed(self._topic, self._topic.partitions[level_id[0]])
 

@@ -1,9 +1,11 @@
 """Schedules: each run publishes a message and advances its schedule in one entry, so it happens exactly once.
 
-A run names the version and the time that its proposer saw. One that comes twice, or late from a deposed leader, finds
-another time and changes nothing. A shard runs only the schedules of the topics that it serves.
+A proposed run names the schedule's version and due time as the leader saw them. If it is applied twice, or comes late
+from a deposed leader, the due time no longer matches and nothing changes. A shard runs only the schedules of the topics
+that it serves.
 
-A run that finds no room stays due, so the schedule goes on as it does after an outage.
+If the topic has no room for its message, a run stays due. Once there is room, the schedule treats its overdue runs as
+it does after an outage.
 """
 
 from __future__ import annotations
@@ -75,7 +77,8 @@ def manage_schedule(
             return _CHANGED
         case PauseSchedule():
             if operation.is_paused != row.is_paused:
-                # A resume that was computed before the last run must not bring that run back.
+                # The request's `next_ms` may have been computed before the last run. Never lower the due time, or that
+                # run would be repeated.
                 next_ms = row.next_ms if operation.is_paused else max(operation.next_ms, row.next_ms)
                 _store(tx, topic, name, replace(row, is_paused=operation.is_paused, next_ms=next_ms))
                 tx.events.append(ScheduleChanged())
@@ -131,7 +134,8 @@ def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation:
 def _refusal_of_owned(tx: Transaction, row: ScheduleRow | None, operation: SetOwnedSchedule) -> Refused | None:
     if operation.expected_version not in (ANY_SCHEDULE, NO_SCHEDULE if row is None else row.version):
         return _CHANGED
-    # A schedule from before there were owners is adopted at any count, so its program can still declare it.
+    # An existing schedule without an owner, as older releases made them, gets one even if the token has used up its
+    # share. Otherwise the program that created it could no longer declare it.
     if operation.owner is None or (row is not None and row.owner in (None, operation.owner)):
         return None
     if (count := tx.state.schedules.count_of(operation.owner)) < operation.owned_max:
@@ -204,7 +208,10 @@ def rewind(tx: Transaction, operation: RewindSchedules) -> None:
 
 
 def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> ScheduleRow | Refused | None:
-    """Returns the row with the run's outcome, or why it waits for room, or None if it must be proposed again."""
+    """Performs one due run, and returns the schedule's row with the run's outcome.
+
+    Returns the refusal instead if the run must wait for room, and None if the leader must propose the run again.
+    """
     if run.part is None:
         return _refused(tx, row, Refused(run.refusal, "")) if run.refusal else _ended(tx, row, RunOutcome.MISSED)
     if row.options.skips_while_unsettled:

@@ -49,13 +49,15 @@ def take_apart(
 ) -> list[Piece]:
     """Deletes the batch at this (partition, level), and returns its pieces. Raises: RecordError.
 
-    A piece begins at each of the ascending record numbers in `cuts`, which must be retained, and where trimming has
-    stopped. The caller stores the pieces, and tells the level.
+    A new piece begins at each record number in `cuts`, and at the first retained record if the batch is partly trimmed.
+    `cuts` must be ascending, and name only retained records. The caller must store the pieces, and call the level's
+    `replace`.
     """
     level = topic.partitions[level_id[0]].levels[level_id[1]]
     header, records = read_batch(value)
     tx.delete(keys.batch_key(level.prefix, batch))
-    # The ids of a tombstone may name the live copy that an edit has made of its message.
+    # Delete the key that maps the batch's ids to its position. A tombstone is an exception: an edit may have stored its
+    # message again under the same id, and the key then belongs to that copy.
     if batch.log_index and not (batch.is_cancelled and tx.state.cluster.version >= MOVED_IDS_VERSION):
         tx.delete(keys.placed_key(topic.number, batch))
     counted_bytes = batch.size - level.trimmed_size(batch)
@@ -94,7 +96,10 @@ def store_piece(tx: Transaction, topic: TopicState, level_id: tuple[int, int], p
 
 
 def note_edit(tx: Transaction, topic: TopicState, batch: RecordBatch) -> None:
-    """Makes key queues read the batch again, because messages that they may name have left it."""
+    """Records that messages have left this batch, so that the consumers' per-key queues check it again.
+
+    Those queues may still list the removed messages.
+    """
     edited_ms = max(tx.log_time_ms, batch.stamp_ms)  # The stamp is later only if the clock was set back.
     if topic.edited_ms < edited_ms and any(each.key_index is not None for each in topic.consumers.values()):
         topic.edited_ms = edited_ms
@@ -102,7 +107,7 @@ def note_edit(tx: Transaction, topic: TopicState, batch: RecordBatch) -> None:
 
 
 def find_placed(last_key: LastKey, topic: int, log_index: int, number: int) -> bytes | None:
-    """The key that maps this id to a position; None if the message got its id as it entered its level."""
+    """Returns the key that maps this message id to a position, or None. Only delayed or moved messages have one."""
     key = last_key(*keys.ids_range(keys.PLACED, topic, log_index, number))
     if key is None:
         return None

@@ -2,11 +2,12 @@
 
 Rules:
 - Delivery numbers rise over all streams of a consumer.
-- A stream that resumes from number n acks earlier streams' messages up to n and releases the rest, on any node;
-  without a number it releases all.
+- A stream can resume on any node, with the number n of the last delivery that its client has seen. That acknowledges
+  the earlier stream's messages up to n, and releases the rest. Without a number, all are released.
 - An exclusive stream replaces the one before, which receives nothing from then on.
-- Streams that resume each other form a *lineage*, and their nonces share a prefix. A lineage that another one has
-  replaced never resumes. The messages that its client has seen are still acknowledged, even if they were redelivered.
+- Streams that resume one another form a *lineage*, and their nonces share a prefix. Once another client's stream has
+  replaced a lineage, it can't resume. An attempt to do so still acknowledges the messages that its client has seen,
+  even if they were redelivered meanwhile.
 """
 
 from __future__ import annotations
@@ -77,7 +78,8 @@ def open_stream(tx: Transaction, operation: OpenStream) -> StreamOpened | Refuse
 def _was_seen(tx: Transaction, row: InFlightRow, operation: OpenStream) -> bool:
     """Whether the resuming client has seen the delivery.
 
-    The number alone does not tell, because the delivery numbers of other, shared streams lie between its own.
+    Comparing delivery numbers is not enough, because concurrent streams of a consumer share one sequence of numbers.
+    The delivery must also have gone to this client's stream.
     """
     is_of_another = bool(row.nonce) and not row.nonce.startswith(operation.acked_nonce)
     if is_of_another and tx.state.cluster.version >= OWN_LINEAGE_VERSION:
@@ -86,7 +88,7 @@ def _was_seen(tx: Transaction, row: InFlightRow, operation: OpenStream) -> bool:
 
 
 def _is_replaced(consumer: ConsumerState, operation: OpenStream) -> bool:
-    """Whether the stream resumes a lineage that another client's stream replaced."""
+    """Whether the stream tries to resume an exclusive stream that another client's stream has replaced meanwhile."""
     if operation.stream is not StreamKind.ALONE or len(operation.acked_nonce) != LINEAGE_BYTES:
         return False
     return bool(consumer.stream) and consumer.stream[:LINEAGE_BYTES] != operation.acked_nonce
@@ -95,7 +97,7 @@ def _is_replaced(consumer: ConsumerState, operation: OpenStream) -> bool:
 def _acknowledge_replaced(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: OpenStream
 ) -> StreamOpened:
-    """Acks the messages that the client of a replaced lineage has seen, even if they were redelivered to another."""
+    """Acknowledges the messages that a replaced stream's client has seen, even if another stream has them now."""
     seen = sorted(
         (number, held.partition, held.offset)
         for held in consumer.in_flight
@@ -133,7 +135,11 @@ def _unsettled(consumer: ConsumerState, operation: OpenStream) -> list[InFlightM
 def _release(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, operation: OpenStream
 ) -> None:
-    """Lets the message be redelivered. The client of a replaced lineage may have seen it, and may still say so."""
+    """Releases a message of an earlier stream, so that it is delivered again.
+
+    If that stream was another client's, the row remembers the delivery, because that client may still reconnect and
+    acknowledge it.
+    """
     before = _delivered(held.row)
     # A resuming client has just reported that it has not seen the message, so the delivery need not be remembered.
     is_resumed = before[0] == operation.nonce[:LINEAGE_BYTES] or operation.stream is StreamKind.SHARED
@@ -149,5 +155,5 @@ def _release(
 
 
 def _delivered(row: InFlightRow) -> tuple[bytes, int]:
-    """(lineage, number) of the message's delivery to an event stream; the number is 0 without one."""
+    """Returns the prefix of the stream's nonce (its lineage) and the delivery's number, which is 0 without a stream."""
     return row.nonce[:LINEAGE_BYTES], row.number

@@ -1,7 +1,8 @@
-"""A consumer that has received a key's newer content never receives a job that a replacement has superseded (P28).
+"""Keeps a consumer from running a unique key's replaced content after it has received the newer content (P28).
 
-The key's row has the newest job that each consumer has received. Every delivery is checked against that, so it does not
-matter how an older job has come back, or in which order the two are scheduled. A job that nothing has overtaken runs.
+The key's row records the newest job that each consumer has received, and every delivery is checked against it. So it
+does not matter why an older job is delivered late, as after a retry or a seek. An older job still runs if the consumer
+has not received a newer one.
 """
 
 from __future__ import annotations
@@ -26,11 +27,14 @@ _ID = re.compile(r"([0-9]{1,19})\.([0-9]{1,9})")
 _HEADER_NAME = UNIQUE_KEY.encode()
 
 Outdated = list[tuple[Range, str]]
-"""Single messages, each with the id of its successor."""
+"""The superseded jobs of a pull. Each has the range of its one message, and the id of the newer job."""
 
 
 def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> Outdated:
-    """Notes the unique jobs that a pull delivers, and takes those that it must not deliver out of its ranges."""
+    """Removes the superseded unique jobs from `taken`, and returns them.
+
+    For the other unique jobs, it records in the key's row the newest one that the consumer has received.
+    """
     outdated: dict[tuple[int, int], str] = {}
     for position, key, job_id in _unique_jobs(tx, topic, taken.ranges):
         if (row := read_row(tx, topic, key)) is None or not row.older_count:
@@ -56,7 +60,7 @@ def _unique_jobs(
 ) -> Iterator[tuple[tuple[int, int], str, tuple[int, int]]]:
     """Yields the position, the unique key and the id of the publish of each unique job, in the order of delivery."""
     plain: dict[tuple[int, int, int], int] = {}
-    """By its start, the end of each record batch that has no unique job."""
+    """The end offsets of the record batches that have no unique job, by partition, level and first offset."""
     for each in ranges:
         if each.offset < plain.get(start := (each.partition, each.level, each.batch_offset), 0):
             continue

@@ -2,8 +2,8 @@
 
 Rules (P12, P16):
 - Partitions never shrink; levels are never reordered or removed, and new levels are the most urgent.
-- A change writes the topic's row, and one more if it adds partitions, for any number of consumers: cursors that are
-  missing are at 0.
+- A change writes the topic's row, and one more row if it adds partitions. It writes no row of a consumer, because a
+  missing cursor for a new partition or level counts as being at offset 0.
 - A deleted topic's name is free at once; a new topic with that name has another number.
 - A dead-letter topic never held ordinary messages: its name is reserved, and a topic with messages never becomes one.
 """
@@ -68,14 +68,14 @@ DELIVERIES_MAX = 1000
 DEDUPE_WINDOW_MS_MIN = 1_000
 """A window shorter than a client's first timeout would be useless."""
 DEDUPE_WINDOW_MS_MAX = 604_800_000
-"""One week. The number of keys has its own limit, for any window."""
+"""One week. The number of remembered idempotency keys has a limit of its own, however long the window is."""
 FACTOR_MAX = 100
 RETENTION_MS_MIN = 1_000
 RETENTION_MS_MAX = 10 * 366 * 86_400_000
 RETENTION_BYTES_MIN = 1 << 20
-"""Larger than any group of messages that is published together and accepted as one."""
+"""The lowest allowed `retention.bytes`. It is larger than any group of messages that must be accepted as a whole."""
 RETENTION_COUNT_MAX = 2**53 - 1
-"""The largest that every JSON reader keeps exact (RFC 8259 section 6)."""
+"""The largest integer that every JSON reader keeps exact (RFC 8259 section 6)."""
 _SHOWN_CHARS_MAX = 80
 
 
@@ -94,7 +94,7 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     if topic is not None and not topic.config.dead_letter_topic:
         # Responses spell out the default dead-letter topic's name. Sending that name back must not count as a change.
         config = with_default_names(operation.topic, config)
-    # A node that allows fewer partitions than the topic has still changes other settings.
+    # The topic may already have more partitions than the limit allows now. Its other settings must stay changeable.
     partitions_max = max(tx.limits.partitions_per_topic_max, 0 if topic is None else len(topic.partitions))
     mistakes = config_mistakes(config, partitions_max=partitions_max) + unknown_level_mistakes(config)
     mistakes += _later_mistakes(later, config, operation.later_settings().default_priority)
@@ -148,7 +148,7 @@ def default_of_dead_letters(owner: TopicState) -> TopicConfig:
 
 
 def _owner(tx: Transaction, name: str) -> TopicState | None:
-    """The topic whose dead letters go to the reserved name."""
+    """Returns the topic whose default dead-letter topic has this name, or None if no topic uses it as such."""
     topic = tx.state.topics.get(name.removesuffix(DEAD_SUFFIX)) if name.endswith(DEAD_SUFFIX) else None
     if topic is None or topic.is_dead_letters or dead_letter_topic(topic.name, topic.config) != name:
         return None
@@ -189,7 +189,10 @@ def refusal_of_reserved(tx: Transaction, name: str) -> Refused | None:
 
 
 def _note_addition(tx: Transaction, topic: TopicState) -> None:
-    """Store the next offsets of the old partitions when others are added, for consumers with an order (P16)."""
+    """Records where each existing partition ends, before partitions are added.
+
+    Keys may then map to other partitions, and ordered consumers need these offsets to keep each key's order (P16).
+    """
     first, ends = len(topic.partitions), tuple(partition.next_offset for partition in topic.partitions)
     if any(ends):
         topic.additions[first] = ends

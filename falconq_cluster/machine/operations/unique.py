@@ -1,11 +1,13 @@
 """Unique jobs: a publish with a unique key keeps or replaces the job of that key which still waits.
 
 Rules (P28):
-- A job waits while it could be cancelled, that is, until a consumer has received or passed it. Each publish checks
-  that, so nothing has to release a key. A row only names the key's latest job (`unique_rows.py`).
-- A replacement keeps the id, and goes to the back as an edit does. The longest `keepOutcomeMs` holds.
-- After `replace_within_ms`, a job is no longer replaced but left to run, and the key gets a second job. It gets no
-  third one while the first still waits.
+- A job counts as waiting until a consumer has received or skipped it, which is also as long as it can be cancelled.
+  Each publish checks this, so no step has to free a key when its job starts. The key's row only names its latest job
+  (`unique_rows.py`).
+- A replacement keeps the job's id, but moves it to the end of the queue. The job's outcome is kept for the longest
+  `keepOutcomeMs` of its publishes.
+- Once a job was first due `replace_within_ms` ago, it is no longer replaced but left to run, and the publish creates a
+  second job. While the first still waits, further publishes replace the second.
 - Nothing here predicts which of two jobs is delivered first. A pull leaves out the outdated one (`superseding.py`).
 - The idempotency key is checked first, so a retried request never overwrites newer content.
 """
@@ -216,7 +218,10 @@ def _take(
     *,
     is_kept: bool,
 ) -> Refused | None:
-    """Takes the old content out of the topic, unless there is no room for the new one beside its tombstone."""
+    """Removes the job's old message, which a replacement is about to store anew, or returns why it can't.
+
+    A stored message leaves a tombstone, which takes room until the leader removes it.
+    """
     if tx.state.clock.shift is not None:
         return SHIFTING
     if (refusal := _refusal_of_replacement(tx, topic, part, found, job_id, is_kept=is_kept)) is not None:
@@ -248,7 +253,8 @@ def _refusal_of_replacement(
     if 2 * topic.tombstone_count > SLACK_COUNT or topic.tombstone_count * size > SLACK_BYTES:
         return refusal  # Too many tombstones of earlier replacements still await their removal.
     page = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, job_id[0], job_id[1] >> PAGE_BITS), JobsRow)
-    # A delayed message takes no room that `retention` counts, so it frees none for one that is stored at once.
+    # Count the old message's room as free, unless it is delayed and the new one is not. Delayed messages don't count
+    # toward `retention`, so removing one frees no room there.
     if isinstance(found, StoredMessage) or due_ms_of(tx, part):
         tx.claim = claim.freeing(topic.name, 1, size)
     refusal, tx.claim = refusal_of_full(tx, topic, [part], int(is_kept and page.job(job_id[1]) is None)), claim

@@ -1,7 +1,7 @@
-"""How clusters before version 12 keep a unique key's newest content last. This is frozen (P18).
+"""How clusters before version 12 ensure that a unique key's newest content runs last. It must not change (P18).
 
-A job is left to run only if the scheduler is sure to deliver it before its successor. Otherwise it is replaced, or
-cancelled once a publish or a change lets the newer content overtake it.
+An older job of the key is left to run only if the scheduler is sure to deliver it before the newer one. Otherwise its
+content is replaced. If a later publish or edit lets the newer job overtake it, it is cancelled.
 """
 
 from __future__ import annotations
@@ -82,9 +82,9 @@ def _overtakes(tx: Transaction, operation: AppendUnique, found: Waiting | Stored
 
 
 def _may_run_first(tx: Transaction, topic: TopicState, new: Part, due_ms: int, other: Waiting | StoredMessage) -> bool:
-    """Whether nothing ensures that the other job is delivered first. `due_ms` is 0 if the new one is stored at once.
+    """Whether the `new` job might be delivered before the `other` one. `due_ms` is 0 if the new one is not delayed.
 
-    A job that is due may wait for its release or in a backlog, so no delay is long enough to ensure that.
+    Delaying the new job is not enough to rule that out, because the other one may wait in a backlog for any time.
     """
     old = position_of(tx, other)
     is_behind = new.level <= old.level if topic.config.scheduler.policy == STRICT else new.level == old.level

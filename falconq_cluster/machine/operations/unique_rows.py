@@ -1,8 +1,10 @@
 """The rows of unique keys. Each names the latest job of its key, and stays while anything is known of that job.
 
-A job that a replacement has superseded has a row of the same kind, and its key's row stays as long as that one.
+An older job that a replacement has superseded gets a row of the same kind, and the key's own row stays as long as any
+such row exists.
 
-A job is removed in many ways, so a timer checks that at growing intervals (P28). Nothing is in memory.
+A job can be removed in many ways, so a timer checks at growing intervals whether a row is still needed (P28). The rows
+are only in the store, not in memory.
 """
 
 from __future__ import annotations
@@ -77,7 +79,8 @@ def locate(tx: Transaction, topic: TopicState, row: UniqueRow, last_key: LastKey
     """Returns where the row's message is now, even if it has expired, or None if it has left the topic."""
     if row.offset >= 0 and (found := _live_at(tx, topic, row.partition, row.offset)) is not None:
         return found
-    # A search would step over the deleted keys of all earlier replacements, so the row's own due time comes first.
+    # First try the exact key for the due time in the row. The search below is slower, because it must skip the deleted
+    # keys of all earlier replacements.
     own = Waiting(row.due_ms, topic.number, row.log_index, row.number, 1)
     if row.due_ms and tx.has(keys.delayed_key(own)) and not keys.is_purged(own, topic.purged_to):
         return own
@@ -103,7 +106,7 @@ def has_history(tx: Transaction, topic: TopicState, row: UniqueRow) -> bool:
 
 
 def check_row(tx: Transaction, topic: TopicState, timer: Kept) -> None:
-    """Deletes the row of this timer, or sets its next timer if it is still needed."""
+    """Deletes the unique key's row that this timer names. If the row is still needed, it sets a later timer instead."""
     if not drop_needless_row(tx, topic, timer.consumer) and (row := read_row(tx, topic, timer.consumer)) is not None:
         wait_ms = min(max(_CHECK_FACTOR * (tx.elapsed_ms - row.first_ms), CHECK_MS_MIN), CHECK_MS_MAX)
         found = locate(tx, topic, row, tx.last_key_of_ids) if topic.has_expiring and tx.forgets_singly else None

@@ -5,7 +5,8 @@ Rules (P15):
   or says that it is no work queue.
 - Its dead letters are not dropped by default. They count toward the queue's own limits instead (`admission.py`).
 - Its consumers don't expire (`abandoned.py`).
-- A topic that only has those two settings is no work queue, whichever release has made it.
+- Those two settings alone don't make a topic a work queue, even if an older release created it. It must have been
+  declared as one.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Dead letters: failed or rejected messages move to a dead-letter topic.
 
 Rules (P12, P15):
-- One entry ends the message's flight and appends it to the dead letters, so it moves exactly once. It keeps its
-  message, key, level and headers; added headers give its origin and the reason.
-- Messages that do not fit into the entry stay in flight, marked dead and undeliverable, until a later entry.
-- A cancelled message ends in the same ways, and leaves a history but no dead letter.
+- One log entry both ends a message's delivery and appends it to the dead letters, so it moves exactly once. It keeps
+  its body, key, priority and headers, and added headers give its origin and the reason.
+- One entry moves a limited amount. Further messages stay in flight, marked as dead and never delivered, until a later
+  entry moves them.
+- A cancelled message takes the same steps, but leaves only a history row (`history.py`) and no dead letter.
 - Dead-letter topics ignore the limit on topics and have no dead letters of their own.
 """
 
@@ -177,7 +178,8 @@ def dead_letter_failed(tx: Transaction, topic: TopicState, consumer: ConsumerSta
     """Dead-letter the consumer's dead messages, as far as the entry has room; at least one if it moved nothing yet."""
     dead_lettering = DeadLettering(tx, topic, consumer)
     if topic.is_dead_letters:
-        # It became a dead-letter topic meanwhile, so it has no dead letters of its own.
+        # The topic has become a dead-letter topic since these messages failed. Such a topic has no dead letters of its
+        # own, so they are delivered again.
         _revive(tx, topic, consumer)
     while not topic.is_dead_letters and (held := consumer.in_flight.first_dead()) is not None:
         if not tx.move_count_left:
@@ -197,7 +199,7 @@ def _revive(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
 
 
 def job_of(headers: dict[str, str]) -> tuple[str, str]:
-    """Returns the id that has died and the consumer that failed, as far as a dead letter's headers name them."""
+    """Returns the failed message's id and its consumer's name from a dead letter's headers. A missing one is empty."""
     return headers.get(ID, ""), headers.get(CONSUMER, "")
 
 
@@ -285,7 +287,7 @@ class Mover:
         """The size of the added records, by the number of their topic."""
 
     def has_room_for(self, level: LevelState, batch_offset: int, offset: int, *, is_first_free: bool) -> bool:
-        """Whether the entry may move this message. With `is_first_free`, its first move is always allowed."""
+        """Whether the entry's budget allows moving this message. With `is_first_free`, the entry's first move does."""
         tx = self._tx
         if is_first_free and tx.move_count_left == tx.limits.move_count_max:
             return True
@@ -318,9 +320,10 @@ class Mover:
         then: Callable[[Stored], None],
         only_for: int = 0,
     ) -> None:
-        """Collects the record for this level of this partition. `only_for` is as in `RecordBatch`.
+        """Collects the record, which `close` appends to this level of this partition.
 
-        From cluster version 10 on, `then` is called with the new message, to continue the history of its job.
+        `only_for` is the hash of the only consumer that may receive it, or 0 for all. From cluster version 10 on,
+        `close` calls `then` with the new message's id and position, so that the job's history can record them.
         """
         self._tx.move_count_left -= 1
         self._tx.move_bytes_left -= len(record)

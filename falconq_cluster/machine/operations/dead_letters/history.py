@@ -39,7 +39,8 @@ from falconq_cluster.machine.transaction import Transaction
 CHECK_MS_MIN = 600_000
 CHECK_MS_MAX = 86_400_000
 _CANCELLED_MS_MIN = 10_000
-"""The leader's sweeps skip the history of a kept job, so a cancelled kept job's history gets an early check."""
+"""The history of a kept job that was cancelled is first checked when its keep time is over, but not sooner than this.
+It can't wait for `CHECK_MS_MIN`, because the leader's early cleanups (sweeps) skip the histories of kept jobs."""
 _ID = re.compile(r"([0-9]{1,19})\.([0-9]{1,9})")
 
 
@@ -95,7 +96,10 @@ def note_redriven(
     copy: Stored,
     only_for: int = 0,
 ) -> None:
-    """Links the job to its new message. `job` is the id and the consumer that the dead letter's headers name."""
+    """Records in a dead job's history that a redrive has returned it as the new message `copy`.
+
+    `job` has the id of the failed message and the name of its consumer, both from the dead letter's headers.
+    """
     if (dead := _of_letter(tx, topic, job, letter_id)) is None:
         return
     _write(tx, topic, job[1], replace(dead, copy=copy, is_replayed=False))
@@ -118,7 +122,10 @@ def is_flow_cancelled(tx: Transaction, topic: TopicState, job: tuple[str, str], 
 def with_job_id(
     tx: Transaction, topic: TopicState, headers: dict[str, str], job: tuple[str, str], letter_id: str
 ) -> dict[str, str]:
-    """Adds the id of the publish to the headers of a redriven message, if it died before cluster version 11."""
+    """Adds the header with the job's original id to a redriven message that lacks it.
+
+    Only dead letters from before cluster version 11 lack it.
+    """
     if tx.keeps_facts and JOB_ID not in headers and _of_letter(tx, topic, job, letter_id) is not None:
         return headers | {JOB_ID: job[0]}
     return headers
@@ -131,7 +138,7 @@ def note_letter_moved(tx: Transaction, topic: TopicState, job: tuple[str, str], 
 
 
 def check_history(tx: Transaction, topic: TopicState, timer: Kept) -> None:
-    """Deletes the row of this timer, or sets its next timer if it is still needed."""
+    """Deletes the history row that this timer names. If the row is still needed, it sets a later timer instead."""
     dead = _read(tx, topic, timer.log_index, timer.number, timer.consumer)
     if dead is None or dead.check_ms != timer.until_ms:
         return  # The message has died again after a seek, and has a later timer.
@@ -145,9 +152,10 @@ def check_history(tx: Transaction, topic: TopicState, timer: Kept) -> None:
 
 
 def _look_at_page(tx: Transaction, topic: TopicState, message: Stored) -> None:
-    """Schedules a cleanup of this dead job's page if it still holds other removed jobs whose keep time is over.
+    """Schedules a cleanup of the page (64 kept jobs stored together) that holds this dead job, if one is needed.
 
-    Jobs that were removed before cluster version 12 have no timer of their own.
+    It is needed if the page still holds other removed jobs whose keep time is over. Those that were removed before
+    cluster version 12 have no timer that would clean them up.
     """
     page = message.log_index, message.number >> PAGE_BITS
     row = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)
@@ -230,8 +238,8 @@ def _may_be_there(tx: Transaction, topic: TopicState | None, message: Stored) ->
     key = find_placed(tx.last_key_of_ids, topic.number, *ids)
     if key is None or (value := tx.reader.get(key)) is None:
         return key is not None  # An edit in this entry has moved it.
-    # The placed key does not prove that the message is there: it stays after trimming, until the erasure. The erasure
-    # starts no new sweep, so check now whether the new position is trimmed.
+    # An edit has moved the message, and this key has its new position. The key outlives the message until the erasure,
+    # which triggers no new check of this history. So check now whether retention has removed it.
     placed = decode_row(value, PlacedRow)
     offset = placed.base + message.number - keys.read_placed_key(key).first_id
     return not topic.partitions[placed.partition].levels[placed.level].is_trimmed(offset)

@@ -3,13 +3,14 @@
 Rules (P12, P15):
 - A dead letter leaves the dead-letter topic by the entry that appends it to its topic, so it is always in one of them.
 - It keeps its message, key, level and own headers; one header names the consumer that failed to process it.
-- It may go only to the consumer that failed. All others then skip it, also later ones. If that consumer is gone, the
-  dead letter stays: a redrive of many puts it back at the end of its topic.
+- A redrive can send it only to the consumer that failed. All other consumers then skip it, including those created
+  later. If that consumer no longer exists, it stays a dead letter, and a redrive of many puts it back at the end of the
+  dead-letter topic.
 - A redrive moves the dead letters that were there when it began, the most urgent level first, then the oldest. Messages
   that fail again meanwhile stay.
 - With a rate, the entry's elapsed time says how many may go, so a new leader goes on at the same pace.
-- Builds before 0.1.0 kept the dead letters that they moved, behind the cursor of a consumer. A redrive removes those
-  without moving them a second time.
+- Builds before 0.1.0 did not remove redriven dead letters, but only moved the cursor of the consumer `_redrive` past
+  them. A redrive removes those without moving them a second time.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION, CLOCK_STEP
 RATE_MAX = 10_000
 """The highest rate in messages a second. A redrive without a rate reaches about this speed."""
 _ONE = 1000
-"""The rate credit that moving one message costs."""
+"""Moving one message costs this much of a redrive's credit, which is counted in thousandths of a message."""
 _BURST_PARTS = 10
 """Unused credit accumulates for at most a tenth of a second."""
 _DIGITS_MAX = 9
@@ -143,7 +144,10 @@ def redrive_on(
     dead_topic: TopicState,
     move: Callable[[Transaction, TopicState, int], tuple[int, bool]] | None = None,
 ) -> None:
-    """Moves as many dead letters as the entry has room for and the rate allows. `move` replaces `_move_oldest`."""
+    """Moves as many dead letters as the entry's budget and the redrive's rate allow.
+
+    If `move` is given, it moves them in place of `_move_oldest`.
+    """
     pace = dead_topic.redrive
     if dead_topic.redrive_to not in tx.state.topics:
         dead_topic.redrive_left = 0
@@ -200,8 +204,8 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
 
 def _is_after_redrive(tx: Transaction, dead_topic: TopicState, level: LevelState, batch: keys.RecordBatch) -> bool:
     """Whether the batch's messages died after the redrive began, so that they stay."""
-    # A redrive to the failed consumers compares only log indexes, because a letter that it puts back may be stamped
-    # with the very time at which it began.
+    # If the redrive goes only to the failed consumers, compare log indexes instead of times. Such a redrive appends the
+    # letters of missing consumers to the dead-letter topic again, perhaps with its own start time as their timestamp.
     if not dead_topic.redrives_to_failed:
         if tx.state.clock.published_ms(batch.stamp_ms, tx.log_time_ms) <= dead_topic.redrive.until_ms:
             return False
@@ -243,7 +247,10 @@ def _move(
 
 
 class _Return:
-    """Where and how a dead letter returns. Without an origin, it goes to the topic `fallback`."""
+    """Decides to which topic, partition and consumer a dead letter returns, and builds its new record.
+
+    It goes to the topic `fallback` if its headers name no valid topic of origin.
+    """
 
     def __init__(
         self, tx: Transaction, dead_topic: TopicState, letter: MovedMessage, fallback: str, *, is_to_failed: bool
@@ -272,7 +279,10 @@ class _Return:
 
 
 def _is_foreign(tx: Transaction, origin: TopicState, dead_topic: TopicState) -> bool:
-    """Whether the topic's dead letters go elsewhere: the header that names it may come from a publisher."""
+    """Whether `origin` sends its dead letters to another topic than `dead_topic`.
+
+    The name of `origin` comes from a header, which a publisher may have forged.
+    """
     is_checked = tx.state.cluster.version >= CHECKED_REDRIVE_VERSION
     return is_checked and dead_letter_topic(origin.name, origin.config) != dead_topic.name
 

@@ -1,7 +1,8 @@
 """Repairs topics that a release before 0.4.0 has placed in another shard after a purge of their delayed messages.
 
-Such a topic kept the purge's mark, which is valid in one log only, so later delayed messages could count as purged.
-They lost only their due keys. Their records are still stored, and the repair has them delivered.
+A purge leaves a mark (`purged_to`), below which the keys of delayed messages count as purged. It is valid only in the
+shard that made it, but such a topic kept it. Messages that were delayed later could then count as purged, and lose the
+keys that make them due. Their records are still stored, so the repair writes those keys again.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from falconq_cluster.machine.versions import PURGE_REPAIR_VERSION
 
 
 def has_foreign_mark(tx: Transaction, topic: TopicRow | TopicState) -> bool:
-    """Whether the topic's purge mark names another topic, or ids that were not issued yet."""
+    """Whether the topic's `purged_to` stems from another shard: it has another topic's number, or a future id."""
     if not topic.purged_to or tx.state.cluster.version < PURGE_REPAIR_VERSION:
         return False
     first, beyond = (keys.delayed_from(topic.number, index, 0) for index in (0, tx.id_index + 1))
@@ -31,7 +32,10 @@ def repair_all(tx: Transaction) -> None:
 
 
 def repair_delayed(tx: Transaction, topic: TopicState) -> None:
-    """Removes the mark, and lets all stored delayed messages become due. The caller stores the topic's row."""
+    """Clears the topic's `purged_to` and writes missing due keys, so that all stored delayed messages are released.
+
+    The caller stores the topic's row.
+    """
     topic.purged_to, topic.delayed_count, topic.delayed_bytes = b"", 0, 0
     written = dict(tx.changes)
     for key, value in tx.reader.scan(*keys.topic_range(keys.DELAYED, topic.number)):

@@ -2,7 +2,8 @@
 
 Rules (P12, P14):
 - Messages enter by due time, then topic and id, and only by a ReleaseDelayed, so all nodes assign equal offsets.
-- A ReleaseDelayed moves a bounded number. It is alone in its command: the store has none of the command's writes yet.
+- One `ReleaseDelayed` moves a bounded number of messages. It must be alone in its command, because it scans the store,
+  which does not show that command's writes yet.
 - Its scan starts where the last one ended, so that it need not skip all keys deleted before.
 - Messages enter even if the topic is full by then.
 """
@@ -21,7 +22,8 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 _KEYS_EACH = 5
-"""A release writes the batch, the position of its ids and its partition's row, and deletes the two delay keys."""
+"""Releasing one group of delayed messages changes this many keys. It writes the batch, the position of its ids and its
+partition's row, and deletes the group's due key and body."""
 
 
 def release_delayed(tx: Transaction) -> None:
@@ -30,7 +32,8 @@ def release_delayed(tx: Transaction) -> None:
     if tx.changes:
         return
     if tx.state.clock.shift is not None:
-        shift_due_times(tx, tx.state.clock.shift)  # Until all are moved, the due keys are not in their final order.
+        # The clock was set back. Release nothing until all due times are corrected, because their order may change.
+        shift_due_times(tx, tx.state.clock.shift)
         return
     keys_left, bytes_left = tx.limits.release_keys_max, tx.limits.release_bytes_max
     staged = frozenset(tx.state.staged_numbers)

@@ -2,7 +2,8 @@
 
 Rules (P14):
 - A delayed message gets its id when published, and its offset when it enters its level.
-- Bodies are stored below the topic's number; due times are stored in one order for all topics.
+- A delayed message has two keys. Its body is stored with its topic's other rows, and its *due key* is in one table for
+  all topics, ordered by due time.
 - A deleted topic's bodies and due times are erased with it; a leftover due key is deleted when it is due.
   The same holds for purged messages.
 """
@@ -61,7 +62,10 @@ def due_ms_of(tx: Transaction, part: Part) -> int:
 
 
 def until_ms_of(tx: Transaction, delay_ms: int) -> int | None:
-    """Returns `DelayedRow.until_ms` for a delay from now, or for a due time if `delay_ms` is not positive."""
+    """Returns the elapsed time at which a delay from now ends, to be stored as `DelayedRow.until_ms`.
+
+    It is 0 if `delay_ms` is not positive, as for a message with a fixed due time, and None in older cluster versions.
+    """
     if tx.state.cluster.version < EXACT_DELAYS_VERSION:
         return None
     return tx.elapsed_ms + delay_ms if delay_ms > 0 else 0
@@ -127,7 +131,7 @@ def purge_delayed(tx: Transaction, topic: TopicState) -> None:
 
 
 def note_jobs_gone(tx: Transaction, topic: TopicState, count: int) -> None:
-    """Counts removed delayed messages or forgotten jobs toward the next sweep, which deletes their unique keys."""
+    """Counts `count` removed jobs toward the threshold at which the leader deletes unneeded unique keys (a sweep)."""
     if topic.unique_count:
         topic.messages_gone -= count
         tx.topic_changed(topic)

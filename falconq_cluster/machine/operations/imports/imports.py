@@ -1,15 +1,16 @@
 """Imports: a shard copies families of topics from their home, which goes on serving them almost to the end.
 
 The source sends the rows of its topics in pages, and then the rows that have changed since (machine/views/export.py).
-They are *staged* under new topic numbers, which nothing refers to. Once the families are fenced and the copy is
-complete, `FinishImport` loads the topics as a start would. The directory then names this shard as their home, or lifts
-the fence, and the shard that does not have them deletes its topics.
+They are *staged*: stored under new topic numbers, which nothing refers to yet. Near the end the families are *fenced*,
+so that no shard accepts their requests. Once the copy is complete, `FinishImport` loads the topics into memory, as a
+node's start would. The directory then either names this shard as their home, or lifts the fence to abort the move. The
+shard that is not their home deletes its copy.
 
 Rules:
 - A shard has one copy in progress. Its pages apply once and in order, and any failure starts it again.
-- Only a copy that was completed under the directory's present fence becomes topics.
+- A copy becomes topics only if the families' fence in the directory is still the one under which it was completed.
 - No entry loads or discards more than a bounded number of topics, unless the source is before cluster version 10.
-- No entry extends or loads all leases of a large family (`pauses.py`).
+- The leases of a large family are extended and loaded over several entries, never in one (`pauses.py`).
 - New ids and numbers are above all imported ones, and log time is not behind the source's.
 """
 
@@ -63,7 +64,7 @@ LOADED_ROWS_MAX = 800
 PRELOADED_ROWS_MAX = 2_000
 """A topic with more rows than this has its leases read by entries of their own, which take about 15 ms each."""
 DISCARDED_MAX = 200
-"""An entry hands this many topics of an abandoned copy to the erasure."""
+"""One entry schedules the erasure of at most this many topics of an abandoned copy."""
 _SEEKS_AS_ROWS = 40
 _topics = msgspec.msgpack.Decoder(StagedTopic)
 _SUPERSEDED = Refused("precondition_failed", "the move was aborted, or has begun again")
@@ -88,7 +89,8 @@ def manage_import(tx: Transaction, operation: ImportOperation) -> Done | Refused
         if is_recorded and has_earlier_copy(tx.state, operation.families):
             return _NOT_ERASED
         _discard(tx)
-        # The page was made before this entry, so the time shift can only be too large. No lease or timer ends early.
+        # Copied elapsed times are shifted by the difference between the two shards' elapsed times. The source read its
+        # time before this entry, so the shift can only be too large, and no lease or timer ends early.
         staging = Staging(operation.families, operation.attempt, 0, tx.elapsed_ms - operation.elapsed_ms, ())
     if operation.sequence != staging.page_count:
         return Done() if operation.sequence < staging.page_count else _SUPERSEDED
@@ -101,13 +103,16 @@ def has_earlier_copy(state: State, families: Iterable[str]) -> bool:
 
 
 def has_imported(state: State, fence: Home) -> bool:
-    """Whether this shard has the family's topics as they were under this fence, so that it may become their home."""
+    """Whether this shard has completely copied the family during this very move, so that it may become its home.
+
+    `fence` is the directory entry that stopped the family's requests for the move.
+    """
     known = state.pauses.get(fence.family)
     return fence.moving_to == state.shard_number and known is not None and known.position == fence.position
 
 
 def see_home(tx: Transaction, home: Home) -> None:
-    """Follows a change of a family's entry in the directory."""
+    """Updates this shard's moves and paused leases after a family's entry in the directory has changed."""
     state, is_own = tx.state, home.shard == tx.state.directory.copy.number
     if state.cluster.version < FAMILY_MOVES_VERSION:
         return
@@ -136,7 +141,10 @@ def _expect(tx: Transaction, families: Collection[str]) -> Done | Refused:
 
 
 def _forget(tx: Transaction, families: Collection[str]) -> Done:
-    """Ends the moves. Topics that are complete stay until the directory has decided."""
+    """Stops expecting these families, and discards their unfinished copy.
+
+    Topics that were already loaded stay until the directory says which shard is their home.
+    """
     for family in families:
         if family in tx.state.arrivals:
             del tx.state.arrivals[family]
@@ -214,7 +222,10 @@ def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
 
 
 def _add_due_key(tx: Transaction, waiting: Waiting, value: bytes | None) -> None:
-    """Writes or deletes a due key. If it comes due before its topic is loaded, the release parks it until then."""
+    """Writes the key that makes copied delayed messages due, or deletes it if `value` is None.
+
+    If they become due before their topic is loaded, the release sets the key aside until the topic is there.
+    """
     key, delays = keys.due_key(waiting), tx.state.delays
     if tx.reader.get(key) is not None:
         delays.removed(waiting.record_count)
@@ -300,7 +311,8 @@ def _load(tx: Transaction, run: Mapping[int, MovedTopic], shift_ms: int) -> None
     """Adds topics to the state. They are given by their numbers in this shard, which are consecutive."""
     rows, damaged = {}, set()
     for number, moved in run.items():
-        # The rows of deleted consumers must be known as such before they are read.
+        # Register the topic's unfinished deletions first, so that `read_topics` can recognise the leftover rows of
+        # deleted consumers.
         deletions = (decode_row(each, DeletionRow) for each in moved.deletions)
         purged = keys.with_topic_number
         _erase(tx, (replace(d, topic=number, next_key=b"", purged_to=purged(d.purged_to, number)) for d in deletions))

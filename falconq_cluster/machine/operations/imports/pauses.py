@@ -1,12 +1,13 @@
-"""Pauses: a fence stops a family's clients, so it must stop the clocks of their leases too.
+"""Extends the leases of a moving family by the time for which its requests were refused (the fence).
 
-The pause begins when the family's home learns of the fence, and travels with the family. Wherever the family serves
-next, the leases that were running get the whole pause added.
+Workers can't settle or extend leases during that time, the *pause*. It begins when the family's home learns of the
+fence, and its start time is copied with the family. The shard that serves the family next adds the whole pause to the
+leases that were running.
 
-That takes one entry, which would be too long for a large family. So its copy adds a *grace* to each lease as it
-arrives, and its pause counts as beginning that much later. Only a pause that outlasts the grace leaves work to do.
-A lease that has just ended gets the grace too, because it may have ended during the fence. That is safe, since nobody
-else holds its job.
+That is done in one entry, which would take too long for a large family. So the target adds a fixed *grace* to each of a
+large family's leases while it copies them, and counts the pause as beginning that much later. The leases must then be
+extended again only if the pause lasts longer than the grace. A lease that has just ended gets the grace too, because it
+may have ended during the fence. That is safe, since nobody else holds its job.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import LARGE_MOVES_VERSION
 
 LARGE_ROWS_MIN = 1_500
-"""A family with this many leases, topics, consumers and schedules is large."""
+"""A family counts as large, and its leases get `GRACE_MS` added while they are copied, if it has at least this many
+leases, topics, consumers and schedules together."""
 GRACE_MS = 5_000
 
 
@@ -51,7 +53,10 @@ def with_grace(key: bytes, value: bytes, grace_ms: int) -> bytes:
 
 
 def follow_fence(tx: Transaction, home: Home) -> None:
-    """Begins or ends the family's pause, after its entry in the directory has changed."""
+    """Follows a change of the family's directory entry, which may begin or end a move.
+
+    When its requests stop, this records the time. When they resume here, it extends the running leases by the pause.
+    """
     state, is_own = tx.state, home.shard == tx.state.directory.copy.number
     known = state.pauses.get(home.family)
     if home.moving_to != NOWHERE:

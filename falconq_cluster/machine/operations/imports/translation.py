@@ -1,6 +1,7 @@
-"""Translates the rows of another shard. A topic's number, and every elapsed time, are valid in one log only.
+"""Adapts rows that were copied from another shard, by replacing their topic number and shifting their elapsed times.
 
-All other numbers are unique within their topic, and stay. Elapsed times are found by their types (machine/times.py).
+Those are valid only in the shard that wrote them. All other numbers need only be unique within their topic, so they
+stay. The fields that hold elapsed times are recognised by their types (machine/times.py).
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from falconq_cluster.machine.times import shift_of
 
 _TIME = struct.Struct(">Q")
 _PAGE_LEVEL = -9
-"""The position of the level in the key of a key queue's page."""
+"""In the key of a page of a key queue, the byte at this index from the end has the level's number."""
 
 
 def translated_pair(key: bytes, value: bytes | None, topic: int, shift_ms: int) -> tuple[bytes, bytes | None]:

@@ -1,1 +1,1 @@
-"""Leases: granted, settled, and settled together with what came of a message."""
+"""The operations that grant and settle leases, including forwards and an operator's actions on single jobs."""

@@ -2,10 +2,11 @@
 
 Rules:
 - All of it happens, or nothing.
-- A repeat returns the first result, though its leases are over.
+- A retry of a successful forward returns the first result, although its leases have ended.
 - The new messages are the *steps* of the acknowledged jobs, whose kept outcomes name them. A *final job* is
   one more step, which waits for the others (machine/delivery/flows.py).
-- The one exception to the first rule: a job of a cancelled flow ends as cancelled, and so its lease is lost.
+- There is one exception to "all or nothing". If a job belongs to a cancelled flow, the forward is refused with
+  `lease_lost`, but that job still ends as cancelled.
 - A forward is accepted work, so it may use the reserve and the room of the messages that it settles (machine/room.py).
 """
 
@@ -117,7 +118,8 @@ def _append_steps(
     if not isinstance(result, Refused) or result.code not in (TOPIC_FULL, QUOTA_EXCEEDED):
         return result
     if not claim.is_accepted:
-        # Before cluster version 12 a forward is new work, whose steps go without outcomes if those don't fit.
+        # Before cluster version 12, a forward may not use the reserve. If its steps don't fit together with the
+        # outcomes that they inherit, try again without keeping those.
         return result if steps is operation.append else append_many(tx, operation.append, is_new=True)
     if steps.topic != topic.name:
         return result

@@ -1,4 +1,4 @@
-"""Acknowledgement of ranges: members of a lease run are settled together, at the cost of one.
+"""Acknowledges ranges of messages. Those that share one stored lease (a lease run) cost as much as a single one.
 
 Rules:
 - Result and state are those of a `Settle` that acknowledges each message.
@@ -17,7 +17,7 @@ from falconq_cluster.machine.transaction import Transaction
 
 
 def ack_ranges(tx: Transaction, operation: AckRanges) -> LeaseSettled | Refused:
-    """Ends the leases that runs hold, and leaves all others to `settle`."""
+    """Acknowledges messages that share a stored lease (a lease run) in bulk, and passes all others to `settle`."""
     topic = tx.state.topics.get(operation.topic)
     if topic is None or tx.is_expired(operation.not_after_ms):
         return refused_early(tx, operation.not_after_ms, operation.topic)
@@ -33,7 +33,7 @@ def ack_ranges(tx: Transaction, operation: AckRanges) -> LeaseSettled | Refused:
 
 
 def _ack_members(tx: Transaction, topic: TopicState, operation: AckRanges) -> list[tuple[int, SettleItem]]:
-    """Returns the leases that it did not end, each with its position among all."""
+    """Acknowledges the messages that are in lease runs, and returns the others with their indexes in the request."""
     consumer = topic.consumers.get(operation.consumer)
     if consumer is None:
         return list(enumerate(operation.one_by_one().items))

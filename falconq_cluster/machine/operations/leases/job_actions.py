@@ -3,8 +3,8 @@
 Rules:
 - A retry only ends the wait. It counts no failure, and the order of keys and all rates still hold.
 - A job that is given up becomes a dead letter with its last error. If it is running, its worker loses the lease.
-- A cancelled job ends without a dead letter. One that is running keeps its lease, so that the next job of its key does
-  not start beside it, and an acknowledgement still counts.
+- A cancelled job ends without a dead letter. If it is running, it keeps its lease, so that the next job of its key does
+  not start at the same time. If its worker then acknowledges it, it counts as succeeded.
 """
 
 from __future__ import annotations
@@ -96,7 +96,8 @@ def _has_ended(tx: Transaction, topic: TopicState, held: InFlightMessage) -> boo
 
 def _retry(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> None:
     if held.ready_ms > tx.elapsed_ms:
-        # An expired lease stays in the row, because the next delivery counts it as a failure.
+        # If the last lease has expired, keep its nonce and clear only the backoff. The nonce makes the next delivery
+        # count that lease as a failure.
         row = replace(held.row, backoff_ms=0) if held.row.nonce else replace(held.row, until_ms=tx.elapsed_ms)
         reschedule(tx, topic, consumer, held, row)
 

@@ -51,7 +51,10 @@ def kept_like(tx: Transaction, append: AppendMany, jobs: Iterable[JobRun], least
 
 
 class KeptForward:
-    """One forward whose leases are held. Only `add_final` and `link` change anything."""
+    """Checks and applies the flows, final job and links of one forward, whose leases are known to be valid.
+
+    Only `add_final` and `link` change the state.
+    """
 
     def __init__(self, tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]) -> None:
         """`jobs` has the kept jobs, by their index in the operation's leases."""
@@ -105,8 +108,8 @@ class KeptForward:
     def _refusal_of_final(self, final: AppendMany) -> Refused | None:
         """Returns why the final job is refused, or None.
 
-        Room is checked only if the forwarding job is the first of its flow. The final jobs of first jobs may fill a
-        limit while they wait for the final jobs of their steps, so those must not be refused for room.
+        Room is checked only if the forwarding job is the first job of its flow. A final job that a step adds is never
+        refused for room, because the final jobs that fill the limit may be waiting for that very job.
         """
         tx, claim, target = self._tx, self._tx.claim, self._tx.state.topics.get(final.topic)
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
@@ -114,12 +117,14 @@ class KeptForward:
         job = self._jobs[0]
         if refusal is not None or flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
             return refusal
-        tx.claim = replace(claim, is_circular=target is self._topic)  # Only such forwards can empty that topic.
+        # If the final job goes to the forwarding job's own topic, the write is circular and gets extra room. Refusing
+        # it could keep that topic full for ever.
+        tx.claim = replace(claim, is_circular=target is self._topic)
         refusal, tx.claim = refusal_of_more(tx, target, 1) or refusal_of_room(tx, final, target), claim
         return refusal
 
     def _shared_flow(self) -> Flow | None:
-        """Steps that several jobs share belong to a flow only if all those jobs do."""
+        """Returns the flow of steps that several jobs forward together, or None unless all the jobs are in one flow."""
         is_one = len(self._states) == 1 and len(self._flows) == len(self._operation.leases)
         return self._flows[0] if is_one else None
 
@@ -132,7 +137,7 @@ class KeptForward:
         return counts
 
     def add_final(self, appended: Appended | AppendedMany) -> JobRef | None:
-        """Stores the final job, if there is one. The job before it must not be acknowledged yet."""
+        """Stores the final job, if there is one. It must be called before the forwarding job is acknowledged."""
         if not self._joins:
             return None
         keep_longer(self._tx, self._topic, replace(self._jobs[0], keep_ms=self._least_ms))
@@ -159,7 +164,9 @@ class KeptForward:
             source = topic.name, published_as(tx, topic, job.log_index, job.number).id
             if steps is not None and not self._is_shared:
                 note_origin(tx, steps, order, source, self._flows.get(lease))
-            elif steps is not None and not number:  # Before cluster version 12, shared steps name the first job.
+            # Steps of several jobs are noted only once. Before cluster version 12, the first of those jobs is recorded
+            # as their source.
+            elif steps is not None and not number:
                 note_origin(tx, steps, (), None if is_shared else source, self._shared_flow())
             if final is not None:
                 note_origin(tx, Steps.of(final), (), source, self._flows[lease])

@@ -5,8 +5,8 @@ Rules:
   before the lease ends by elapsed time.
 - A settled message is never redelivered.
 - A nack with a priority only changes the order of redelivery (P14).
-- A message in flight has its own key in the store, or shares the key of its lease run. An operation writes at most
-  these two keys for it (P12).
+- A message in flight has its own key in the store, or shares one with other messages of its batch and pull (a *lease
+  run*). An operation writes at most these two keys for the message (P12).
 """
 
 from __future__ import annotations
@@ -178,7 +178,8 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         for each, nonce in zip(tried, nonces or repeat(operation.nonce), strict=False):
             messages = each.messages.partition, each.messages.offset, each.messages.count
             note_try(tx, topic, consumer.name, messages, each.delivery_count, nonce)
-    # A leased pull goes on without its attempt if the table is full, because its messages can't be lost.
+    # If the limit on remembered attempts is reached, a pull with leases still succeeds without being remembered. Should
+    # its response be lost, the leases expire and the messages are delivered again.
     if operation.attempt and (operation.auto_commit or not refusal_of_attempt(tx, consumer, operation.attempt, "")):
         counts = [(found.delivery_count, found.acquired_count) for found in ranges]
         remember(tx, topic, consumer, (operation.attempt, operation.worker), taken, counts, until_ms)
@@ -197,7 +198,10 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
 
 
 def leave_out_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> None:
-    """Cancels the superseded jobs among the chosen ones. Each is leased first, so that it ends like a running job."""
+    """Removes from `taken` the unique jobs whose newer content the consumer has already received, and cancels them.
+
+    Each is leased first, so that the code that cancels running jobs can end it.
+    """
     if outdated := take_outdated(tx, topic, consumer, taken):
         leasing = _Leasing(tx, topic, consumer, tx.elapsed_ms + 1, 0, taken, is_of_worker=False)
         for each, _ in outdated:
@@ -340,7 +344,8 @@ def _choose(
         count = min(count, (operation.in_flight_max or in_flight_max_of(topic, consumer)) - in_flight.leased_count)
         held_left = limits.held_per_consumer_max - len(in_flight)
         if tx.state.cluster.version >= KEY_QUEUES_VERSION:
-            # Messages that an earlier version blocked don't count toward the limit, or they would stop other keys.
+            # Before cluster version 8, messages that waited for an earlier one of their key were held in memory. Any
+            # that remain don't count toward the limit, or they would stop the delivery of other keys.
             held_left += in_flight.order_keys_before_v8.blocked_count
         quota_left = in_flight_left(topic, tx.claim, in_flight.leased_count)
         if quota_left is not None:
@@ -396,7 +401,8 @@ class _Leasing:
         self._retry = retry_of(topic, consumer)
         self._is_first_last, self._first_received = self._is_last(1), self._received(0)
         self._first_range_ms = self._retry.range_ms(1)
-        """These values are computed once, because `deliver` runs for every single message when keys take turns."""
+        """The three values above describe a first delivery. They are computed once, because `deliver` is called for
+        each single message when partition keys take turns."""
 
     def deliver_all(self, nonce: bytes) -> list[LeasedRange]:
         """Leases all messages under one nonce, and returns them in delivery order."""
@@ -404,7 +410,8 @@ class _Leasing:
         has_turns = self._consumer.key_index is not None and self._tx.state.cluster.version >= LONG_TURNS_VERSION
         if not has_turns or not self._until_ms or self._number or taken.order_keys:
             return [self.deliver(found, nonce) for found in taken.ranges]
-        # When keys take turns, neighbours in a record batch are delivered apart, but can still share a lease run.
+        # When partition keys take turns, neighbours in a record batch are not neighbours in the delivery order. Lease
+        # them as joined ranges anyway, so that they share one stored lease, and then list them in delivery order.
         first_ms = 0
         for found in taken.joined_fresh():
             first_ms = self.deliver(found, nonce).first_ms
@@ -478,7 +485,7 @@ class _Leasing:
             self._number += self._number > 0
 
     def _may_share(self, row: InFlightRow) -> bool:
-        """Whether new messages may form a lease run.
+        """Whether the messages of a first delivery may share one stored lease (a lease run).
 
         Redeliveries and ordered messages never get here, because each of them has a range of its own.
         """
@@ -575,7 +582,7 @@ def _settle_one(
             count_failures(tx, topic, consumer, 1, item.reason, position)
             failed_count, reason = row.failed_count + 1, item.reason or REJECTED
             dead = replace(row, nonce=b"", until_ms=now_ms, failed_count=failed_count, reason=reason, number=0)
-            if not row.error:  # A traceback stays with the error that it belongs to.
+            if not row.error:  # If an earlier try left an error, keep that error's traceback.
                 dead = replace(dead, traceback=shortened_traceback(detail) or row.traceback)
             dead_letter(tx, topic, consumer, position, dead, dead_lettering)
 

@@ -2,7 +2,9 @@
 
 A task takes its messages as a receive would, and the same entry appends them elsewhere, so each message is always in
 exactly one queue. The leader continues a task like a redrive, in bounded steps and at its rate (P12, P15).
-One message can also return by its id. It then leaves the queue out of turn, as if it had been received and deleted.
+
+A single message can also be returned by its id, wherever it is in the queue. The queue then treats it as received and
+deleted.
 """
 
 from __future__ import annotations
@@ -48,7 +50,8 @@ from falconq_cluster.machine.versions import CHECKED_MOVES_VERSION
 RATE_MAX = 500
 TASKS_MAX = 10
 _MOVES_EACH = 4
-"""A message is leased, settled and appended, which writes as many keys as this number of plain moves."""
+"""A task charges each message as this many moves to the entry's budget. It leases, settles and appends the message,
+which writes as many keys as that many moves of ordinary dead letters."""
 _HISTORY = (MESSAGE_ID, SENT_MS, RECEIVES, FIRST_RECEIVE_MS)
 """A moved message is a new one, so it loses these headers."""
 _STAYS = {
@@ -158,8 +161,11 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     consumer = topic.consumers[SQS_CONSUMER]
     earlier: list[Event] = []
     if tx.state.cluster.version >= CHECKED_MOVES_VERSION:
-        advance(tx, topic, consumer)  # A restarted node announces ready messages again, which is no progress.
-        earlier, tx.events = tx.events, []  # Set earlier events aside, or they could hide an equal event of this step.
+        # Below, any event of the pull counts as progress. A restarted node announces ready messages once more, so let
+        # that happen before the pull.
+        advance(tx, topic, consumer)
+        # Set the entry's earlier events aside, or they could hide an equal event of the pull.
+        earlier, tx.events = tx.events, []
     events_count = len(tx.events)
     pull = LeasePull(NO_DEADLINE, topic.name, SQS_CONSUMER, count_max, tx.move_bytes_left, 0, 0, bytes(NONCE_BYTES), 0)
     leased = lease_pull(tx, pull)
@@ -187,7 +193,7 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
                 add_in_flight(tx, topic, consumer, (found.partition, offset), released)
     mover.close()
     tx.move_count_left = max(tx.move_count_left - (_MOVES_EACH * count_max - moved_count), 0)
-    # A pull that did something without delivering may get further in the next step.
+    # If the pull emitted events, it has made progress even without a message, so the next step may find one.
     is_stuck = not has_events and not waits_for_rate(topic, consumer, tx.elapsed_ms)
     is_over = moved_count == topic.redrive_left or is_stuck
     status = stop or (MoveStatus.COMPLETED if is_over else MoveStatus.RUNNING)

@@ -126,7 +126,8 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
     if follows_deleted:
         # The topic may still hold the messages of its earlier queue, also those that SQS clients have deleted.
         manage_consumer(tx, Seek(NO_DEADLINE, topic.name, SQS_CONSUMER, Start(StartKind.TIME), topic.queue_ends))
-        # This seek sets the new queue's start, so it does not count as abandoning any jobs.
+        # Record the position after the seek as the new consumer's start, so that the skipped messages don't count as
+        # jobs that it has abandoned.
         if result.is_new and tx.keeps_facts:
             note_start(tx, topic, topic.consumers[SQS_CONSUMER])
     now_ms, version = tx.log_time_ms, tx.next_number()
@@ -182,6 +183,7 @@ def _purge(tx: Transaction, topic: TopicState) -> Done | Refused:
     if isinstance(purged, Refused):
         return purged
     forget_keys(tx, topic)
-    # This ends all leases at once. If the deletions have just reached their limit, retention ends them a little later.
+    # The seek ends all leases at once. It is refused if the purge has just reached the limit on pending deletions, and
+    # then retention ends the leases a little later.
     manage_consumer(tx, Seek(NO_DEADLINE, topic.name, SQS_CONSUMER, Start(StartKind.LATEST)))
     return Done()

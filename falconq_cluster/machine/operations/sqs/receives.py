@@ -55,7 +55,7 @@ def dead_letter_exhausted(tx: Transaction, topic: TopicState, consumer: Consumer
 def receive_again(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, attempt: AttemptRow, lease_ms: int
 ) -> Leased | Refused | None:
-    """Repeats the attempt's result with a new timeout.
+    """Returns the same messages for a retried receive (an attempt), and hides them for another `lease_ms`.
 
     It is refused if one of the messages has changed. Returns None if the attempt received no messages.
     """
@@ -75,7 +75,8 @@ def receive_again(
         return None
     until_ms = tx.elapsed_ms + lease_ms
     for each in messages:
-        # Before cluster version 10, recalling one message of a FIFO group brings back all of them.
+        # The message may be in memory already: before cluster version 10, `recall` loads all stored messages of a FIFO
+        # group at once.
         held = consumer.in_flight.get(each.partition, each.offset) or recall(tx, topic, consumer, each)
         add_in_flight(tx, topic, consumer, (held.partition, held.offset), replace(held.row, until_ms=until_ms))
     remember(tx, topic, consumer, (attempt.attempt, ""), Taken(attempt.ranges), attempt.counts, until_ms)
