@@ -41,11 +41,14 @@ class Caller:
         self.quotas = quotas
         self._roles = [(role, pattern or "*") for role, _, pattern in (each.partition(":") for each in roles)]
         self._allowed: dict[tuple[str, bool], _Topics] = {}
-        """A cache by role and by whether a topic is named. Topics are not keys, because clients choose them freely."""
+        """Caches the allowed topics by (role, whether the request names a topic).
+
+        The cache is not keyed by the topic's name, because clients could then make it grow without a limit.
+        """
         self.usage: Usage | None = None
-        """The token's use of this node. It is None while access control is off."""
+        """What this node counts toward the token's quotas. It is None while access control is off."""
         self.token_quota: TokenQuota | None = None
-        """This is `usage.token_quota`."""
+        """A shortcut for `usage.token_quota`."""
         self.is_revoked: Callable[[str, str], bool] | None = None
         """Requests that wait call this with their role and topic, to learn whether their access was revoked.
 

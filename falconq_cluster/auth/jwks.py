@@ -1,7 +1,7 @@
 """The public keys of a JWT issuer, read from a file or over https.
 
 Rules:
-- The keys are reloaded after five minutes, and for an unknown key at most every ten seconds. No client can make the
+- The keys are reloaded after five minutes, or after ten seconds if a token names an unknown key. No client can make the
   node fetch them more often.
 - If they cannot be read, the last ones stay in use.
 - Only asymmetric keys are used, each for one algorithm.
@@ -61,7 +61,7 @@ class IssuerKeys:
             self._reading = asyncio.get_running_loop().run_in_executor(None, self._read)
             self._reading.add_done_callback(self._has_read)
         if self._reading is not None and (is_due or self._lookup(key_id) is None):
-            # Concurrent requests share this wait, unless their key is already known.
+            # Other requests wait for the running reload too, but only if their key is not known yet.
             with suppress(TimeoutError):
                 async with asyncio.timeout(FETCH_SECONDS):
                     await asyncio.shield(self._reading)

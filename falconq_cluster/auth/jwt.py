@@ -24,7 +24,7 @@ from falconq_cluster.errors import ConfigurationError, FalconQError, quoted
 CHARS_MAX = 16_384
 """Most tokens have a few thousand characters. The default of `header_bytes_max` is lower than this limit."""
 EARLY_MS = 30_000
-"""How far the issuer's clock may be ahead."""
+"""A token is accepted this long before its `nbf` time, because the issuer's clock may be ahead."""
 NAME_CHARS_MAX = 200
 WORDS = ("scope", "scp")
 """Claims that hold several values with spaces between (RFC 8693 section 4.2)."""
@@ -54,7 +54,10 @@ class WebTokens:
         return secret.startswith("eyJ") and secret.isascii() and secret.count(".") == 2  # noqa: PLR2004
 
     async def caller(self, token: str, now_ms: int) -> Caller:
-        """Returns the token's caller, which says how long it may be cached. Raises: unauthenticated, not_ready."""
+        """Returns the token's caller, which may be cached until its `expires_ms`.
+
+        Raises: unauthenticated, not_ready.
+        """
         if len(token) > CHARS_MAX:
             raise _refuse(f"has {len(token)} characters; at most {CHARS_MAX} are read")
         try:
@@ -102,7 +105,10 @@ def roles_of(claims: Mapping[str, Any], rules: tuple[ClaimRule, ...]) -> tuple[s
 
 
 def _matches(wanted: str, value: object) -> bool:
-    """A star stands for any text. Booleans and numbers match only exactly, so `admin=*` does not match `false`."""
+    """Whether a claim's value matches a rule's pattern, in which a star stands for any text.
+
+    Booleans and numbers match only exactly, so the rule `admin=*` does not match the value `false`.
+    """
     if isinstance(value, str):
         return fnmatchcase(value, wanted.replace("[", "[[]").replace("?", "[?]"))
     return isinstance(value, int | float) and json.dumps(value) == wanted

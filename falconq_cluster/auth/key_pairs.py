@@ -11,7 +11,7 @@ from base64 import b64encode
 
 _PURPOSE = b"falconq secret access key\0"
 _KEY_BYTES = 30
-"""In base64 these are 40 characters, like a key of AWS."""
+"""This many bytes are 40 characters in base64, which is the length of a secret access key of AWS."""
 
 
 def secret_access_key(node_secret: str, token_digest: bytes) -> str:

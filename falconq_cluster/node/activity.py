@@ -1,11 +1,12 @@
 """Samples the activity of all topics and consumers, and keeps 15 minutes of it.
 
 Every node applies the same log, so the differences between two readings of its state are the rates of the whole
-cluster, and publishing and delivery need not count anything. A consumer has been delivered what its cursors have
-passed, so retries are not counted again. It has acknowledged what is no longer in flight, except for dead letters.
+cluster, and publishing and delivery need not count anything. A message counts as delivered when the consumer's read
+position (its cursor) passes it, so retries are not counted again. It counts as acknowledged once the consumer no longer
+holds it, unless it became a dead letter.
 
-Workers are judged only by what they could take. A retry that is not due, a backlog that a rate or the order of keys
-holds back, and a forward that waits for room are not their fault.
+A consumer's status considers only the jobs that its workers could take. Workers don't count as slow because of a retry
+that is not due, a backlog that a rate or the order of keys holds back, or a forward that waits for room.
 
 A sample is taken in short steps, each in its own loop iteration. The pause between two samples grows with the time
 that a sample takes, which bounds the share of CPU time however many topics there are.
@@ -62,34 +63,43 @@ from falconq_cluster.raft.ports import RaftView
 SAMPLED_EVENTS: frozenset[type[Event]] = frozenset((DeadLettered, MessagesExpired, OriginOpened, TopicPurged))
 PERIOD_MS = 1000
 INTERVAL_MS = 5000
-"""Resolution of the history."""
+"""The history of activity has one data point for each interval of this length."""
 PAUSE_FACTOR, WATCHED_PAUSE_FACTOR = 100, 20
-"""Sampling takes at most 1% of a core, and 5% while somebody reads the samples."""
+"""The pause after a sample is at least this many times as long as the sample took.
+
+So sampling takes at most 1% of a core, or 5% (the second factor) while somebody reads the samples.
+"""
 WATCHED_MS = 15_000
 STEP_WORK = 2000
-"""Work of one loop iteration, counted in cursors: about a millisecond."""
-STEP_NS_MAX = 10_000_000
-"""A longer step means that the process was suspended, which must not delay the next sample a hundredfold."""
-SERIES_WORK = 25
-"""A topic or consumer costs as much as this many cursors."""
-GRACE_MS = 5000
-"""A consumer keeps up if its backlog is younger than this, or is no more than it acknowledges in this time."""
-AT_RATE_SHARE, AT_RATE_WEIGHT = 0.75, 0.1
-"""A consumer is rate limited if it takes all that its rates allow in this share of the samples.
+"""A sample does this much work in one loop iteration, which takes about a millisecond.
 
-The share is a moving average, in which the newest sample has this weight.
+One unit of work is reading one cursor, which is a consumer's position in one partition and priority.
+"""
+STEP_NS_MAX = 10_000_000
+"""A step of a sample counts as at most this long, because a longer one means that the process was suspended.
+
+The pause after a sample is up to 100 times the sample's duration, so a suspension would otherwise delay the next.
+"""
+SERIES_WORK = 25
+"""Sampling a topic or a consumer counts as this many units of work toward `STEP_WORK`."""
+GRACE_MS = 5000
+"""A consumer keeps up if it could acknowledge its backlog within this time, or could at some point this recently."""
+AT_RATE_SHARE, AT_RATE_WEIGHT = 0.75, 0.1
+"""A consumer is shown as rate limited if it has reached its delivery rate limits in `AT_RATE_SHARE` of the samples.
+
+That share is a moving average, in which the newest sample has the weight `AT_RATE_WEIGHT`.
 """
 RETRIES_WORK = 200
-"""Counting the due retries of a consumer costs at most as much as this many cursors."""
+"""Counting the due retries of a consumer counts as this many units of work toward `STEP_WORK`."""
 
 
 @dataclass(slots=True)
 class _Meter:
-    """Turns the flows of one series into rates."""
+    """Computes the rates per second of one topic or consumer from the message counts (`Flow`) of its samples."""
 
     since_ms: int
     recent: list[tuple[int, Flow]] = field(default_factory=list)
-    """(monotonic time, flow) of the samples within the rate window in which something moved."""
+    """The monotonic time and the counts of each sample in the last `RATE_WINDOW_MS`, unless all its counts are 0."""
     total: Flow = NO_FLOW
 
     def add(self, flow: Flow, now_ms: int, window_start_ms: int) -> Throughput:
@@ -118,9 +128,12 @@ class _Consumer:
     meter: _Meter
     kept_up_ms: int
     progress_ms: int
-    """The monotonic times at which the consumer last kept up, and last made progress or had nothing to take."""
+    """`kept_up_ms` is when the consumer last kept up with the jobs that its workers could take.
+
+    `progress_ms` is when it last made progress or had nothing to take. Both are monotonic times.
+    """
     number: int = 0
-    """A seek gives the consumer another number, and moves its cursors without any delivery."""
+    """The consumer's internal number. A seek changes it, which shows that the cursors have moved without deliveries."""
     passed: int = 0
     held: int = 0
     failed_count: int = 0
@@ -128,13 +141,19 @@ class _Consumer:
     used_ms: int = 0
     failures_in_a_row: int = 0
     failed_ms: int = 0
-    """The failures since the last acknowledgement, as far as samples tell, and the monotonic time of the latest."""
+    """`failures_in_a_row` estimates the failures since the last acknowledgement.
+
+    `failed_ms` is the monotonic time of the latest one.
+    """
     at_rate_share: float | None = None
-    """The moving average of `is_at_rate`, or None while it has no rates or no backlog."""
+    """The share of recent samples in which the consumer had reached its rate limits, as a moving average.
+
+    It is None while the consumer has no rate limits or no backlog.
+    """
     cleared_ms: int = 0
-    """The monotonic time at which it last kept up with all that is due, including what is held back."""
+    """When the consumer last kept up with all due jobs, even those that rates or keys hold back (monotonic time)."""
     deaths: Recent = ()
-    """Its recent dead letters."""
+    """When the consumer's recent dead letters occurred, and how many there were each time."""
     longest: LongestJob = field(default_factory=LongestJob)
 
 
@@ -151,7 +170,7 @@ class _Topic:
 
 
 class Sampler:
-    """Reads the state of one node, from `start` to `stop`."""
+    """Periodically samples the topics and consumers in this node's state, between the calls of `start` and `stop`."""
 
     def __init__(
         self,
@@ -168,21 +187,28 @@ class Sampler:
         self.failing: Collection[SeriesName] = ()
         self.with_pauses: Collection[SeriesName] = ()
         self.rate_limited: Collection[SeriesName] = ()
-        """The consumers with these statuses in the last complete sample. Reading them does not speed up sampling."""
+        """These three collections list the consumers that were failing, paused or rate limited in the last sample.
+
+        Unlike a call of `latest`, reading them does not make sampling more frequent.
+        """
         self.long_jobs: Mapping[SeriesName, int] = {}
         self.skipping: Mapping[SeriesName, int] = {}
-        """From the same sample: how many ms each unusually long job has run, and how many runs each schedule skipped.
+        """`long_jobs` maps each consumer with an unusually long job to how many ms that job has run.
 
-        Only the schedules that keep skipping runs are listed.
+        `skipping` maps each schedule that keeps skipping runs to the number that it has skipped in a row. Both come
+        from the last complete sample.
         """
         self.lost: Mapping[tuple[str], int] = {}
-        """From the same sample: how many messages each topic has lost recently, if it has lost any."""
+        """Maps each topic that has recently lost messages to their number, as of the last complete sample."""
         self.room_waits: Mapping[SeriesName, RoomWait] = {}
         """The longest wait for room of each consumer and of each topic, when the latest sample began."""
         self._topics: dict[str, _Topic] = {}
         self._dead_lettered: Counter[SeriesName] = Counter()
         self._expired: Counter[str] = Counter()
-        """Both count messages that left a consumer without an acknowledgement, since it was last read."""
+        """`_dead_lettered` and `_expired` count the messages that became dead letters or expired since the last sample.
+
+        They are subtracted so that they don't count as acknowledged.
+        """
         self._purged: set[str] = set()
         """The topics that were purged since they were last read."""
         self._pulls: dict[SeriesName, int] = {}
@@ -195,7 +221,10 @@ class Sampler:
         self._interval_start_ms = self._times[0]
         """`_flows`, `_total` and `_interval_start_ms` describe the interval that is being filled."""
         self._is_counting = self._was_serving = False
-        """Differences count only between two samples of an up-to-date node, because a log replay is not traffic."""
+        """Rates are computed only if the node was serving at this sample and at the previous one.
+
+        Otherwise the replay of the log would look like traffic.
+        """
         self._has_caught_up = False
         """Whether the node had replayed its log at the start of any complete sample."""
         self._is_sampling = False
@@ -232,7 +261,8 @@ class Sampler:
     def _sample_once_caught_up(self) -> None:
         """Starts a sample as soon as the node has first caught up, without waiting for the next tick.
 
-        After an outage, retention may drop messages before that tick, and those losses must count as new.
+        After an outage, retention may drop messages before that tick, and only losses after the first sample are
+        reported.
         """
         if self._timer is not None and not (self._has_caught_up or self._is_sampling) and self._is_caught_up():
             self._timer.cancel()
@@ -337,7 +367,11 @@ class Sampler:
                 del self._dead_lettered[name, consumer]
 
     def _record(self, series: Series, flow: Flow) -> Flow:
-        """Adds the flow to the current interval, if that has room for the series. Returns the flow."""
+        """Adds a topic's or consumer's counts to the history's current interval, and returns them unchanged.
+
+        If the interval already has `series_max` other topics and consumers, this one's history is marked as incomplete
+        instead.
+        """
         if flow != NO_FLOW:
             if series.name in self._flows or len(self._flows) < self._series_max:
                 self._flows[series.name] = self._flows.get(series.name, NO_FLOW) + flow
@@ -407,7 +441,7 @@ class Sampler:
         return counts
 
     def _read_consumers(self, topic: _Topic, state: TopicState, published: int) -> Generator[int, None, Flow]:
-        """Returns the flow of all consumers together."""
+        """Samples each consumer of the topic, and returns their combined message counts since the previous sample."""
         known, topic.consumers = topic.consumers, {}
         now_ms, total, backlog, in_flight, attention_count = self._times[-1], NO_FLOW, 0, 0, 0
         consumers: list[ConsumerActivity] = []
@@ -452,8 +486,8 @@ class Sampler:
         if flow.acked or consumer.number != state.number:
             consumer.failures_in_a_row = 0
         if failed > flow.acked:
-            # The order within a sample is unknown. If some jobs succeeded, only the failed jobs that have not succeeded
-            # since then count.
+            # A sample does not show whether its failures came before or after its successes. So if some jobs succeeded,
+            # count only as many failures as there are jobs that wait for a retry or became dead letters.
             count = min(failed, held - in_flight + dead_lettered) if flow.acked else failed
             consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + count, self._times[-1]
         if state.name == SQS_CONSUMER and is_dead_letter_queue(self._machine().state, topic):
@@ -503,7 +537,11 @@ class Sampler:
         return due_count, 0 if is_held_back else due_count
 
     def _is_comparable(self, consumer: _Consumer, topic: TopicState, state: ConsumerState) -> bool:
-        """Whether the cursors have moved only by deliveries since the last reading, or since they were at zero."""
+        """Whether the movement of the consumer's cursors since the last sample can be counted as deliveries.
+
+        It can't after a seek. For a consumer that was not sampled before, it can only if the consumer is new and began
+        at the first message that the topic ever had.
+        """
         if consumer.number:
             return consumer.number == state.number
         return (
@@ -515,8 +553,8 @@ class Sampler:
     def _see_pulls(self, consumer: _Consumer, state: ConsumerState, *, has_delivered: bool) -> None:
         shown = consumer.shown
         shown.pulled_ms = self._wall_ms if has_delivered else self._pulls.get(shown.name, shown.pulled_ms)
-        # The log records a use once a minute, which tells of pulls from before this node started. A creation and a
-        # seek set that time too.
+        # The replicated state records the consumer's last use once a minute, so it also reveals pulls from before this
+        # node started. Creating the consumer and seeking set `used_ms` too, and must not count as pulls.
         if consumer.number:
             is_used = consumer.number == state.number and consumer.used_ms != state.used_ms
         else:
@@ -557,7 +595,8 @@ class Sampler:
     def _update_attention(self, consumer: _Consumer, topic: TopicActivity) -> None:
         shown, longest, now_ms = consumer.shown, consumer.longest, self._times[-1]
         if consumer.deaths:
-            # The topic was read before its consumers, so its count may lack the deaths of this very sample.
+            # The topic was read before its consumers, so its count may lack this sample's new dead letters. Keep those
+            # even if the count is 0.
             age_max_ms = HISTORY_MS if topic.dead_letters else 0
             consumer.deaths = tuple(each for each in consumer.deaths if now_ms - each[0] <= age_max_ms)
             shown.new_dead_letters = min(sum(count for _, count in consumer.deaths), topic.dead_letters)
@@ -567,7 +606,7 @@ class Sampler:
             shown.attention = ()  # Fast path: most consumers are idle.
             return
         is_recovering = shown.catch_up_ms is not None and shown.catch_up_ms <= HISTORY_MS
-        # Its rate limit makes it slow on purpose.
+        # A rate-limited consumer is slow on purpose, so it needs attention only if its backlog grows.
         is_recovering |= shown.status == "rate_limited" and shown.rates.backlog <= 0
         is_late = shown.status in ("rate_limited", "stalled") or (
             shown.deliverable > 0 and shown.status not in ("keeping_up", "waiting_for_room")

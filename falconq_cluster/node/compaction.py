@@ -20,16 +20,19 @@ from falconq_cluster.storage.disk_errors import stop_for
 from falconq_cluster.storage.store import Store
 
 COMPACTED_BYTES_MIN = 64 << 20
-"""While there is more to trim, a compaction starts once this many bytes were trimmed."""
+"""While retention still has more to delete, a compaction starts once this many bytes have been deleted."""
 LAST_BYTES_MIN = 1 << 20
-"""When nothing is left to trim, this many trimmed bytes are enough to start a compaction."""
+"""Once retention has nothing more to delete, this many deleted bytes are enough to start a compaction."""
 HOLES_MAX = 10_000
 """This many deleted keys between live ones start a compaction, however small they were, because they slow scans."""
 HISTORY_BYTES_MAX = 8 << 20
 """LevelDB's records of its own work are dropped once they have grown by this many bytes."""
 RANGES_MAX = 100
 GAP_BYTES_MAX = 64 << 10
-"""Beyond `RANGES_MAX`, a range is joined to the last one if no more than this is stored between them."""
+"""Once `RANGES_MAX` key ranges wait for compaction, a new range is kept only by extending the last one.
+
+That is done only if at most this many bytes are stored between the two ranges.
+"""
 RETRY_MS = 1000
 
 _Range = tuple[bytes, bytes]
@@ -47,14 +50,14 @@ class Compaction:
         self._fatal = fatal
         self._ranges: list[_Range] = []
         self._tables: dict[bytes, _Range] = {}
-        """One range for each table of a topic, apart from its batches."""
+        """The deleted keys that are not record batches, as one range for each pair of a table and a topic."""
         self._size_bytes = self._hole_count = 0
         self._is_over = False
         self._is_busy = False
         self._is_stopped = False
 
     def applied(self, events: Sequence[Event]) -> None:
-        """Collects the ranges that an entry trimmed."""
+        """Collects the key ranges that a log entry has deleted, and starts a compaction if enough has accumulated."""
         for event in events:
             if isinstance(event, Erased):
                 self._hole_count += event.hole_count
@@ -86,7 +89,10 @@ class Compaction:
             self._ranges[-1] = start, trimmed[1]
 
     def _add_other(self, trimmed: _Range) -> None:
-        """Adds a range outside the batches. Most are tiny, so beyond `RANGES_MAX` only large ones are kept."""
+        """Adds a range of deleted keys that are not record batches.
+
+        Most such ranges are tiny, so once `_tables` has `RANGES_MAX` entries, only a large range gets a new one.
+        """
         table = keys.table_and_topic(trimmed[0])
         has_room = table in self._tables or len(self._tables) < RANGES_MAX
         if has_room or self._store().approximate_bytes(*trimmed) > GAP_BYTES_MAX:

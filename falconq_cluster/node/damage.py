@@ -2,7 +2,7 @@
 
 Rules:
 - The first thread that finds damage in the store ends the process, so that clients move to nodes with intact data and
-  another leader can be elected. Damage in the journal ends it only if an entry is lost that the store does not have.
+  another leader can be elected. Damage in the journal ends it only if the store has not yet applied a lost entry.
 - A note in the data directory keeps the next start from using that data: the node would serve until it reads the
   damaged part again, and each crash leaves requests with an unknown outcome.
 """
@@ -112,13 +112,16 @@ class DamageGuard:
         if note.generation is None:
             raise CorruptionError(finding)
         self._files.make_directory(self._stores)
-        self._files.sync_directory(self._stores)  # The pointer may be visible without being durable.
+        # The file that names the current store may be visible but not yet durable.
+        self._files.sync_directory(self._stores)
         try:
             current = read_pointer(self._files, self._stores)
         except CorruptionError:
             return note.finding
         if current == note.generation:
-            self._files.make_directory(self.notes.store_path(current))  # Its deletion may be half done.
+            # A repair may have been interrupted while it deleted the damaged store, so make sure that the directory
+            # exists.
+            self._files.make_directory(self.notes.store_path(current))
         if current <= note.generation or not self._files.exists(self.notes.store_path(current)):
             return note.finding
         self.notes.finish(note.finding, note.generation, self._clock.wall_ms())
@@ -140,7 +143,11 @@ class DamageGuard:
         return damaged
 
     def _damaged_generation(self, finding: str) -> tuple[int, bool]:
-        """Returns the number of the store to replace, and whether the pointer names it. Raises: CorruptionError."""
+        """Returns the number of the damaged store's directory, and whether it was read from the pointer file.
+
+        That file names the store in use. If it can't be read, the number comes from the directory listing.
+        Raises: CorruptionError.
+        """
         with suppress(CorruptionError):
             return read_generations(self._files, self._stores)[0], True
         present = [int(name) for name in self._files.list_directory(self._stores) if name.isdigit()]
@@ -149,7 +156,10 @@ class DamageGuard:
         return max(present, default=0), False
 
     def store_damaged(self, error: StoreDamageError, machine: Machine) -> None:
-        """Ends the process, which restarts if it may repair the machine's store."""
+        """Notes the damage on disk and ends the process.
+
+        If a repair is allowed, the process restarts to carry it out.
+        """
         with self._ending:
             failure = self._note(DamageNote(error.finding, int(error.path.rpartition("/")[2])))
             obstacle = failure or self._obstacle(checkpoint_of(machine))
@@ -159,7 +169,11 @@ class DamageGuard:
                 self._end(RestartProcess(error.finding, EXIT_DISK))
 
     def journal_damaged(self, error: BaseException) -> None:
-        """Ends the process. The note keeps the next start from mistaking a damaged last group for a torn write."""
+        """Notes the journal's damage on disk and ends the process.
+
+        Without the note, the next start could mistake damage in the journal's last records for a write that a crash
+        interrupted, and silently drop them.
+        """
         text = f"{finding_of(error)}; {REPLACE_DATA}"
         with self._ending:
             failure = self._note(DamageNote(text))

@@ -1,8 +1,8 @@
 """The background check, which finds damage in data that nobody reads (P26).
 
 A pass reads the journal's segments and then the store. Each step is one small job of the background worker, and is
-followed by a pause that keeps the rate. The end of the last whole pass is kept in a file, so restarts don't move the
-next one. An interrupted pass starts again from its beginning.
+followed by a pause that limits the rate of reading. The time at which the last whole pass ended is kept in a file, so
+restarts don't change when the next pass is due. An interrupted pass starts again from its beginning.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from falconq_cluster.storage.files import FileSystem
 
 CHECKED_FILE = "checked"
 SETTLE_MS = 600_000
-"""A pass that is due waits this long after a start or a failed pass, unless the interval is shorter."""
+"""After the node starts or a pass fails, the next pass waits at least this long (or the check interval, if less)."""
 REREAD_MS = 1000
 """After this pause, a journal that could not be read gets a second try."""
 JOURNAL_COST = 4
-"""The journal's records are small, so a byte of it takes about as much CPU time as this many of the store."""
+"""Checking a byte of the journal, whose records are small, costs as much CPU time as this many of the store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,10 @@ class DataCheck:
 
     @property
     def overdue_ms(self) -> int:
-        """For how long a periodic pass has been due without one ending."""
+        """How long ago the next periodic pass became due.
+
+        It is 0 if that time has not come, or no pass is scheduled.
+        """
         return 0 if self._due_ms is None else max(0, self._clock.monotonic_ms() - self._due_ms)
 
     def start(self) -> None:
@@ -108,7 +111,7 @@ class DataCheck:
         self._cancel_timer()
 
     def request(self) -> None:
-        """Starts a pass. A running one may have gone past the damage in question, so another one follows it."""
+        """Starts a pass now, or after the running one, which may already have read the part that is now damaged."""
         if self._is_running:
             self._is_wanted_again = True
         elif not self._is_stopped:

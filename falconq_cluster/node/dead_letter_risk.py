@@ -25,7 +25,7 @@ class Risk(NamedTuple):
 
 
 class _Needed(NamedTuple):
-    """The letters of one level, from the oldest needed one on."""
+    """The dead letters of one priority in one partition, from the oldest one that is still needed to the newest."""
 
     first_ms: int
     letter_count: int
@@ -33,7 +33,10 @@ class _Needed(NamedTuple):
 
 
 def risk_of(state: State, reader: Reader, letters: TopicState, now_ms: int, *, reads_consumers: bool) -> Risk:
-    """Without `reads_consumers`, every letter counts as needed. `now_ms` is log time."""
+    """Returns how close the topic's retention is to dropping a dead letter that is still needed.
+
+    If `reads_consumers` is false, even letters that all consumers have settled count as needed. `now_ms` is log time.
+    """
     retention, needed = letters.config.retention, []
     for level_id, level in levels_of(letters) if letters.retained_count > letters.tombstone_count else ():
         if level.retained_count and not (reads_consumers and letters.consumers):
@@ -50,10 +53,10 @@ def risk_of(state: State, reader: Reader, letters: TopicState, now_ms: int, *, r
 
 
 def _unsettled(reader: Reader, letters: TopicState, level_id: tuple[int, int]) -> _Needed | None:
-    """Returns the letters of a level that some consumer has not settled, or None if there are none.
+    """Returns the letters of one partition and priority that some consumer has not settled, or None if there are none.
 
-    The count may be too high, because other levels use some of the offsets. The size is estimated from the level's
-    average.
+    The count is derived from offsets, and may be too high because other priorities use some of them. The size is
+    estimated from the average size of the letters.
     """
     partition, rows = letters.partitions[level_id[0]], BufferedRows(reader)
     level, offset, count = partition.levels[level_id[1]], partition.next_offset, 0

@@ -3,7 +3,7 @@
 Rules:
 - The mark is the free space below which the disk is low. It leaves room for the journal, the flushes and the
   compactions that consuming and retention need.
-- The upper half of the mark is the reserve for accepted work (machine/room.py).
+- Jobs that were already accepted may still write until the free space falls to half of the mark (machine/room.py).
 - New work is taken again once the free space exceeds the mark by a quarter.
 """
 
@@ -20,9 +20,15 @@ from falconq_cluster.raft.ports import EventLog
 CHECK_MS = 500
 """At full speed a node writes about 50 MB between two checks."""
 COPY_MARK_MIN = 64 << 20
-"""The copy of a move assumes at least this mark, which leaves room for a flush and for erasing the copy again."""
+"""When families are copied here from another shard, `disk_low_bytes` counts as at least this much.
+
+That leaves room for a flush, and for erasing the copy again.
+"""
 SHARE_MAX = 4
-"""On a small disk the mark is a quarter of it: compaction needs room for a second copy of what it rewrites."""
+"""The threshold for a low disk is at most the disk's size divided by this, which matters only on small disks.
+
+A quarter is kept free because compaction needs room for a second copy of what it rewrites.
+"""
 
 
 class Space(NamedTuple):
@@ -35,7 +41,7 @@ class Space(NamedTuple):
         return min(low_bytes, self.size // SHARE_MAX)
 
     def depth(self, low_bytes: int, *, was_low: bool) -> Depth:
-        """Returns how far the free space is below the mark."""
+        """Returns how far the free space is below the threshold for a low disk (`mark`), as one of four grades."""
         mark = self.mark(low_bytes)
         if self.free >= mark + (mark // 4 if was_low else 0):
             return Depth.WITHIN
@@ -44,9 +50,10 @@ class Space(NamedTuple):
         return Depth.LAST_RESERVE if 2 * self.free >= mark else Depth.BEYOND
 
     def spare(self, low_bytes: int, journal_bytes_max: int) -> int:
-        """Returns how many bytes of messages the copy of a move may bring, or a negative number if there is no room.
+        """Returns how many bytes of messages a move from another shard may copy here (negative if there is no room).
 
-        The copy leaves twice the mark free, so that publishers never notice it. It also passes through the journal.
+        The copy leaves twice the low-disk threshold free, so that it never causes a publish to be refused. Room is also
+        set aside for the journal, through which the copied messages pass.
         """
         free = self.free - 2 * self.mark(max(low_bytes, COPY_MARK_MIN))
         return max(free - journal_bytes_max, free // 2)
@@ -70,7 +77,7 @@ class DiskWatch:
         log: EventLog,
         changed: Callable[[Depth], None],
     ) -> None:
-        """`changed` is called at each change of the depth."""
+        """`changed` is called whenever the free space enters another `Depth`, which grades how low the disk is."""
         self._measure = measure
         self._low_bytes = low_bytes
         self._clock = clock

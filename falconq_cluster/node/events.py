@@ -2,8 +2,8 @@
 
 Rules:
 - An event never changes, and its id follows from its fields.
-- The newest `EVENTS_MAX` are kept. So members that have met the same events hold the same list, in whatever order and
-  however often they met them.
+- The newest `EVENTS_MAX` are kept. So members that have received the same events hold the same list, regardless of
+  order and duplicates.
 """
 
 from __future__ import annotations

@@ -14,9 +14,10 @@ import asyncio
 import gc
 
 THRESHOLDS = (20_000, 0, 2**30)
-"""The first threshold is high, because requests in progress consist of many objects.
+"""The arguments of `gc.set_threshold`.
 
-The last one is never reached, so only this module starts full collections.
+The first is high, because requests in progress consist of many objects. The last is never reached, so Python never
+starts a full collection on its own.
 """
 OLDEST = 2
 OLD_COUNT_MAX = 10_000
@@ -35,10 +36,10 @@ class GarbageCollection:
         gc.callbacks.append(self._collected)
 
     def _collected(self, phase: str, info: dict[str, int]) -> None:
-        """Schedules a freeze once many objects are old.
+        """Schedules `_freeze` once the oldest generation has many objects. The collector calls this on any thread.
 
-        This runs on any thread, perhaps while an entry is applied. It does not freeze at once, because that entry's
-        cycles would then stay in memory.
+        A log entry may be being applied at that moment. Freezing at once would keep the temporary reference cycles of
+        that work in memory, because frozen objects are not collected.
         """
         if phase == "start" or not info["generation"] or self._is_freeze_due or self._loop.is_closed():
             return

@@ -37,11 +37,14 @@ class _Content(msgspec.Struct, frozen=True):
     pulling: list[ConsumerName] = []
     """Consumers whose workers pull from the sender."""
     workers: list[WorkerSighting] = []
-    """The named ones among those workers."""
+    """The workers that pull from the sender and have told it their names."""
     wants_check: bool = False
     """Whether an operator has asked all members to check their data."""
     room_waits: list[RoomWait] = []
-    """The accepted work that the sender has refused for lack of room since its last report."""
+    """The writes for already accepted jobs, such as forwards, that the sender has refused for lack of room.
+
+    Only those since its last report are listed.
+    """
 
 
 class Bulletins:
@@ -90,7 +93,7 @@ class Bulletins:
 
     @property
     def earlier_commit_index(self) -> int:
-        """This node's commit index of `LAG_REPORTS` reports ago."""
+        """The commit index that this node had `LAG_REPORTS` periodic reports ago."""
         return self._commit_indexes[0] if self._commit_indexes else 0
 
     def start(self) -> None:
@@ -98,7 +101,7 @@ class Bulletins:
         self._report()
 
     def stop(self) -> None:
-        """Sends the last events."""
+        """Stops the periodic reports, and sends one last bulletin with the events that have not been sent yet."""
         self._history.on_event = self._mailbox.on_arrival = lambda: None
         if self._timer is not None:
             self._timer.cancel()
@@ -124,7 +127,10 @@ class Bulletins:
         )
 
     def _exchange_soon(self) -> None:
-        """Defers the exchange, because an exception within the driver's current step would end the process."""
+        """Schedules the reading and sending of bulletins for a later loop iteration.
+
+        The Raft driver may be the caller, and an exception within one of its steps would end the process.
+        """
         if not self._is_due:
             self._is_due = True
             self._clock.call_later(0, self._exchange)

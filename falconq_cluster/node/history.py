@@ -22,10 +22,13 @@ from falconq_cluster.node.events import EVENTS_MAX, EventSet, new_event
 from falconq_cluster.raft.ports import EventLog
 
 QUIET_MS = 60_000
-"""Dead letters and refusals cause a new event after this long without any."""
+"""A dead letter or a quota refusal is recorded as an event only if none of its kind occurred for this long."""
 PERIOD_MS = 500
 SETTLE_MS = 10
-"""Related changes within this time are seen together. An election takes longer."""
+"""After a connection or the leader changes, polling waits this long so that it sees related changes together.
+
+The wait is shorter than an election.
+"""
 
 TEXTS: Mapping[str, str] = {
     "node_started": "{node} started with release {version}",
@@ -46,7 +49,7 @@ TEXTS: Mapping[str, str] = {
     "move_given_up": "the move of {families} to {target} has failed: {reason}",
     "replicas_differ": "{node} and {peer} differ at index {index}",
 }
-"""Maps each log event that is kept to its sentence."""
+"""The log events that are also recorded in the cluster's history, each with the sentence that operators see."""
 TEXTS_OF_ENTRIES: Mapping[str, str] = {
     "version_raised": "the cluster's version is {version} now: all members can read it",
     "members_recorded": "the disks of all members are on record",
@@ -57,10 +60,10 @@ CAUSES: Mapping[str, str] = {
     "leadership_transferred": "{leader} handed over",
     "higher_term_adopted": "{peer} had begun a later term",
 }
-"""These log events explain a loss of leadership that follows shortly after."""
+"""If leadership is lost shortly after one of these log events, the history gives the event's text as the reason."""
 LOST, FOUND = "{node} can't reach {peer}", "{node} reaches {peer} again"
 CAUSE_MS = 3000
-"""A cause is forgotten after this time, so that a failed transfer does not explain a later election."""
+"""A reason from `CAUSES` is forgotten after this time, so that a failed handover is not blamed for a later election."""
 
 
 class Cluster(Protocol):
@@ -88,11 +91,11 @@ class History:
         self._last_entry = last_entry
         self.events = EventSet()
         self.unsent: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
-        """This node's events wait here until a bulletin carries them."""
+        """This node's events that have not been sent to the other members yet."""
         self.on_event: Callable[[], None] = lambda: None
         """It is called after each of this node's events, and after the first connection to a member."""
         self.has_new_peer = False
-        """Whether a member has been connected for the first time since the last bulletin."""
+        """Whether a member has connected for the first time since this node last sent its events to the others."""
         self._leader: tuple[str, int] | None = None
         """The last known leader and its term."""
         self._cause = ""
@@ -100,14 +103,14 @@ class History:
         self._has_leader = self._was_ready = False
         self._members: tuple[str, ...] = ()
         self._connected: dict[str, bool] = {}
-        """Only members that have been connected are listed."""
+        """Whether each member was connected at the last poll. Members that have never connected are not listed."""
         self._recurred_ms: dict[tuple[str, str], int] = {}
         """Maps (event, subject) to the time at which it last happened, the oldest first."""
         self._cluster: Cluster | None = None
         self._timer: Timer | None = None
 
     def log(self, event: str, **fields: object) -> None:
-        """Logs an event, and keeps it if it matters to operators."""
+        """Logs an event, and also records it in the cluster's history if it matters to operators."""
         self._log(event, **fields)
         named = {"node": self._node_id} | fields
         if event in CAUSES:
@@ -159,7 +162,7 @@ class History:
             self._tell("quota_refusals_begun", f"{self._node_id} refuses requests beyond the quota {quota}")
 
     def _begins(self, event: str, subject: str) -> bool:
-        """Whether this happens for the first time after a quiet period."""
+        """Notes an occurrence, and returns whether it is the first of this event and subject within `QUIET_MS`."""
         last_ms = self._recurred_ms.pop((event, subject), None)
         now_ms = self._recurred_ms[event, subject] = self._clock.monotonic_ms()
         while now_ms - self._recurred_ms[oldest := next(iter(self._recurred_ms))] >= QUIET_MS:
@@ -203,7 +206,10 @@ class History:
 
     @staticmethod
     def _why_lost(cluster: Cluster, leader: str) -> str:
-        """Returns why the leader was lost. Without a transfer, an election means that a majority did not hear it."""
+        """Returns why the leader was lost, when no log event has explained it.
+
+        If the leader is still connected and did not hand over, a majority must have missed its heartbeats.
+        """
         if not cluster.is_connected(leader):
             return f"{leader} was unreachable"
         return f"a majority had not heard {leader} in time"

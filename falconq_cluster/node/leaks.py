@@ -4,9 +4,10 @@ Only a full collection finds them, and it stops the loop for longer than an elec
 
 Rules:
 - A node collects only if its memory has stayed well above what the last full collection left. Memory that is really in
-  use raises that mark, so a node without a leak collects a few times in its life, or never.
+  use raises that baseline, so a node without a leak collects a few times in its life, or never.
 - It collects at most once in `full_gc_interval_ms`.
-- A leader with followers first hands over. It lets them collect first, so that its successor need not hand over too.
+- A leader with followers hands over its leadership before it collects. It waits until they have had their turn to
+  collect, so that its successor need not hand over too.
 - A member collects only while the others can commit without it, and only in its own slot of log time. The memory of all
   members grows alike, so without slots a majority would pause at once.
 """
@@ -25,20 +26,26 @@ from falconq_cluster.raft.ports import EventLog
 
 PERIOD_MS = 1000
 SLOT_MS = 6000
-"""A member begins only in the first half of its slot. The second half is for the pause."""
+"""Members take turns to run a full collection, in time slots of this length.
+
+A collection starts only in the first half of the member's slot, so that it can end within the second half.
+"""
 LASTING_SHARE = 15
-"""Growth counts only once it has lasted for the interval divided by this, so a burst of requests is ignored."""
+"""Memory must stay high for `full_gc_interval_ms` divided by this before a collection, so bursts cause none."""
 BLOCKS_GROWTH_MIN = 400_000
-"""That is about 40 MiB of small objects."""
+"""A full collection needs a growth of more than this many allocated blocks, about 40 MiB of small objects.
+
+Alternatively, the memory must have grown by `BYTES_GROWTH_MIN`.
+"""
 BYTES_GROWTH_MIN = 256 * 1024 * 1024
-"""This is more than the buffers and caches of a busy node take, so they alone cause no collection."""
+"""Memory growth up to this size is ignored, so that the buffers and caches of a busy node cause no collection."""
 
 
 class Usage(NamedTuple):
     """The memory of the process."""
 
     block_count: int
-    """Python's small objects. The count is exact, but blind to the size of a message that a cycle holds."""
+    """The number of blocks that Python has allocated. It is exact, but does not show how large leaked messages are."""
     private_bytes: int
     """Resident memory without mapped files. It is 0 where the system does not tell."""
 
@@ -114,7 +121,10 @@ class LeakCollector:
         self._mark = process.usage()
         """The memory in use after the last full collection, or at the start if there was none."""
         self._due_ms = clock.monotonic_ms() + interval_ms
-        """The next collection is not before this time. It keeps moving while the memory is near the mark."""
+        """The earliest time of the next collection.
+
+        It is postponed for as long as the memory has not outgrown `_mark`.
+        """
         self._handover_due_ms = 0
         """A handover that fails has stopped the writes for a while, so it is not tried again before this time."""
         self._timer: Timer | None = None

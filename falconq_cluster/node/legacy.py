@@ -25,7 +25,7 @@ from falconq_cluster.storage.store import Store
 log = structlog.get_logger(__name__)
 
 GREETING_TIMEOUT_S = 1.5
-"""A running member dials at least once a second."""
+"""How long to wait for other members to connect. A running member tries to connect at least once a second."""
 
 MakeTransport = Callable[[Callable[[], PeerEvents], Callable[[], Hello], Callable[[Hello], str | None]], PeerTransport]
 
@@ -58,7 +58,7 @@ async def convert_at_start(node: NodeSettings, open_store: Callable[[str], Store
 
 
 async def _greet(make_transport: MakeTransport, node_id: str, others_count: int) -> list[Hello]:
-    """Returns the hellos of the members that run now. Every connection is refused after its hello."""
+    """Listens briefly, and returns the handshake messages of the running members. It then refuses their connections."""
     heard: dict[str, Hello] = {}
     all_heard = asyncio.Event()
 

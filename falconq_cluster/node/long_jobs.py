@@ -21,7 +21,7 @@ LEASE_WORK = 2
 
 
 class LongestJob:
-    """Follows one consumer. All times are elapsed times."""
+    """Tracks the longest-running job of one consumer. Times are on the cluster's elapsed-time clock, as for leases."""
 
     __slots__ = ("_usual_ms", "_usual_until_ms", "_worked_ms", "oldest", "running_ms", "waited_ms")
 
@@ -35,7 +35,10 @@ class LongestJob:
         return 0 < long_job_ms <= self._worked_ms and self._worked_ms >= USUAL_FACTOR * self._usual_ms
 
     def update(self, consumer: ConsumerState, now_ms: int, *, has_succeeded: bool) -> Iterator[int]:
-        """Yields the work of each step. `has_succeeded` means acks and no failures since the previous call."""
+        """Finds the consumer's oldest running job and measures it, in steps that each yield their amount of work.
+
+        `has_succeeded` means that the consumer has had acknowledgements and no failures since the previous call.
+        """
         if now_ms >= self._usual_until_ms:
             self._usual_ms = 0
         if (oldest := self.oldest) is not None:

@@ -1,9 +1,8 @@
 """Notices when retention drops messages that somebody still needed.
 
-The state has the totals: each cursor counts what its consumer has lost, and a work queue or a dead-letter topic without
-consumers counts for itself. A loss is new if those have grown between two readings. The first reading comes after the
-node has caught up, so the replay of a log shows none. A purge does not count as a loss here, because somebody has asked
-for it.
+The replicated state has the total of lost messages for each consumer, and for each work queue or dead-letter topic
+without consumers. A loss is new if a total has grown between two readings. The first reading comes after the node has
+caught up, so the replay of a log shows none. A purge does not count as a loss here, because somebody has asked for it.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def with_recent(recent: Recent, now_ms: int, count: int) -> Recent:
 
 
 class Losses:
-    """Follows one topic. All times are monotonic."""
+    """Tracks how many needed messages retention has recently dropped from one topic. All times are monotonic."""
 
     __slots__ = ("_change_count", "_number", "_purged_ms", "_recent", "_totals")
 
@@ -56,9 +55,10 @@ class Losses:
         return not is_same or self._purged_ms is not None
 
     def update(self, topic: TopicState, now_ms: int, purged: set[str], *, has_caught_up: bool) -> Iterator[int]:
-        """Yields the work of each step, and takes the topic out of `purged`, which may grow between the steps.
+        """Records the topic's new losses, in steps that each yield their amount of work.
 
-        `has_caught_up` means that the node was up to date at an earlier reading.
+        `purged` names the recently purged topics, whose losses are ignored, and this topic is removed from it. Losses
+        are also ignored unless `has_caught_up`, which means that the node was up to date at an earlier reading.
         """
         is_other, before = self._number != topic.number, self._totals or {}
         has_moved_here = is_other and topic.first_number > 0
@@ -82,10 +82,10 @@ class Losses:
 
 
 def _lost_count(topic: TopicState, consumer: ConsumerState) -> int:
-    """Returns how many messages the consumer has lost.
+    """Returns how many messages retention has dropped before the consumer got them.
 
-    This includes trimmed messages that its cursors have not passed yet, since the cursors of a consumer without workers
-    never move.
+    A cursor counts a loss only when it moves past the gap, and it never moves without workers. So this adds the dropped
+    messages that still lie ahead of each cursor.
     """
     count = 0
     for partition in topic.partitions:

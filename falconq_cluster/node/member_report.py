@@ -20,7 +20,7 @@ WINDOW_MS = 1000
 
 
 class Vitals:
-    """Reads one node."""
+    """Builds the health report that this node sends to the other members and shows in its status."""
 
     def __init__(
         self, node: Node, metrics: Metrics, clock: Clock, admin_address: str | None, host_name: str = ""
@@ -36,7 +36,8 @@ class Vitals:
 
     def report(self) -> ReportAnswer:
         node, raft, now_ms = self._node, self._node.raft, self._clock.monotonic_ms()
-        with suppress(OSError):  # `DiskWatch` meets the same error. The rest of the report is still needed.
+        # If the disk can't be measured, report its last known space, because the rest of the report is still needed.
+        with suppress(OSError):
             self._disk = DiskAnswer(*space_of(node.settings.data_dir))
         return ReportAnswer(
             age_ms=0,

@@ -1,6 +1,7 @@
 """Calls `LevelStore.watch_merges` periodically, so that a merge by LevelDB can't hide damage (P26).
 
-Each round checks and frees the tables that LevelDB has merged, and keeps a hard link to each new one (storage/held.py).
+Each round makes a hard link to every new table file, so that the file survives when LevelDB merges and deletes it. It
+then checks the files that have been merged, and removes their links (storage/held.py).
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class MergeWatch:
         self._took_ms = self._clock.monotonic_ms() - began
 
     def _ended(self, error: BaseException | None) -> None:
-        """The store reports damage itself. Any other error leaves it usable, and is logged once until it passes."""
+        """Logs the first error of a series of failed rounds, and schedules the next round.
+
+        Damage is not logged here, because the store reports it itself. Any other error leaves the store usable.
+        """
         if error is not None and not self._has_failed and not isinstance(error, StoreDamageError):
             self._log("store_merges_unchecked", reason=repr(error))
         self._has_failed = error is not None

@@ -16,7 +16,7 @@ from falconq_cluster.raft.snapshots.backup import UNFINISHED_FILE
 from falconq_cluster.raft.snapshots.offline import RESTORE_FILE
 
 SHIPPED_NAME = "data"
-"""The image, the units and the manifests keep the data in this folder of their volume."""
+"""Our container image, systemd units and Kubernetes manifests keep the data in this folder of their volume."""
 _NODE, _BACKUP = "the data of a node", "a restored backup that no node has started from"
 
 

@@ -2,8 +2,8 @@
 
 Rules:
 - Start and stop have the same order in a process and in a simulation.
-- The journal and the store are aligned before the node takes part (P8): if the store is ahead, the journal restarts
-  there; if entries between the two are missing, the store is damaged.
+- The journal and the store are aligned before the node takes part (P8). If the store is ahead, the journal restarts at
+  the store's last entry. If entries between the two are missing, the store counts as damaged.
 - A node with a damaged store starts without it if it may repair it (P27), and is refused otherwise.
 - A clean stop flushes the store.
 """
@@ -80,11 +80,11 @@ class NodeSettings:
     disk_low_bytes: int = 0
     """New messages are refused while a majority of members have less free space than this. 0 turns that off."""
     http_address: str = ""
-    """HTTP address for clients, as the other members report it."""
+    """This node's HTTP address for clients. The other members learn it, and show it in their status."""
     reads_version: int = LATEST_VERSION
-    """The latest cluster version that this release can read; tests give older and newer releases."""
+    """The latest cluster version that this release can read. Tests change it to imitate older and newer releases."""
     shard: str = FIRST_SHARD
-    """The Raft group of this member; each has a `data_dir` and connections of its own."""
+    """The name of the shard that this member belongs to. Each shard has its own `data_dir` and connections."""
     is_listening_alone: bool = False
     """Whether this node is the only one in `members`, but listens for other nodes."""
 
@@ -96,12 +96,12 @@ class NodeParts:
     clock: Clock
     files: FileSystem
     disk: DiskWorker
-    """For journal syncs only; nothing else may delay them."""
+    """The worker that syncs the journal. It does nothing else, so that no other work delays a sync."""
     background: DiskWorker
-    """For flushes, compactions and removals, which may take long."""
+    """The worker for flushes, compactions and removals, which may take long."""
     open_store: Callable[[str], Store]
     rng: random.Random
-    """For timeouts and ids; a process seeds it from the operating system."""
+    """The source of random timeouts and ids. A real process seeds it from the operating system."""
     make_network: MakeNetwork
     on_fatal: Callable[[StopProcess], None]
     log: EventLog
@@ -136,13 +136,15 @@ class Node:
             checkpoints.reset(checkpoint_of(self.machine))
             align_journal(self.journal, self.replica.machine)
             _raise_floor(files, data_dir, self.journal, self.replica.machine)
-        # Ignore what the journal says about members up to here: after `node recover`, it describes another cluster.
+        # Ignore the membership changes in journal entries that the store has already applied. After `node recover`,
+        # they describe the previous cluster.
         self._logged_disks.applied(self.replica.base_index)
         self._restore_id = (files.read_file(f"{data_dir}/{RESTORE_FILE}") or b"").decode()
         core = self._make_core(identity.disk_id)
         core.freeze = Freeze.load(files, data_dir, parts.log)
         if len(settings.members) > 1:
-            # Only a lone node may stay frozen, because other members would not know of a write that this one takes.
+            # After a standalone restore, a node's clock stays frozen until its first write. With several members, end
+            # that now, because the others would not know of a write that this one takes.
             core.freeze.thaw()
         core.membership.configuration.is_about_to_change = is_about_to_change
         if settings.is_listening_alone:
@@ -150,7 +152,7 @@ class Node:
         self.driver = RaftDriver(core, disk=parts.disk, background=parts.background, fatal=self._end)
         self.raft = NodeView(self.driver)
         self.why_unavailable: Callable[[], str | None] = lambda: None
-        """Why the group does not serve as a shard, although its Raft may work."""
+        """Returns why this node's Raft group can't serve as a shard even if Raft works, or None if it can."""
         self.engine = BrokerEngine(
             raft=self.raft,
             state=partial(attrgetter("machine", "store"), self.replica),  # Every request calls this.
@@ -212,7 +214,11 @@ class Node:
         return open_journal()
 
     def _journal_damaged(self, error: BaseException, go_on: Callable[[], None]) -> None:
-        """Repairs the journal or ends the process. Another node's segment means that the directory was exchanged."""
+        """Repairs the damaged journal, or ends the process.
+
+        A ConfigurationError means that a segment belongs to another node, so the directory was exchanged. That is never
+        repaired.
+        """
 
         def repaired() -> None:
             self._parts.log("journal_repaired", finding=finding_of(error))
@@ -313,7 +319,10 @@ class Node:
         )
 
     def _disk_space_changed(self, depth: Depth) -> None:
-        """Reports the new depth with the next heartbeat. If space has shrunk, frees old journal entries and stores."""
+        """Tells the other members, with the next heartbeat, how low this node's disk is.
+
+        If the free space has shrunk, this also frees old journal entries and any damaged store that was set aside.
+        """
         membership = self.driver.core.membership
         has_fallen, membership.disk_depth = depth > membership.disk_depth, depth
         self.engine.disk_mark_bytes = self._disk_watch.mark_bytes
@@ -330,17 +339,20 @@ class Node:
         """Ends the process because a store is damaged or can't be read. It may be called in any thread."""
         if isinstance(error, StoreDamageError) and error.path == self.replica.path:
             self.damage.store_damaged(error, self.machine)
-        else:  # A failed read may work after the next start, and that start discards an incoming snapshot.
+        # No repair is needed here. A failed read may work after the next start, and if the damage is in a snapshot that
+        # is being received, that start discards it.
+        else:
             self._parts.on_fatal(stop_for("the store could not be read", error))
 
     def _end(self, reason: StopProcess) -> None:
         """Ends the process. If the reason looks like a bug, the store is checked first, at full speed (P26).
 
-        A damaged store gives wrong results, which can't otherwise be told from a bug.
+        A damaged store gives wrong results, and only this check can tell such damage from a bug.
         """
         if reason.exit_code == EXIT_BUG or isinstance(reason, InconsistentData):
             self._parts.log("store_suspected", reason=reason.reason)
-            self._parts.disconnect()  # The check may take minutes, in which the node would be silent.
+            # The check may block for minutes, so make clients and other members turn to other nodes now.
+            self._parts.disconnect()
             try:
                 with suppress(OSError, StoreClosedError):
                     for _step in self.store.check():
@@ -412,7 +424,8 @@ def _check_members(replica: Replica, journal: Journal, settings: NodeSettings, d
     recorded = sorted(cluster.members)
     if cluster.cluster_id and recorded != sorted(settings.members) and cluster.changes is None:
         entries = journal.entries(replica.base_index + 1, journal.last_index)
-        # A new disk may have stopped while it caught up, before the entries that changed the members.
+        # A node with a new disk may have stopped while it was catching up, before it got the entries that changed the
+        # members.
         is_new = cluster.members.get(settings.node_id) != disk_id
         if is_new or any(asks_for_other_members(entry) for entry, _, _ in entries):
             return True

@@ -56,7 +56,7 @@ class StoppedNode:
         return None
 
     def recover(self, restore_id: str) -> offline.OfflineReport:
-        """Turns the data into the start of a new cluster. Noted damage is forgotten until the node finds it again.
+        """Turns the data into the start of a new cluster. Any record of earlier damage is removed.
 
         Raises: ConfigurationError, CorruptionError.
         """

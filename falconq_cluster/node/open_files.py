@@ -16,14 +16,17 @@ from falconq_cluster.errors import ConfigurationError
 RESERVED = 384
 """The number of files that clients may not use.
 
-128 are for connections beyond the client limit, which get a probe's response or are being closed. 256 are for
-connections between members, the journal and the store. The store maps its first 1,000 tables into memory, and needs no
-open file for them.
+128 are for connections beyond the client limit, which only get a response to a health check or are being closed. 256
+are for connections between members, the journal and the store. The store maps its first 1,000 tables into memory, and
+needs no open file for them.
 """
 CONNECTIONS_MIN = 64
 """A node refuses to start if its limit allows fewer client connections, because such a limit is a mistake."""
 LINKS_MIN = 16
-"""This many links to other shards always fit in `RESERVED`. Even a node without a `shard_address` may need them."""
+"""This many connections to other shards always fit in `RESERVED`.
+
+Even a node without a `shard_address`, which accepts no connections from other shards, may need to open some.
+"""
 
 
 class OpenFiles(msgspec.Struct, frozen=True):
@@ -35,7 +38,8 @@ class OpenFiles(msgspec.Struct, frozen=True):
     def connections(self, wanted: int, *, relays: bool = False) -> int:
         """Client connections to allow: `wanted`, or fewer if the limit requires. Raises: ConfigurationError.
 
-        A relayed request takes a second file, so a node that `relays` keeps a third of the files for that.
+        A request that is relayed to another shard needs a second connection, so if `relays` is true, a third of the
+        files is kept for those.
         """
         allowed = self.limit - RESERVED
         if allowed < CONNECTIONS_MIN:

@@ -12,7 +12,10 @@ from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.telemetry import Metrics
 
 PERIOD_MS = 200
-"""This is short enough to see every stall that could cause an election, and long enough to rarely wake an idle node."""
+"""The period of the timer whose lateness reveals stalls of the event loop.
+
+It is short enough to see every stall that could cause an election, and long enough to rarely wake an idle node.
+"""
 
 
 class PauseWatch:
@@ -44,7 +47,7 @@ class PauseWatch:
         self._set_timer()
 
     def _time_collection(self, phase: str, info: dict[str, int]) -> None:
-        """Runs on any thread, but never on two at once."""
+        """Times a garbage collection. The collector calls this on any thread, but never on two at once."""
         if phase == "start":
             self._collection_began_ns = self._clock.monotonic_ns()
         else:

@@ -18,7 +18,7 @@ def close_network_sockets() -> None:
     """
     with suppress(OSError), open(os.devnull, "rb") as null:  # noqa: PTH123 (os.devnull is a string)
         for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208 (only the names are needed)
-            with suppress(OSError):  # It has been closed since the listing.
+            with suppress(OSError):  # The descriptor may have been closed since the listing.
                 if descriptor >= _STANDARD_STREAMS and _is_network_socket(descriptor):
                     os.dup2(null.fileno(), descriptor, inheritable=False)
 

@@ -3,8 +3,8 @@
 Rules:
 - Anything that would make a node refuse to start is a problem, and so is damage that it would only find later.
 - A torn end of the journal is not a problem: a kill or a power loss leaves one, and nothing in it was acknowledged.
-- References are checked only if every key-value pair is readable. Otherwise one damaged table would look like many
-  mistakes.
+- References between stored rows are checked only if every key-value pair is readable. Otherwise one damaged table would
+  look like many mistakes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from falconq_cluster.storage.store import Store, StoreDamageError
 
 PROBLEMS_SHOWN_MAX = 1000
 PROGRESS_BYTES = 1024 * 1024
-"""Progress is reported each time when this much was read."""
+"""Progress is reported after every this many bytes of reading."""
 
 Progress = Callable[[str, int, int], None]
 """The callback gets the part ("journal" or "store"), the bytes read so far, and the part's size on disk."""
@@ -59,7 +59,10 @@ class Verified(msgspec.Struct, rename="camel"):
     """Last entry in the store."""
     pairs_count: int = 0
     torn_end: str = ""
-    """Where the journal ends in a torn group, which the next start cuts off."""
+    """The file and position of an incomplete last write in the journal, which the next start cuts off.
+
+    It is empty if there is none.
+    """
     problems_count: int = 0
     problems: list[str] = []
     """The first `PROBLEMS_SHOWN_MAX` problems. Each begins with its file, or its key in the store."""
@@ -151,7 +154,7 @@ class _Verification:
         generation, _ = read_generations(self._files, directory)
         path = f"{directory}/{generation}"
         with open_for_reading(path) as store:
-            with suppress(CorruptionError):  # The place is found below.
+            with suppress(CorruptionError):  # The scan of all pairs below reports where the damage is.
                 require_readable(read_version(store))
                 if is_legacy_meta(store.get(keys.META)) or self._files.exists(f"{self._data_dir}/{UNFINISHED_FILE}"):
                     raise ConfigurationError(f"{self._data_dir} {UNCONVERTED}")
@@ -159,7 +162,8 @@ class _Verification:
             if not pairs.check():
                 return
             try:
-                for _step in store.check():  # LevelDB ignores a damaged filter.
+                # The scan above misses a damaged Bloom filter, because LevelDB ignores that.
+                for _step in store.check():
                     pass
             except StoreDamageError as error:
                 self._found.add(str(error).replace(error.path, path))
@@ -177,7 +181,7 @@ class _Verification:
 
 
 class _Entries:
-    """Reads each entry that the journal's recovery meets."""
+    """Checks that each entry can be decoded, as the journal is read."""
 
     def __init__(self, directory: str, found: Verified, progress: Progress) -> None:
         self._directory = directory
@@ -192,7 +196,8 @@ class _Entries:
             self._shown_bytes = self._read_bytes
             self._progress("journal", self._read_bytes, self._bytes)
         try:
-            if entry != NO_OP and not is_legacy_entry(entry):  # Old entries stay in a segment until it is removed.
+            # Entries from before 0.1.0 stay in the journal until their segment is removed.
+            if entry != NO_OP and not is_legacy_entry(entry):
                 split_command(decode_entry(entry)[2])
         except CommandError as error:
             self._found.add(f"{self._directory}: entry {index}: {error}")
@@ -212,11 +217,11 @@ class _Pairs:
         self._bytes = store.approximate_bytes(b"", KEY_SPACE_END)
         self._unseen_bytes = 0
         self._references: References | None = None
-        """None once a pair was not readable."""
+        """Checks the references between rows. It becomes None once any key-value pair is unreadable."""
 
     def check(self) -> bool:
         """Whether every pair is readable."""
-        with suppress(CorruptionError):  # The place is found below.
+        with suppress(CorruptionError):  # The scan of all pairs below reports where the damage is.
             self._references = References(self._store)
         # Each kind of key is scanned separately, because a scan can't continue after a damaged table.
         bounds = [b"", *sorted(TABLES)[1:], KEY_SPACE_END]

@@ -1,7 +1,7 @@
 """Finds out which consumers have workers, on any node.
 
 A pull that finds nothing never reaches the log, so only the node that received it knows of it. Members therefore
-announce these consumers in their bulletins, a bounded number at a time.
+announce the consumers of such pulls in their periodic reports to each other (bulletins), a bounded number at a time.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.clock import Clock
 
 ANNOUNCED_MAX = 1000
-"""Consumers in one bulletin. If a node serves more, they take turns."""
+"""One report to the other members names at most this many consumers. If a node serves more, they take turns."""
 ROUND_MS = 1500
 """A consumer is announced at most once in this time."""
 
@@ -39,7 +39,7 @@ class Workers:
         self._seen: dict[ConsumerName, int] = {}
 
     def to_announce(self) -> list[ConsumerName]:
-        """Returns the consumers for the next bulletin."""
+        """Returns the consumers to name in the next report to the other members, because they were pulled here."""
         now_ms = self._clock.monotonic_ms()
         if not self._unannounced and now_ms >= self._next_round_ms:
             self._unannounced, self._next_round_ms = list(self._take_pulling()), now_ms + ROUND_MS

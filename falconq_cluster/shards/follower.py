@@ -1,4 +1,4 @@
-"""Keeps a shard's copy of the directory current: each member follows shard 0, and the leader stores what it gets."""
+"""Keeps a shard's copy of the directory current: each member polls shard 0, and the leader stores the changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ log = structlog.get_logger(__name__)
 
 RETRY_MS = 250
 FOLLOW_MS = 2 * FOLLOW_WAIT_MS + 1500
-"""The timeout allows two full waits, so another member can be asked if the first falls silent late in its wait."""
+"""The timeout of a long poll for directory changes.
+
+It covers two full polls, so that another member of shard 0 can still be asked if the first stops responding near the
+end of its poll.
+"""
 
 
 class Follower:
@@ -31,7 +35,7 @@ class Follower:
         self._peers = peers
         self._addresses = list(directory_addresses)
         self._announced: list[str] = []
-        """The addresses that shard 0 has announced. They replace all others until they fail."""
+        """The addresses that shard 0 has announced for itself. Only these are used, until a request to them fails."""
         self.is_following = False
         self._current_ms = local.clock.monotonic_ms()
         """When this node's copy was last known to be complete."""

@@ -56,7 +56,7 @@ class LocalShard(AsyncEngine):
         self.spare_bytes = spare_bytes
         """Returns how many message bytes a move may add to each member. It is negative if there is no room."""
         self.check_indexes = check_indexes
-        """See `Store.check_indexes`."""
+        """Starts a stepwise check of the indexes of the store's LevelDB tables (`Store.check_indexes`)."""
         self.log_event = log_event
         self.clock = engine.clock
         self.auto_create = engine.limits.auto_create
@@ -107,7 +107,10 @@ class LocalShard(AsyncEngine):
         return (*record.members, *learners) if self.raft.is_leader else None
 
     def deadline_ms(self) -> int:
-        """Returns the deadline of one step. Each step has its own, because a hung shard can use up the request's."""
+        """Returns a fresh deadline for one call or proposal.
+
+        The request's own deadline is not used, because waiting for a hung shard may already have used it up.
+        """
         return self.clock.monotonic_ms() + CALL_MS
 
     def room(self, used: Load) -> Load:
@@ -135,7 +138,8 @@ class LocalShard(AsyncEngine):
         directory = self.directory
         self.has_shards = directory.layout is not None or not self.is_first or self.is_doubted
         self.cluster_id = self.state.cluster.cluster_id
-        # A lifted fence leaves the target with topics that are no longer its own.
+        # If a family's move was abandoned, its target may still hold copied topics, which must be deleted. So
+        # `is_swept` is reset whenever a family stops moving.
         is_lifted, self._fenced = not self._fenced <= directory.moving.keys(), set(directory.moving)
         self.is_swept = self.is_swept and self.moved_position == directory.moved_position and not is_lifted
         self.position, self.moved_position = directory.position, directory.moved_position
@@ -210,7 +214,7 @@ class LocalShard(AsyncEngine):
         return is_done()
 
     async def reach(self, position: int, deadline_ms: int) -> bool:
-        """Waits until this node's copy has the position, and returns whether it has."""
+        """Waits until this node has copied the directory up to the change `position`, and returns whether it has."""
         return await self.until_or_cut_off(lambda: self.position >= position, deadline_ms)
 
     async def commit(self, operation: DirectoryOperation | ImportOperation | RaiseIds, deadline_ms: int = 0) -> None:
@@ -218,9 +222,11 @@ class LocalShard(AsyncEngine):
         accepted(await self.propose(operation, deadline_ms or self.deadline_ms()), Done)
 
     async def raise_ids(self, id_index: int | None) -> None:
-        """Makes new ids higher than those of another log, whose families may come here (P14). Raises: FalconQError.
+        """Makes this shard's new ids higher than those of another shard, whose families may come here (P14).
 
-        `id_index` is None if the other log's last index is unknown. Shard 0 passes its ids on with the directory.
+        `id_index` is the upper bound of that shard's ids, or None if it is unknown. Shard 0 sends its own bound along
+        with the directory, so that the other shards can raise their ids too.
+        Raises: FalconQError.
         """
         own = self.machine.id_index
         if id_index is None:
@@ -229,7 +235,7 @@ class LocalShard(AsyncEngine):
             await self.commit(RaiseIds(NO_DEADLINE, id_index))
 
     def storable(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
-        """Returns the entries that all members can read."""
+        """Returns the entries, leaving out each `Move` if the cluster version is too old to store it."""
         return tuple(entry for entry in entries if self.records_moves or not isinstance(entry, Move))
 
     async def try_change(self, entries: Sequence[Entry], deadline_ms: int = 0) -> bool:

@@ -1,8 +1,8 @@
 """Chooses the homes of new families, on the member of shard 0 that gets their first request.
 
-A family stays in its home, so the chosen shard must respond first. The machine does not know the shards' health. It has
-its own rule for a request whose family has no home yet, and it decides the race if several members place the same
-family.
+A family stays in its home, so the chosen shard must respond first. The state machine can't check that, so the choice is
+made here. The machine still chooses a home itself if a request reaches it without one, and it accepts only the first
+choice if several members place the same family.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RECOUNT_MS = 10_000
 """The families without an entry in the directory are counted this often at most, since that reads every topic."""
 _OF_A_STREAM = re.compile(r"(.+-)\d{1,2}")
 _STREAM_TOPICS_MAX = 100
-"""The client spreads a stream across topics whose names end in a number below this one."""
+"""A client can spread one stream across topics named `name-0`, `name-1` and so on, with numbers below this one."""
 
 
 class Placer(Homes):
@@ -37,7 +37,10 @@ class Placer(Homes):
         self._peers = peers
         self._health = health
         self._chosen: dict[object, tuple[str, int]] = {}
-        """The family and the shard of each placement in progress. Counting them spreads a burst of new families."""
+        """The family and the chosen shard of each placement in progress.
+
+        They count toward their shards already, so that a burst of new families does not all go to the same shard.
+        """
         self._unplaced_count = self._recount_ms = 0
 
     def is_due(self, topic: str, beside: str = "") -> bool:
@@ -57,7 +60,7 @@ class Placer(Homes):
         if layout is None or not self.is_due(topic, beside):
             return
         if beside and (directory.home(other := directory.family_of(beside)) or any(topics_of(local.state, other))):
-            return  # The machine places it beside its dead-letter topic.
+            return  # The state machine will put the family into the shard of its dead-letter topic.
         family = directory.family_of(topic)
         if any(topics_of(local.state, family)):
             await local.commit(PlaceFamily(NO_DEADLINE, topic), deadline_ms)
@@ -93,7 +96,11 @@ class Placer(Homes):
                 await local.commit(PlaceFamily(NO_DEADLINE, topic), deadline_ms)
 
     def _emptiest(self, shards: list[Shard], family: str) -> Shard:
-        """Returns the shard with the fewest families of the same stream, and then with the fewest of all."""
+        """Returns the shard with the fewest families.
+
+        For a numbered family such as `name-3`, the fewest siblings (`name-0`, `name-1`, ...) come first, so that those
+        are spread across the shards.
+        """
         directory = self._local.directory
         chosen = {name: number for name, number in self._chosen.values() if name != family and not directory.home(name)}
         counts = directory.home_counts + Counter(chosen.values()) + Counter({FIRST: self._count_unplaced()})
@@ -104,7 +111,7 @@ class Placer(Homes):
         return min(shards, key=lambda shard: (siblings[shard.number], counts[shard.number], shard.number))
 
     def _count_unplaced(self) -> int:
-        """Returns the number of families that live in shard 0 because they are older than the open shards."""
+        """Returns how many families live in shard 0 by default, because the directory has no entry for them."""
         local = self._local
         if (now_ms := local.clock.monotonic_ms()) >= self._recount_ms:
             directory, self._recount_ms = local.directory, now_ms + RECOUNT_MS
@@ -117,5 +124,6 @@ class Placer(Homes):
         own, number = local.state.shard_number, local.directory.shard_of(topic)
         if own not in (NOWHERE, number):
             call = GetTarget(topic=topic, position=local.position)
-            return await self._peers.ask(local.directory.shards[number], call, Target)  # The join reports a failure.
+            # A failure is ignored here, because the later attempt to bring both topics into one shard reports it.
+            return await self._peers.ask(local.directory.shards[number], call, Target)
         return None

@@ -1,8 +1,8 @@
 """Stops a group that another one has replaced, and tells the shards where shard 0 is.
 
 A shard normally learns of its replacement from its copy of the directory. Shard 0 copies from nobody, and a shard that
-is cut off from it gets no copy. So their leaders ask other shards for later entries. Such an entry goes into the
-group's own log, where it stops every member, and survives a restart.
+is cut off from it gets no copy. So the leaders of such shards ask other shards for newer directory entries. An entry
+that names a replacement goes into the group's own log, where it stops every member, and survives a restart.
 """
 
 from __future__ import annotations
@@ -57,7 +57,11 @@ class ReplacementWatcher:
             await local.rest(ROUND_MS)
 
     def _silent_shards(self) -> list[Shard]:
-        """Shard 0 polls all shards. Any other polls one at a time, and only while it gets no directory updates."""
+        """Returns the shards to poll now, among those with which this node has had no contact for `SILENT_MS`.
+
+        Shard 0 polls all of them. Any other shard polls one at a time, and only while it can't get the directory from
+        shard 0.
+        """
         local, asked_ms, heard_ms = self._local, self._asked_ms, self._server.heard_ms
         if not local.is_first and self._follower.is_following:
             return []
@@ -97,7 +101,8 @@ class ReplacementWatcher:
             return
         entries: tuple[Entry, ...] = (own,)
         if not has_directory and later.layout is not None:
-            # The adoption must wait for these shards, even if none of them runs by then.
+            # This group has no directory, so also store the list of shards. `falconq shard adopt` then waits for them,
+            # even if none of them runs by that time.
             entries = (later.layout, *islice(later.shards.values(), PAGE_ENTRIES_MAX))
         state = replace(CopyState(0, local.name, FIRST) if local.is_first else copy, serial=copy.serial + 1)
         await local.commit(CopyDirectory(NO_DEADLINE, state, entries, {}))

@@ -26,12 +26,16 @@ from falconq_cluster.shards.transport import calls
 from falconq_cluster.shards.transport.calls import FOLLOW_WAIT_MS
 
 LEADER_CHECK_MS = 250
-"""A partitioned member must redirect its followers quickly, since new families wait for their copies."""
+"""While a shard's long poll for the directory waits here, this member checks this often that it has a leader.
+
+A member that is cut off must quickly send the caller elsewhere, because a new family can't be used until its shard has
+copied the directory.
+"""
 POSITION_WAIT_MS = 1500
 STEP_TOPICS = 500
 """The sizes of this many topics are added up in about 3 ms."""
 CANDIDATE_MS = 5000
-"""A group that has not called for this long is no longer a candidate."""
+"""A Raft group that waits to be added as a shard is forgotten once it has not called for this long."""
 
 
 class RpcServer:
@@ -54,7 +58,7 @@ class RpcServer:
             calls.Match: self._match,
             calls.GetQueues: self._queues,
         }
-        """The service adds the handlers of moves."""
+        """The handler of each type of call. `Shards` (service.py) adds the handlers of moves."""
         self.heard_ms: dict[str, int] = {}
         """When each shard last asked this member for the directory, by cluster id."""
         self.witness: calls.Candidate | None = None
@@ -139,7 +143,10 @@ class RpcServer:
         return entry if isinstance(entry, Shard) else None
 
     def _shows_replacement(self, call: calls.Follow) -> bool:
-        """Whether the caller has copied a directory that this group, as shard 0, should have but lacks."""
+        """Whether the call proves that another group has replaced this one as shard 0.
+
+        It does if the caller has copied directory entries from that group which this one lacks.
+        """
         local, shard = self._local, self._entry_of(call.shard)
         if not local.is_first or not call.root or local.state.cluster.cluster_id == call.copy.source_id:
             return False
@@ -150,7 +157,11 @@ class RpcServer:
         return is_on_record and call.copy.seen > local.position and local.why_unavailable() is None
 
     def _forgotten_entries(self, call: calls.Follow) -> changes.Entries:
-        """Marks the caller as lost if it uses directory entries that a restore has lost. The caller then stops."""
+        """Returns entries that mark the calling shard as lost, or nothing if there is no need.
+
+        They are needed if shard 0 was restored from a backup made before the caller entered service. The caller stops
+        serving once it has copied them.
+        """
         local, copy, shard = self._local, call.copy, self._entry_of(call.shard)
         if copy.cluster_id != call.cluster_id or copy.source_id == local.cluster_id or copy.seen >= local.position:
             return ()
@@ -253,7 +264,7 @@ class RpcServer:
         if call.pull_id:
             parts = await self._service.find_first_try([request.part(*consumer) for consumer in call.consumers])
             for topic, _ in call.consumers:
-                self._local.check_home(topic)  # The leases may have moved with their topic.
+                self._local.check_home(topic)  # The topic may have moved to another shard meanwhile, with its leases.
             return [calls.Seen(part.topic, part.consumer, None, part.count) for part in parts]
         seen = await self._service.pull_topics(request)
         return [calls.Seen(each.topic, each.consumer or "", each.reason) for each in seen]

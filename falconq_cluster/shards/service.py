@@ -145,6 +145,9 @@ class Shards:
 
 
 def _ended(task: asyncio.Task[None]) -> None:
-    """A node that no longer copies the directory would accept revoked tokens, so a bug there stops the process."""
+    """Stops the process if a background task has ended without being cancelled.
+
+    For example, a node that no longer copies the directory would go on accepting revoked tokens.
+    """
     if not task.cancelled():
         raise StopProcess(f"the upkeep of the shard failed: {task.exception()!r}")

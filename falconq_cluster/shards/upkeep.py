@@ -1,8 +1,8 @@
 """The background work that directory changes require. With one shard it only sleeps.
 
-Every leader deletes the topics that belong elsewhere, once their home serves. The leader of shard 0 undoes the fences
-and shard removals that a failed node has left unfinished, and returns families to the shards that have kept their last
-copies.
+Every leader deletes the topics that belong elsewhere, once their home serves. If a failed node has left families paused
+for a move or a shard half removed, the leader of shard 0 undoes that. If a restored home lacks a family, that leader
+also gives the family back to the shard that has kept a copy.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ log = structlog.get_logger(__name__)
 
 TEND_MS = 1000
 ABANDONED_MS = 15_000
-"""A move's fence or a shard's removal is undone if it is still unfinished after this time."""
+"""The pause of a moving family, or the removal of a shard, is undone if it is still unfinished after this time."""
 COPIES_MS = 5000
-"""The shards are asked this often for their copies of families whose homes may lack them."""
+"""After a restore, shard 0 asks the shards this often for old copies of families that their homes may now lack."""
 DELETED_MAX = 200
 
 
@@ -45,7 +45,7 @@ class Upkeep:
         self._server = server
         self._handover = handover
         self._unfinished: dict[int, int] = {}
-        """When each unfinished change was first seen, by its position."""
+        """When each paused family or leaving shard was first seen, by the position of its directory entry."""
         self._copies_due_ms = 0
 
     async def run(self) -> None:
@@ -78,7 +78,10 @@ class Upkeep:
                 await self._return_copies()
 
     async def _return_copies(self) -> None:
-        """Compares kept copies with their homes. If both have messages after an undone move, an operator decides."""
+        """After a restore, gives each family back to the shard with its old copy, unless its home would lose data.
+
+        If the restore has undone a move and both shards have messages, both are kept until an operator decides.
+        """
         local = self._local
         kept = [move for move in local.directory.moves.values() if changes.is_kept(local.directory, move.family)]
         if not kept:

@@ -39,7 +39,8 @@ def batch_result(entries: Sequence[Entry], outcomes: Sequence[Outcome]) -> Resul
     for entry, outcome in zip(entries, outcomes, strict=True):
         if isinstance(outcome, FalconQError):
             kind = type_of(outcome)
-            is_senders = kind.fault == "Sender" and kind is not THROTTLED  # Clients retry the others.
+            # Throttling is not reported as the sender's fault, because clients retry only the entries that are not.
+            is_senders = kind.fault == "Sender" and kind is not THROTTLED
             failed.append({"Id": entry.id, "SenderFault": is_senders, "Code": kind.code, "Message": outcome.message})
         else:
             successful.append({"Id": entry.id, **outcome})

@@ -21,7 +21,7 @@ class QueueContext(Protocol):
     caller: Caller
     queue_name: str
     topic: str
-    """The topic of the queue. Both names are empty for ListQueues."""
+    """The topic of the queue. It is empty for ListQueues, and so is `queue_name`."""
     deadline_ms: int
     index: int | None
     """The handler may set this log index, which becomes `Response.index`."""
@@ -34,7 +34,7 @@ class RequestContext(QueueContext, Protocol):
     settlement: Settlement | None
     """The handler may set `about` and `settlement`, which mean the same as in `Response`."""
     queue: QueueView | None
-    """The handler sets it, so that spans can show the ids of its messages."""
+    """The handler sets this to the request's queue, so that trace spans can show the SQS ids of the messages."""
     wait: Wait | None
     all_headers: MultiMapping[str]
 

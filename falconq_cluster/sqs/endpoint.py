@@ -1,7 +1,7 @@
 """The SQS endpoint: it authenticates a request, decodes it, and renders the result of its action.
 
-The gateway serves the connections and applies its limits, page rules, quotas, audit log and telemetry. For those, each
-action is a route named `sqs:<action>`.
+The gateway serves the connections and applies its limits, origin checks, quotas, audit log and telemetry. For those,
+each action is a route named `sqs:<action>`.
 """
 
 from __future__ import annotations
@@ -84,7 +84,10 @@ class Action:
     parameters: type[requests.Parameters]
     handler: Handler
     role: Role
-    """The role that a caller needs for the queue. The route's role decides how the request is audited."""
+    """The role that a caller needs for the queue.
+
+    It can differ from the role in `route`, which decides only how the request is audited.
+    """
     route: Route
 
 
@@ -188,7 +191,10 @@ class SqsEndpoint:
         raise AwsError(errors.WRONG_SIGNATURE, text)
 
     def digest_of(self, caller: Caller) -> bytes:
-        """Returns the digest of the token of a caller who has just been found."""
+        """Returns the digest of the caller's token.
+
+        The token must still exist, so call this right after authentication.
+        """
         return self._tokens.tokens()[caller.name].digest
 
     async def holder(self, digest: bytes) -> Caller:
@@ -274,7 +280,10 @@ class SqsExchange(Exchange):
         self._endpoint, headers = endpoint, self.all_headers
         is_form = headers.get(_CONTENT_TYPE, "").lower().startswith(query_protocol.FORM_TYPE)
         self._target = None if is_form else headers.get(_TARGET)
-        """It is None for a request of the Query protocol, even if its client sends the header."""
+        """The header `X-Amz-Target`, which names the action in the JSON protocol.
+
+        It is None for a request of the Query protocol, even if its client sends the header.
+        """
         self.queue_name = ""
         self.index: int | None = None
         self.about: Subject | None = None
@@ -283,7 +292,10 @@ class SqsExchange(Exchange):
 
     @property
     def kind(self) -> str:
-        """Only the JSON protocol names the action before its body is read."""
+        """The action's route name, or a generic name while the action is unknown.
+
+        Only the JSON protocol names the action before the body is read.
+        """
         action = self._endpoint.actions.get((self._target or "").removeprefix(TARGET_PREFIX))
         return self.operation.id if action is None else action.route.pattern
 
@@ -325,7 +337,8 @@ class SqsExchange(Exchange):
             claim = await self._claim() if is_unread and endpoint.access.is_on else None
             body = await self.body()
             if len(body) > BODY_UNIT:
-                # The gate's units stay taken until this loop iteration ends, so they cover the work on the body below.
+                # Wait until the node has capacity for a large body. The capacity stays reserved until this loop
+                # iteration ends, so it also covers the hashing and decoding below.
                 async with endpoint.gate.passed(units_of_body(len(body)), deadline_ms=self.deadline_ms):
                     pass
             needs_key = endpoint.access.is_on  # Access control may have been turned on while the body arrived.
@@ -341,7 +354,10 @@ class SqsExchange(Exchange):
             raise
 
     async def _claim(self) -> Claim:
-        """Checks the head, so that the body of an unsigned request is never read. Raises: AwsError, not_ready."""
+        """Checks the signature's fields and key id, so that the body of an unsigned request is never read.
+
+        Raises: AwsError, not_ready.
+        """
         claim = read_claim(
             self.method, self.query, self.all_headers, service="sqs", now_ms=self._endpoint.clock.wall_ms()
         )
@@ -350,8 +366,9 @@ class SqsExchange(Exchange):
 
     def _decode(self, body: bytes) -> None:
         if self._target is None and (_JSON_START.match(body) or not (body or self.query)):
-            # This is not a form, although curl calls every body one. A signature always covers these parts, so
-            # changing the content type can't turn a signed JSON request into a form with another action.
+            # Treat a JSON or empty body as the JSON protocol, even though curl labels every body as a form. The body
+            # and the query are always signed, so changing the content type can't turn a signed JSON request into a form
+            # with another action.
             self._target = self.all_headers.get(_TARGET)
         if self._target is not None:
             name = self._target.removeprefix(TARGET_PREFIX)
@@ -390,7 +407,7 @@ class SqsExchange(Exchange):
 
     def _is_limited_receive(self, error: FalconQError) -> bool:
         """Whether a receive has hit a temporary limit. It gets an empty result, as workers treat errors as fatal."""
-        # A full node refuses a request before it reads the body, and then only the target names the action.
+        # An overloaded node refuses a request before reading its body, so only `X-Amz-Target` shows the action.
         is_receive = self.operation.may_wait or self._target == TARGET_PREFIX + RECEIVE
         return is_receive and type_of(error) is errors.THROTTLED
 

@@ -156,7 +156,7 @@ def as_xml_text(text: str) -> str:
 
 
 def is_xml_text(text: str) -> bool:
-    """Whether SQS allows all of its characters. The pattern is the slowest way to find that out."""
+    """Whether SQS allows all characters of the text. Faster checks come first, because the regex is slow."""
     if text.isascii():
         return 0 not in text.encode().translate(_IS_ALLOWED)
     return text.isprintable() or NOT_XML.search(text) is None

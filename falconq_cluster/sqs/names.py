@@ -17,7 +17,7 @@ from falconq_cluster.sqs.protocol.errors import AwsError, invalid, missing, show
 ACCOUNT = "000000000000"
 DEFAULT_REGION = "us-east-1"
 NAME = re.compile(r"[A-Za-z0-9_-]{1,80}")
-"""Standard queues, batch entries and permissions have such names."""
+"""The allowed form of a standard queue's name, a batch entry's id and a permission's label."""
 QUEUE_NAME = re.compile(rf"{NAME.pattern}|[A-Za-z0-9_-]{{1,75}}\.fifo")
 
 _ARN = re.compile(rf"arn:[a-z-]{{1,32}}:sqs:[\w.-]{{0,64}}:[\w-]{{0,64}}:({QUEUE_NAME.pattern})", re.ASCII)

@@ -31,7 +31,10 @@ from falconq_cluster.sqs.queue_changes import QueueChanges, in_force
 
 SOURCES_MAX = 100
 FIRST_STEP_POLLS, POLL_MS = 50, 20
-"""A redrive polls its move task until the first step, so that it can report a task that can't move anything."""
+"""A redrive checks its SQS move task up to `FIRST_STEP_POLLS` times, `POLL_MS` apart, until a message has moved.
+
+That lets the response report a task that fails before moving anything.
+"""
 
 
 @dataclass(slots=True)
@@ -90,7 +93,8 @@ class NativeQueues:
         if queues.views.queue(topic) is None:
             return 0, None
         task, visible = self._latest_task(topic), queues.counts(topic).visible
-        # A task with a destination is not a redrive, so it is left alone.
+        # Only a task that returns messages to their source queues is a redrive. One with an explicit destination is not
+        # cancelled here.
         running = task if task is not None and task.status is MoveStatus.RUNNING and not task.destination else None
         is_moving = visible > 0 and request.count_max != 0
         if not is_moving and running is None:

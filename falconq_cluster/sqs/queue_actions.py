@@ -22,7 +22,10 @@ from falconq_cluster.sqs.queue_changes import QueueChanges, in_force, latest_que
 
 PAGE_MAX = 1000
 AllShards = Callable[[str, str], Awaitable[list[str] | None]]
-"""Lists the queues of all shards with a prefix and after a name. It returns None if there is only one shard."""
+"""A function of (prefix, after) that lists the queues of all shards whose names have the prefix and sort later.
+
+It returns None if there is only one shard.
+"""
 
 
 class QueueActions:

@@ -27,7 +27,10 @@ async def latest_queue(queues: QueueService, name: str, arn_parameter: str = "")
 
 
 def in_force(queue: QueueView) -> settings.Attributes:
-    """Returns the queue's attributes, with its topic's retention. Unlimited retention shows as the maximum of SQS."""
+    """Returns the queue's attributes, with the retention taken from its topic.
+
+    Unlimited retention is shown as the longest period that SQS allows.
+    """
     seconds = queue.retention_ms // 1000 or settings.RETENTION_S_MAX
     return {**queue.row.config.attributes, settings.RETENTION: str(seconds)}
 

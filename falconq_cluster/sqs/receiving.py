@@ -36,7 +36,7 @@ from falconq_cluster.sqs.requests import ReceiveMessage, SettleMessage, SettleMe
 from falconq_cluster.sqs.sending import TRACE_HEADER, check_identifier, sequence_number
 
 _KINDS = {DELETE: ActionKind.ACK, 0: ActionKind.NACK}
-"""What a receipt's visibility timeout means for its lease. Any other timeout extends it."""
+"""Maps a requested visibility timeout to its action on the lease. A timeout that is not listed extends the lease."""
 _decode_text = msgspec.json.Decoder(str).decode
 
 
@@ -57,7 +57,9 @@ class Receiving:
         if wait_s < 0:
             wait_s = int(queue.row.config.attributes["ReceiveMessageWaitTimeSeconds"])
         if visibility_s < 0 and not queue.row.config.visibility_ms:
-            visibility_s = 0  # The consumer supplies the queue's default timeout, unless that is 0.
+            # Without a timeout, the pull uses the consumer's lease time, which is the queue's default. A default of 0
+            # must be passed explicitly.
+            visibility_s = 0
         wait_ms = min(wait_s * 1000, self._wait_ms_max)
         pull = PullRequest(
             topic=context.topic,
@@ -80,7 +82,8 @@ class Receiving:
                 raise invalid_value("ReceiveRequestAttemptId", pull.attempt, error.message) from error
             raise
         context.index, context.about = deliveries.index, deliveries
-        # The handles need the number of the topic that the pull found, and the queue may have been replaced meanwhile.
+        # Read the queue again. Receipt handles contain the internal number of the topic that served the pull, and the
+        # queue may have been deleted and created again meanwhile.
         latest = context.queue = self._queues.views.queue(context.topic)
         if latest is None:
             raise no_such_queue()

@@ -16,7 +16,10 @@ from falconq_cluster.sqs.protocol.errors import invalid, invalid_value, missing
 from falconq_cluster.sqs.protocol.query_protocol import Vocabulary
 
 ESCAPED_NAME_CHARS_MAX = 3 * 80
-"""A longer text names no queue. It is not decoded, because that takes up to 200 bytes of memory for each character."""
+"""The longest that a queue's name can be in a URL, where each of its 80 characters may be a percent escape.
+
+A longer text is refused without decoding, which would take up to 200 bytes of memory for each character.
+"""
 VOCABULARY = Vocabulary(
     namespace="http://queue.amazonaws.com/doc/2012-11-05/",
     items={
@@ -115,7 +118,7 @@ class AttributeValue(Parameters, frozen=True):
 
 
 class Entry(OfQueue, frozen=True):
-    """A request about one message. It is the same as an entry of a batch, which has an id instead of a URL."""
+    """The parameters for one message, either as a whole request (with a queue URL) or as a batch entry (with an id)."""
 
     id: str | None = None
 

@@ -93,8 +93,8 @@ class Sending:
         if len(batch.errors) == len(entries):
             return list(batch.errors.values())
         context.queue = queue
-        # Receivers see the trace context as two more attributes. They may forward all attributes, so the total must
-        # stay within the limit.
+        # Receivers see the trace context as two more message attributes, and may send all attributes on in a new
+        # message. So add it only if every message then stays within SQS's limit of 10 attributes.
         if _TRACEPARENT in context.all_headers and all(map(_has_room_for_trace, entries)):
             batch.traceparent = read_traceparent(context.all_headers.getall("traceparent"))
             batch.tracestate = read_tracestate(context.all_headers.getall("tracestate", ()))
@@ -141,7 +141,7 @@ class _Draft:
         self._call, self.queue, self._queues = context, queue, queues
         self.batch = PublishBatch(context.topic, may_create=False)
         self.results: list[Result] = []
-        """The digests of each message."""
+        """The result of each entry so far, which holds its MD5 digests. It is empty for an invalid entry."""
         self.incomplete: AwsError | None = None
         """The error of a FIFO message that lacks its group or deduplication id, which fails a whole batch."""
         for entry in entries:
@@ -182,13 +182,17 @@ class _Draft:
             check_identifier("MessageGroupId", entry.message_group_id)
         options = self._fifo_options(entry, body, headers) if queue.is_fifo else self._standard_options(entry)
         if options is not None and (options.delay_ms or options.due_ms):
-            headers[stored.SENT_MS] = str(self._queues.now_ms())  # The record's own time will be that of its release.
+            # Keep the time of sending in a header, because a delayed message gets its timestamp only when it becomes
+            # due.
+            headers[stored.SENT_MS] = str(self._queues.now_ms())
         self.batch.add(_encode(text), level, entry.message_group_id, _encode(headers) if headers else None, options)
         return result
 
     def _level(self, own: attributes.Attributes) -> int | str | None:
         if PRIORITY not in own:
-            return 0 if self.queue.is_fifo else None  # A change of the default priority would break the order.
+            # A FIFO queue always uses priority 0, because a change of the topic's default priority would reorder
+            # messages.
+            return 0 if self.queue.is_fifo else None
         if self.queue.is_fifo:
             raise invalid(f"a FIFO queue does not take {PRIORITY}, because priorities would break its order")
         value, levels = own[PRIORITY][1], self.queue.levels
@@ -219,7 +223,8 @@ class _Draft:
         headers[stored.DEDUPLICATION_ID] = identifier
         if row.config.attributes["DeduplicationScope"] == "messageGroup":
             identifier = sha256(f"{group} {identifier}".encode()).hexdigest()
-        # From cluster version 9 on, the machine corrects these times (machine/operations/sqs/fifo_delays.py).
+        # A message must not overtake earlier ones that were sent while the queue's delay was longer. This node may lag,
+        # so from cluster version 9 on the state machine corrects these times (machine/operations/sqs/fifo_delays.py).
         delay_ms, due_ms = row.config.delay_ms, 0
         if row.held_until_ms and self.queue.has_delayed:
             is_held = row.held_until_ms - self._queues.now_ms() > delay_ms

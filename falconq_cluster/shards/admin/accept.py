@@ -31,7 +31,7 @@ from falconq_cluster.shards.transport.pool import Pool
 
 
 class _Offer(NamedTuple):
-    """A running group that asks to be a shard."""
+    """A running Raft group that is to become a shard, with its status, its directory, and connections to it."""
 
     candidate: Candidate
     status: Status
@@ -54,7 +54,7 @@ class _Offer(NamedTuple):
 
 
 class ShardAcceptor:
-    """Accepts groups on a member of shard 0."""
+    """Puts restored Raft groups into service as shards. It runs on a member of shard 0."""
 
     def __init__(self, local: LocalShard, peers: Peers, admin: Admin, health: Health, handover: Handover) -> None:
         self._local = local
@@ -80,7 +80,8 @@ class ShardAcceptor:
             return
         candidate, _ = await self._admin.candidate(name)
         with self._peers.visit(name, candidate.cluster_id, [each.shard_address for each in candidate.members]) as pool:
-            # A member that has just restarted catches up when its pages are read. Before that, its status may be stale.
+            # Read the group's directory before its status. That read makes a member that has just restarted catch up
+            # with its leader, so the status is not stale.
             copy, status = directory_of(await read_pages(pool)), await pool.call(GetStatus(), Status, CALL_MS)
             offer = _Offer(candidate, status, copy, pool, layout.family_dots)
             await self._local.catch_up()
@@ -95,7 +96,8 @@ class ShardAcceptor:
                 await self._finish_split(shard.number, offer, force=force)
             else:
                 await self._accept_restored(offer, force=force)
-        await self._check_serves(name, "shard_unavailable")  # It may only be slow, so the client retries.
+        # The shard may only be slow to start serving, so use an error code that makes the client retry.
+        await self._check_serves(name, "shard_unavailable")
 
     async def _check_serves(self, name: str, code: str) -> None:
         try:
@@ -128,7 +130,8 @@ class ShardAcceptor:
             return
         homes = changes.moving_to(self._local.directory, number)
         source = self._local.directory.shards[homes[0].shard]
-        # A setting may have changed just before the fence.
+        # Check again that the split separates no topic from its dead-letter topic, because that setting may have
+        # changed just before the families' writes were stopped.
         check_link(await offer.find_link([home.family for home in homes]))
         status = await self._peers.ask(source, GetStatus(), Status)
         before = (status and status.members_count) or len(source.members)
@@ -154,7 +157,8 @@ class ShardAcceptor:
                 return changes.loss(directory, known)
             return changes.unknown_shard(directory, name)
 
-        # The entry is written first, without a cluster id, so that the homes apply before any shard deletes a copy.
+        # First record the shard as lost, which means without a cluster id. It then does not serve until the families'
+        # homes have been corrected below, so no shard deletes its copy of a family too early.
         await local.change(mark_lost)
         await found.carry_out(local, self._handover, self._peers.named(name).number)
         await local.change_all(lambda directory: changes.overwriting(directory, offer.copy))

@@ -112,7 +112,10 @@ class Admin:
         return known is None
 
     async def await_copy(self, name: str) -> None:
-        """Waits a while for the shard to copy the directory. The change takes effect even if it does not."""
+        """Waits a while for the shard to copy the latest directory.
+
+        A timeout is ignored, because it undoes no change.
+        """
         if shard := self._local.directory.shard_named(name):
             await self._peers.ask(shard, Reach(position=self._local.position), type(None), CALL_MS)
 
@@ -136,12 +139,15 @@ class Admin:
                     await local.try_change((active,))
                 raise
             if shard.state is not ShardState.ACTIVE and local.directory.home_counts[shard.number]:
-                await local.raise_ids(None)  # Other shards get its families without a move.
+                # Other shards will take over this shard's families without copying them, so new ids must be higher than
+                # any that it has issued.
+                await local.raise_ids(None)
             if shard.state is ShardState.LOST:
                 copies = await kept_copies(self._peers, local.directory, shard.number)
                 await local.change_all(partial(changes.given_back, holders=copies.holders))
             if is_empty and shard.state is ShardState.ACTIVE:
-                # The removal is checked again after this fence is set, because a topic may be created meanwhile.
+                # A leaving shard refuses all requests. The next round of the loop checks again that it is empty,
+                # because a topic may have been created meanwhile.
                 entries: Entries = (replace(shard, state=ShardState.LEAVING),)
             elif is_empty or shard.state is ShardState.LOST:
                 entries = changes.removal(local.directory, shard)
@@ -176,7 +182,10 @@ class Admin:
         return not families
 
     async def split(self, name: str, source: str, families: Sequence[str], *, family_dots: int | None) -> bool:
-        """Fences the families for a new shard, and returns whether the split is new."""
+        """Begins a split by stopping all requests to the families that go to the new shard `name`.
+
+        Returns False if this split had already begun.
+        """
         await self._local.catch_up()
         local, dots = self._local, self._family_dots(family_dots)
         known = local.directory.shard_named(name)

@@ -1,7 +1,8 @@
-"""Puts a restored shard 0 into service.
+"""Puts a restored shard 0 into service, which is called adoption.
 
-Its directory may be out of date, so it first merges the copies of all other shards. The adoption gives it a position
-above all of theirs. That makes them follow it, and stops any earlier shard 0 that hears of it (replacement.py).
+Its directory of shards may be out of date, so it first merges the copies that all other shards have. It then makes a
+change whose number (position) is higher than any in those copies. That makes the shards copy from it, and stops any
+earlier shard 0 that hears of it (replacement.py).
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ HEARING_MS = 3000
 
 
 class _Copy(NamedTuple):
-    """What one running group knows."""
+    """The copy of the directory that one running Raft group has, and that group's status."""
 
     shard: str
     pages: list[Page]
@@ -54,7 +55,11 @@ class Adoption:
         self._started_ms = local.clock.monotonic_ms()
 
     async def adopt(self, without: Collection[str], *, force: bool) -> None:
-        """The shards in `without` become lost, whether or not they respond. Raises: precondition_failed, not_ready."""
+        """Merges the other shards' copies of the directory, and puts this group into service as shard 0.
+
+        The shards in `without` are recorded as lost, whether or not they respond.
+        Raises: precondition_failed, not_ready.
+        """
         local = self._local
         if not local.is_first or not local.member.shard_address:
             raise refused("send this request to a member of the restored shard-0 that has a shard_address")
@@ -85,9 +90,11 @@ class Adoption:
         group = Restored(local.name, FIRST, local.name, own, await self._server.family_sizes(dots), find_link)
         found = await compare(self._peers, whole, group, lost)
         require_consent(found.losses, force=force)
-        if found.taken:  # Only recorded moves keep the upkeep from deleting these families meanwhile.
+        # These families will return to this shard. Until then, only a `Move` entry in the directory keeps the upkeep
+        # from deleting them here, and older cluster versions can't store one.
+        if found.taken:
             require_version(RECORDED_MOVES_VERSION, local.state.cluster.version, local.raft.awaited_upgrades)
-        await local.raise_ids(None)  # This group may have started without data, and so with the first ids.
+        await local.raise_ids(None)  # If this group started without data, it would otherwise reuse earlier ids.
         for copy in copies:
             await self._merge(copy.pages)
 
@@ -153,9 +160,11 @@ class Adoption:
 
 
 def _lost_shards(whole: Directory, heard: Collection[str], without: Collection[str]) -> list[int]:
-    """Returns the numbers of the shards in `without`. Raises: precondition_failed if another one is missing.
+    """Returns the numbers of the shards in `without`, which are to be recorded as lost.
 
-    A shard that was being split off counts too, because the split may have ended after the backup.
+    Every other shard must be in `heard`. That includes one that was being split off, because the split may have ended
+    after the backup.
+    Raises: precondition_failed if a shard is in neither collection.
     """
     others: list[Shard] = [
         each for each in whole.shards.values() if each.number != FIRST and each.state is not ShardState.LOST

@@ -1,7 +1,8 @@
 """Compares a restored group with the other shards, before `accept` or `adopt` puts it into service.
 
-A family goes to the side that has its messages. If both have some, the present home keeps it, and deleting the other
-copy needs the operator's consent. A copy that may be the last one is kept until the other side has responded.
+A family that both the restored group and another shard claim goes to the one that has its messages. If both have some,
+the present home keeps it, and deleting the other copy needs the operator's consent. A copy that may be the last one is
+kept until the other side has responded.
 """
 
 from __future__ import annotations
@@ -40,15 +41,24 @@ class Comparison(NamedTuple):
     """The directory changes that are needed before the group serves, and the losses that they cause."""
 
     taken: list[str]
-    """The group's families that have never held a message in their current home."""
+    """The families that the restored group takes back, because their current home has never held a message of them."""
     lacked: dict[str, tuple[FamilySize, Shard]]
-    """The families that the group lacks. They go back to the shards that have kept copies of them."""
+    """The families that belong to the restored group, but are missing from its data.
+
+    Each goes back to the shard that has kept a copy. The value is that copy's size and that shard.
+    """
     marks: dict[str, tuple[MoveState, str]]
-    """The move state and reason to record for some families. They decide whether those families' copies are kept."""
+    """The `MoveState` and the reason to record in the directory, by family.
+
+    The state decides whether shards other than the family's home keep or delete their copies of it.
+    """
     losses: list[str]
 
     def entries(self, directory: Directory) -> list[Entry]:
-        """Returns the changes that are still to be made. The taken families are reclaimed after them."""
+        """Returns the directory entries for `lacked` and `marks` that are not written yet.
+
+        `carry_out` handles `taken`.
+        """
         entries = changes.given_back(directory, self.lacked)
         for family, (state, reason) in self.marks.items():
             known, home = directory.moves.get(family), directory.home_of(family)
@@ -105,8 +115,8 @@ async def compare(peers: Peers, whole: Directory, group: Restored, lost: Collect
             marks[name] = MoveState.UNCHECKED, ""
         elif changes.is_kept(whole, name):
             marks[name] = MoveState.ENDED, ""
-    # A backup from just after a move has a copy that was about to be deleted. That is no loss yet, because the two
-    # copies are compared when the family's home is accepted.
+    # A backup from just after a move still has the families that had left. Don't report those as a loss yet if their
+    # home does not respond, because the two copies are compared when that home is accepted.
     left = {name for name in claimed if homes[name] is None and group.copy.home_of(name) != group.copy.copy.number}
     doomed = [size for size in foreign if size.family not in left or changes.is_kept(whole, size.family)]
     losses += _of_foreign(group, whole, doomed, lost)

@@ -11,7 +11,10 @@ NAMED_MAX = 10
 
 
 def require_consent(losses: Sequence[str], *, force: bool) -> None:
-    """All losses are listed together, since one `force` accepts all of them. Raises: precondition_failed."""
+    """Refuses a command that would cause losses, unless `force` is set. Raises: precondition_failed.
+
+    The error lists all losses together, since one `force` accepts all of them.
+    """
     if losses and not force:
         text = f"{'; '.join(losses)}; nothing was changed, so pass 'force' to agree"
         raise FalconQError("precondition_failed", text, details={"losses": list(losses)})

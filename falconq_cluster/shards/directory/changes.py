@@ -1,6 +1,7 @@
 """Plans the changes of the directory. Each function returns the entries for one `ChangeDirectory`.
 
-An entry carries the position of the one that it replaces, so a plan that another change has made stale is refused.
+Each change of the directory has a sequence number, its position. A planned entry carries the position of the entry that
+it replaces, so the plan is refused if another change has replaced that entry first.
 
 A family changes its home in three steps. Shard 0 fences it. Its data is copied, if it has any. Then one change names
 the new home, or lifts the fence. A fence stops writes to the family, and is stored like any other entry. So a backup or
@@ -44,20 +45,29 @@ def first_entries(name: str, cluster_id: str, member: Member, family_dots: int) 
 
 
 def replacing(directory: Directory, entry: Entry) -> Entry:
-    """Returns the entry, prepared to replace the current one with the same key: it carries that one's position."""
+    """Returns the entry with the position of the current entry of the same key, or with 0 if there is none.
+
+    The state machine accepts the change only if that position is still current.
+    """
     old = directory.entries.get(entry.key)
     return replace(entry, position=0 if old is None else old.position)
 
 
 def new_shard(directory: Directory, name: str, state: ShardState) -> Shard:
-    """Returns the entry of a shard with a number that was never used. Write it together with shard 0's entry."""
+    """Returns the entry of a new shard, with a number that was never used.
+
+    Rewrite shard 0's entry in the same change, so that two concurrent changes can't both take that number.
+    """
     shard = replacing(directory, Shard(0, name, directory.last_position + 1, state))
     assert isinstance(shard, Shard)
     return shard
 
 
 def with_member(shard: Shard, member: Member, present: Collection[str] | None) -> Entries:
-    """Records a member's addresses. Only a leader knows for sure who is `present`; the others pass None."""
+    """Returns the shard's entry with this member's addresses, or nothing if that changes nothing.
+
+    Members that are not in `present` are dropped. Only a leader knows them for sure, so other nodes pass None.
+    """
     members = {each.node: each for each in shard.members if present is None or each.node in present}
     members[member.node] = member
     changed = replace(shard, members=tuple(members[node] for node in sorted(members)))
@@ -65,7 +75,10 @@ def with_member(shard: Shard, member: Member, present: Collection[str] | None) -
 
 
 def fenced(directory: Directory, family: str, target: int) -> Home:
-    """Returns the family's entry with a fence. Raises: precondition_failed if it has one."""
+    """Returns the family's entry, marked as moving to `target`. That mark (a fence) stops the family's requests.
+
+    Raises: precondition_failed if the family is already moving.
+    """
     if family in directory.moving:
         raise refused(f"the family {family!r} is already moving; finish or abort that split first")
     home = directory.home(family) or replacing(directory, Home(0, family, FIRST))
@@ -74,7 +87,10 @@ def fenced(directory: Directory, family: str, target: int) -> Home:
 
 
 def begin_split(directory: Directory, name: str, source: Shard, families: Sequence[str]) -> Entries:
-    """Fences the families for a new shard. Raises: precondition_failed."""
+    """Returns the entries that create a shard for a split, and stop the requests of the families that go to it.
+
+    Raises: precondition_failed.
+    """
     check_free(directory, families)
     shard = new_shard(directory, name, ShardState.SPLITTING)
     homes = [fenced(directory, family, shard.number) for family in families]
@@ -90,18 +106,21 @@ def moving_to(directory: Directory, target: int) -> list[Home]:
 
 
 def has_fence(copy: Directory, homes: Iterable[Home]) -> bool:
-    """Whether data with this copy of the directory was read after the families' last write."""
+    """Whether a backup's copy of the directory has these fences, which stopped the families' writes.
+
+    If so, the backup has all data of those families.
+    """
     return all(copy.moving.get(home.family) == home for home in homes)
 
 
 def switched(directory: Directory, target: Shard, homes: Collection[Home]) -> Entries:
-    """Makes the target the families' home. Its own entry is rewritten, so that it can't be removed concurrently."""
+    """Makes the target the families' home. The target's entry is rewritten too, to exclude its concurrent removal."""
     new = (Home(home.position, home.family, target.number, NOWHERE, home.position) for home in homes)
     return target, *new, *ended(directory, (home.family for home in homes))
 
 
 def ended(directory: Directory, families: Iterable[str]) -> Entries:
-    """Ends the moves that these families have, including failed ones."""
+    """Returns the entries that mark these families' running or failed moves as ended."""
     moves = filter(None, map(directory.moves.get, families))
     return tuple(Move(move.position, move.family, move.target, MoveState.ENDED) for move in moves)
 
@@ -133,7 +152,10 @@ def wanted(directory: Directory, families: Sequence[str], target: int) -> Entrie
 
 
 def aborted(directory: Directory, families: Sequence[str], target: int) -> Entries:
-    """Ends the moves into the target, including those that are recorded only in the target's own log."""
+    """Ends these families' moves into the target, and lets the families take requests again.
+
+    A family without a move in the directory gets an ended one, since the target's own log may have recorded its move.
+    """
     own = [family for family in families if family not in directory.moves or directory.moves[family].target == target]
     ends = (replacing(directory, Move(0, family, target, MoveState.ENDED)) for family in own)
     return *ends, *lifted(fence for fence in moving_to(directory, target) if fence.family in families)
@@ -154,13 +176,13 @@ def moves_by_group(directory: Directory, target: int) -> dict[tuple[str, ...], M
 
 
 def is_kept(directory: Directory, family: str) -> bool:
-    """Whether shards keep their copies of a family, because its home may lack it after a restore."""
+    """Whether other shards must keep their old copies of a family, because its home may lack it after a restore."""
     move = directory.moves.get(family)
     return move is not None and move.state in (MoveState.UNDONE, MoveState.UNCHECKED)
 
 
 def given_back(directory: Directory, holders: Mapping[str, tuple[FamilySize, Shard]]) -> list[Entry]:
-    """Returns families to the shards that have kept copies of them. The current home must not be serving."""
+    """Makes each shard in `holders` the home of the family whose copy it has kept. The old home must not be serving."""
     entries: list[Entry] = []
     for family, (_, holder) in holders.items():
         if directory.home_of(family) != holder.number:
@@ -170,7 +192,7 @@ def given_back(directory: Directory, holders: Mapping[str, tuple[FamilySize, Sha
 
 
 def lifted(homes: Iterable[Home]) -> Entries:
-    """Lifts the fences, and leaves the families where they are."""
+    """Lets families that were paused for a move take requests again, in their present homes."""
     return tuple(replace(home, moving_to=NOWHERE) for home in homes)
 
 
@@ -193,7 +215,10 @@ def unknown_shard(directory: Directory, name: str) -> Entries:
 
 
 def overwriting(directory: Directory, copy: Directory) -> list[Entry]:
-    """Returns entries that override whatever a shard's copy has and a restored shard 0 has never seen."""
+    """Returns the entries to rewrite so that shard 0's directory overrides the newer entries of a shard's copy.
+
+    A copy has such entries if shard 0 was restored from a backup that was made before them.
+    """
     entries: list[Entry] = []
     for entry in later_entries(directory, copy):
         if isinstance(entry, Home):

@@ -1,7 +1,7 @@
 """Copies the directory from shard 0 into the log of another shard.
 
-The follower requests the entries after its position, and gets a page. Its leader turns the page into an operation,
-which the machine accepts only in the state for which it was prepared.
+The copying shard requests the entries after the last one that it has, and gets a page of them. Its leader turns the
+page into an operation, which the state machine refuses if the shard's copy has changed meanwhile.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from falconq_cluster.machine.versions import RECORDED_MOVES_VERSION
 
 PAGE_ENTRIES_MAX = 400
 PAGE_SEEDED_MAX = 4
-"""A page has at most this many families that bring topics with them, since each may write a hundred keys."""
+"""A page has at most this many entries that contain topics to create (`Home.seeds`, from releases before 0.4.0).
+
+Applying one such entry may write a hundred keys.
+"""
 TOKEN_CHANGES_MAX = 100
 
 
@@ -46,7 +49,7 @@ class Page(msgspec.Struct, frozen=True):
     last: int
     """The last position of the source's directory."""
     tokens: dict[str, CopiedToken] | None
-    """All tokens if the page includes their last change, and otherwise None."""
+    """All access tokens, if the page has the `TokensChanged` entry. Otherwise it is None."""
     moves: tuple[Move, ...] = ()
     """These entries have their own field, because releases before 0.4.0 can't read them."""
 
@@ -95,7 +98,8 @@ def copy_operation(state: State, asked: CopyState, page: Page, *, shard: str, nu
     following = replace(copy, shard=shard, number=number, seen=page.last)
     entries, tokens = page.entries_for(state), _token_changes(state.tokens, page.tokens)
     if len(tokens) > TOKEN_CHANGES_MAX:
-        entries, tokens = (), dict(islice(tokens.items(), TOKEN_CHANGES_MAX))  # The page is requested again.
+        # Store only some token changes now, and don't advance the position, so that the same page is requested again.
+        entries, tokens = (), dict(islice(tokens.items(), TOKEN_CHANGES_MAX))
     else:
         following = replace(following, source_id=page.source_id, position=page.end)
         if page.end == page.last:
@@ -106,12 +110,12 @@ def copy_operation(state: State, asked: CopyState, page: Page, *, shard: str, nu
 
 
 def is_stale(copy: CopyState, page: Page) -> bool:
-    """Whether the page comes from a member of shard 0 that is behind one that this copy has read before."""
+    """Whether the page's sender, a member of shard 0, has an older directory than this shard has already seen."""
     return page.last < copy.seen
 
 
 def gives_families(page: Page, number: int) -> bool:
-    """Whether the page may let the shard of this number serve a family that another log has served before."""
+    """Whether the page may make the shard of this number the home of a family that another Raft group has served."""
     return any(
         (isinstance(entry, Home) and entry.shard == number) or (isinstance(entry, Shard) and entry.number == number)
         for entry in page.entries
@@ -119,7 +123,10 @@ def gives_families(page: Page, number: int) -> bool:
 
 
 def merge_operation(state: State, page: Page, shard: str) -> tuple[CopyDirectory, bool]:
-    """Returns an operation that merges another copy's page into a restored shard 0, and whether it is the last one."""
+    """Returns an operation that merges a page of another shard's directory into a restored shard 0.
+
+    The second result is False if the page needs further operations, because too many tokens have changed.
+    """
     known = state.directory.entries.get(TokensChanged(0).key)
     theirs = next((entry for entry in page.entries if isinstance(entry, TokensChanged)), None)
     is_later = theirs is not None and (known is None or known.position < theirs.position)

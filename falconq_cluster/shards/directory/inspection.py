@@ -40,18 +40,24 @@ class Load(msgspec.Struct, frozen=True):
 
 
 class Examination(msgspec.Struct, frozen=True):
-    """Whether some families could leave a shard."""
+    """What a shard reports about some of its families, so that shard 0 can decide whether they may leave it."""
 
     link: tuple[str, str] | None
     """A topic and its dead-letter topic that would be separated if the families left, or None."""
     seeds: tuple[TopicSeed, ...] | None
-    """This is empty if the families have no topics or links, and None otherwise. Older releases send unused topics."""
+    """An empty tuple means that the families have no topics and no dead-letter links to other families.
+
+    Otherwise it is None, except that older releases list the topics here if these have never held a message.
+    """
     unused_group: tuple[str, ...] = ()
-    """The examined families and all that are linked to them. It is empty if any of them has ever held a message."""
+    """The examined families, and all that are connected to them by dead-letter topics.
+
+    It is empty if any of them has ever held a message.
+    """
     load: Load | None = None
-    """Releases before 0.4.0 send none."""
+    """The resources that the families' topics use. Releases before 0.4.0 send none."""
     id_index: int | None = None
-    """The shard's `Machine.id_index`. Releases before 0.5.0 send none."""
+    """An upper bound of the ids that the shard has issued (`Machine.id_index`). Releases before 0.5.0 send none."""
 
     @property
     def is_empty(self) -> bool:
@@ -59,7 +65,7 @@ class Examination(msgspec.Struct, frozen=True):
 
     @property
     def is_unused(self) -> bool:
-        """Whether the families have never held a message, and are linked to no other family."""
+        """Whether the families have never held a message, and share no dead-letter topic with another family."""
         return self.link is None and (self.seeds is not None or bool(self.unused_group))
 
     def yields_to(self, copy: FamilySize | None) -> bool:
@@ -125,7 +131,7 @@ def crossing_link(state: State, families: Collection[str], family_dots: int) -> 
 
 
 def _targets(topic: TopicState) -> Iterator[str]:
-    """Yields the topics to which the machine moves this one's messages, and "" for each setting that names none."""
+    """Yields the topics to which this topic sends dead letters or redrives messages. An unset destination yields ""."""
     yield topic.config.dead_letter_topic
     if topic.redrive_left:  # A redrive continues after its destination has changed its dead-letter topic.
         yield topic.redrive_to

@@ -1,1 +1,1 @@
-"""Moves of families, with one module for each of the three shards that take part."""
+"""Moves of families between shards. The source, the target and the coordinating shard 0 each have a module."""

@@ -1,4 +1,4 @@
-"""Validates every change of a family's home: links, versions, free space, limits and the number of replicas."""
+"""Checks a planned move of families: dead-letter links, versions, free space, limits and the number of replicas."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from falconq_cluster.shards.transport.peers import Peers
 
 
 async def check_leaving(peers: Peers, source: Shard, families: Sequence[str], family_dots: int) -> Load | None:
-    """Returns the families' load. Raises: precondition_failed if one is linked to a family that would stay."""
+    """Returns the resources that the families use in the source shard.
+
+    Raises: precondition_failed if the move would separate a topic from its dead-letter topic.
+    """
     examine = Examine(families=tuple(families), family_dots=family_dots, is_split=True)
     examination = await peers.call(source, examine, Examination)
     check_link(examination.link)
@@ -59,7 +62,11 @@ async def check_move(local: LocalShard, peers: Peers, families: Sequence[str], t
 
 
 def _check_room(target: str, room: Load | None, loads: Sequence[Load]) -> list[str]:
-    """Disk usage is only an estimate, so it is returned as a risk. Raises: precondition_failed for other limits."""
+    """Checks that the families fit in the target, and returns a warning if its disk may be too small.
+
+    Disk usage is only an estimate, so it causes no refusal.
+    Raises: precondition_failed if any other limit would be exceeded.
+    """
     risks = []
     for name, left in {} if room is None else asdict(room).items():
         needed, left = sum(getattr(load, name) for load in loads), max(left, 0)  # noqa: PLW2901

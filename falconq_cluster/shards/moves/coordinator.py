@@ -1,7 +1,7 @@
-"""Shard 0's side of a move: it records where each family is to go, and sets and ends the fence for the target.
+"""Shard 0's side of a move: it records where each family is to go.
 
-Before cluster version 10, a directory can't record a move. The target's own log then records the move instead
-(`Expect`).
+When the target asks, shard 0 stops the families' requests (sets a fence), and later switches their homes or lifts the
+fence. Before cluster version 10, a directory can't record a move, so the target's own log does (`Expect`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from falconq_cluster.shards.transport.calls import (
 from falconq_cluster.shards.transport.peers import Peers
 
 TARGET_MS = 1000
-"""How long a command waits for a target whose response is optional."""
+"""The timeout for asking a move's target shard for its progress, or for telling it of an abort."""
 
 
 def shown_moves(directory: Directory, target: int) -> list[Progress]:
@@ -73,7 +73,8 @@ class Coordinator:
         if leaving:
             await check_known(local, self._peers, self._peers.first(), leaving, directory.layout.family_dots)
             risks = await check_move(local, self._peers, leaving, target)
-            # Users repeat the command to see the progress, and by then the copy has used some of the free space.
+            # Don't ask for consent again if the move is already running. Users repeat the command to see the progress,
+            # and by then the copy itself has used some of the target's free space.
             is_running = all(local.directory.target_of(family) == target.number for family in leaving)
             require_consent(risks, force=force or is_running)
         if is_dry_run:
@@ -128,7 +129,8 @@ class Coordinator:
         silence = f"{name} has no leader that responds"
         if reported is None and not local.records_moves:
             raise FalconQError("shard_unavailable", silence, details={"shard": name})
-        await local.catch_up()  # The caller will next look up the homes of the families whose move has finished.
+        # Catch up again, so that the caller sees the new homes of the families whose move has just finished.
+        await local.catch_up()
         unrecorded = [
             each for each in (reported or {}).values() if not any(map(local.directory.last_move, each.families))
         ]
@@ -142,7 +144,10 @@ class Coordinator:
         ]
 
     async def fence(self, call: Fence) -> int:
-        """Returns the directory's position with the fence. Raises: precondition_failed."""
+        """Stops the families' requests for the last step of their move, and returns the directory's new position.
+
+        Raises: precondition_failed.
+        """
         await self._local.catch_up()
 
         def plan(directory: Directory) -> Entries:
@@ -161,7 +166,11 @@ class Coordinator:
         return self._local.position
 
     async def end(self, call: EndMove) -> int:
-        """Switches the homes or lifts the fences, if those are still set. Returns the directory's new position."""
+        """Ends the pause of moving families, and returns the directory's new position.
+
+        The target becomes their home if its copy is complete and all of them are still paused for this move. Otherwise
+        they stay where they are.
+        """
         local, first = self._local, call.fences[0]
         await local.catch_up()
         is_switched = False

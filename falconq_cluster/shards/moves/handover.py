@@ -1,6 +1,7 @@
 """Changes a family's home without copying data, which is safe only while the home has no data to lose.
 
-The home is examined after the fence is set, so that no first topic or message can arrive before the switch.
+The home is examined again after the family's requests have been stopped (fenced), so that no first topic or message can
+arrive before the switch.
 """
 
 from __future__ import annotations
@@ -41,11 +42,13 @@ class Handover:
         local = self._local
         while True:
             await local.until(lambda: not local.directory.moves_briefly(family), local.deadline_ms())
-            # Checking before the fence avoids pausing a family that can't leave.
+            # Examine the family before stopping its requests, so that one which can't leave is not paused.
             found, directory = await self.examine(family), local.directory
             if not may_leave(found):
                 return False
-            if directory.home(family) is None and found.is_empty:  # The machine refuses this if a topic comes first.
+            # A family without an entry needs no pause, because the state machine refuses its new home if it has got a
+            # topic meanwhile.
+            if directory.home(family) is None and found.is_empty:
                 home = changes.replacing(directory, Home(0, family, number))
                 if await local.try_change((home, *changes.ended(directory, [family]))):
                     return True
@@ -57,7 +60,8 @@ class Handover:
         try:
             is_free = fence is not None and may_leave(found := await self.examine(family))
             if is_free:
-                await local.raise_ids(found.id_index)  # The home may have had topics of this family before.
+                # The old home may once have had topics of this family, whose ids must not be issued again.
+                await local.raise_ids(found.id_index)
             while is_free and fence and local.directory.moving.get(family) == fence:
                 target = local.directory.shards.get(number)
                 if target is None or target.state not in (ShardState.ACTIVE, ShardState.LOST):

@@ -20,11 +20,11 @@ from falconq_cluster.shards.transport.calls import GetRows
 
 EXPORTS_MAX = 4
 IDLE_MS = 30_000
-"""An export whose target has not called for this long is dropped."""
+"""The state of a copy to another shard is dropped if that shard has not requested a page for this long."""
 
 
 class Rows(msgspec.Struct, frozen=True):
-    """One page of an export."""
+    """One page of the stored rows that a move copies from the source shard to the target."""
 
     page: ImportRows
     finish: FinishImport | None
@@ -32,14 +32,20 @@ class Rows(msgspec.Struct, frozen=True):
     sent_bytes: int
     total_bytes: int
     now_ms: int = 0
-    """The source's log time when it made the page, which an idle source has not stored. Release 0.3.0 sends none."""
+    """The source's current log time when it made the page. Release 0.3.0 sends none.
+
+    The time in the page itself may be much older, because an idle shard stores no new times.
+    """
 
 
 @dataclass(slots=True)
 class _Running:
     export: Export
     index_checks: Iterator[int]
-    """A damaged index hides rows without an error, so these steps must end before the copy counts as whole (P26)."""
+    """Checks the indexes of the store's LevelDB tables, one step for each item.
+
+    A damaged index makes reads skip rows silently, so the copy is complete only once all steps have passed (P26).
+    """
     target: int
     called_ms: int
     last: Rows | None = None
@@ -47,7 +53,7 @@ class _Running:
 
 
 class Exports:
-    """The exports of this node, which live in its memory only."""
+    """The copies of families that this node is sending to other shards. Their progress is kept in memory only."""
 
     def __init__(self, local: LocalShard) -> None:
         self._local = local
@@ -73,17 +79,22 @@ class Exports:
             page, finish = export.next_page(local.raft.elapsed_ms())
             is_whole = export.is_caught_up and self._check_next_indexes(attempt)
             if is_whole:
-                self._check(families)  # The families may have been linked to others, or moved, since the first page.
+                # Since the first page, the families may have moved or got a dead-letter topic in another family.
+                self._check(families)
             sizes = export.sent_bytes, export.total_bytes
             running.last = Rows(page, finish if is_whole else None, is_whole, *sizes, local.raft.log_time_ms())
         return running.last
 
     def _check_next_indexes(self, attempt: bytes) -> bool:
-        """Checks about a page's worth of indexes, and returns whether all are done. Raises: precondition_failed."""
+        """Checks about `PAGE_BYTES_MAX` more bytes of the store's indexes, and returns whether all have been checked.
+
+        Raises: precondition_failed.
+        """
         try:
             return all(size < PAGE_BYTES_MAX for size in accumulate(self._running[attempt].index_checks))
         except OSError as error:
-            # The failed iterator is exhausted, so a retry would take the check for complete.
+            # Drop the whole attempt. The failed iterator yields nothing more, so a retried call would wrongly conclude
+            # that the check is complete.
             del self._running[attempt]
             raise refused(f"the member {self._local.member.node} could not check its store: {error}") from error
 

@@ -2,8 +2,9 @@
 
     check -> copy while the source serves -> shard 0 fences the families -> copy the rest -> shard 0 switches the homes
 
-The move and the fence are in the directory, so a new leader can go on. After a failure, the fence is lifted and the
-copy is discarded. The move then begins again, unless the failure is permanent.
+A fence stops all requests to a family. The move and the fence are recorded in the directory, so a new leader can go on.
+After a failure, the fence is lifted and the copy is discarded. The move then begins again, unless the failure is
+permanent.
 """
 
 from __future__ import annotations
@@ -50,16 +51,22 @@ TRIES = 3
 LOOK_MS = 100
 BACKOFF_MS, BACKOFF_MS_MAX = 250, 30_000
 AHEAD_MS_MAX = 60_000
-"""A page raises the target's log time to the source's, so a source whose clock is further ahead is refused."""
+"""A move is refused if the source's clock is more than this ahead of the target's.
+
+Storing the copied data advances the target's log time to the source's.
+"""
 BEHIND_MS_MAX = 3_600_000
-"""A target whose clock is more than this ahead is refused, because delays and times to live would end early there."""
+"""A move is refused if the source's clock is more than this behind the target's.
+
+Otherwise the messages' delays and times to live would end too early in the target.
+"""
 _SET_CLOCKS = "correct the machines' clocks, and run 'falconq cluster reset-clock --shard' for the shard that is ahead"
 BUSY_WAIT_MS = 2000
-"""A page waits at most this long for a busy store, so that the copy ends even under constant load."""
+"""A copied page waits at most this long for the target's busy store, so that a move ends even under constant load."""
 FAILED_COPIES_MAX = 10
-"""A move ends once this many of its copies have begun and failed, since each may pause the families."""
+"""A move is given up after this many failed attempts to copy, since each attempt may pause the families."""
 SMALL_COPY_BYTES = 1 << 20
-"""A copy of up to this size needs no spare room."""
+"""A move may copy this many bytes even if the target's disk has no room to spare."""
 ATTEMPT_BYTES = 16
 Families = tuple[str, ...]
 
@@ -94,7 +101,10 @@ class Importer:
         self._turns = count()
 
     def _groups(self) -> dict[Families, int]:
-        """Returns the families that move together, in their order, with the numbers of their moves."""
+        """Returns each group of families that moves here together, in the order in which the groups are moved.
+
+        The value is the move's number in the directory, or 0 if only this shard's log records the move.
+        """
         state = self._local.state
         unrecorded: dict[tuple[int, int], list[str]] = {}
         for family, arrival in state.arrivals.items():
@@ -117,7 +127,10 @@ class Importer:
         return Moves(moves, is_leader)
 
     async def expect_before_v10(self, call: Expect) -> list[str]:
-        """Begins or aborts a move. An abort includes the other families of the same groups, and returns them all."""
+        """Begins or aborts a move that is recorded in this shard's log, as is needed before cluster version 10.
+
+        Returns the families of the existing moves that include any of the named ones. An abort ends those moves whole.
+        """
         local = self._local
         await local.catch_up()
         unrecorded = (group for group, number in self._groups().items() if not number)
@@ -149,7 +162,8 @@ class Importer:
             }
             now_ms, position = local.clock.monotonic_ms(), local.position
             due = (families for families in groups if self._attempts[families].retry_ms <= now_ms)
-            # A complete copy is switched first, before any backoff or other copy, because its clients are waiting.
+            # First finish any move whose data is fully copied, ignoring its backoff, because its families are paused
+            # and their clients are waiting.
             if complete := next(filter(self._is_complete, groups), None):
                 await self._attempt(complete)
                 if self._is_complete(complete):
@@ -191,7 +205,8 @@ class Importer:
             backoff_ms = min(BACKOFF_MS << min(attempts.failure_count, 8), BACKOFF_MS_MAX)
             attempts.retry_ms, attempts.copied_bytes = local.clock.monotonic_ms() + backoff_ms, 0
             if local.raft.is_leader:
-                with suppress(FalconQError):  # Shard 0 lifts an abandoned fence by itself.
+                # If this fails, shard 0 resumes the paused families by itself after a while.
+                with suppress(FalconQError):
                     await self._fail(families, attempts, error)
         else:
             log.info("families_moved", families=list(families), bytes=attempts.copied_bytes)
@@ -212,7 +227,7 @@ class Importer:
                 await local.commit(ExpectFamilies(NO_DEADLINE, families, is_expected=False))
 
     def _fences(self, families: Families) -> tuple[Home, ...]:
-        """Returns the fences that are set for a move of these families to this shard."""
+        """Returns the directory entries of those families that are paused (fenced) for a move to this shard."""
         state = self._local.state
         fences = (state.directory.moving.get(family) for family in families)
         return tuple(fence for fence in fences if fence is not None and fence.moving_to == state.shard_number)

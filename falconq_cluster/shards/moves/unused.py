@@ -1,6 +1,7 @@
-"""Implements `place` and joins, which move a family to another shard only if it has never held a message.
+"""Moves a family that has never held a message, for `falconq shard place` or to bring two topics into one shard.
 
-A family without topics is handed over. Any other one takes an ordinary move, and the request waits for its end.
+A family without topics only gets a new home in the directory. Any other one takes an ordinary move, and the request
+waits for its end.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from falconq_cluster.shards.transport.peers import Peers
 
 
 class UnusedFamilies:
-    """Places and joins families on a member of shard 0."""
+    """Moves families that have never held a message. It runs on a member of shard 0."""
 
     def __init__(self, local: LocalShard, peers: Peers, coordinator: Coordinator, handover: Handover) -> None:
         self._local = local
@@ -71,7 +72,7 @@ class UnusedFamilies:
             groups = [
                 (family,) if each.is_unused else each.unused_group for family, each in zip(families, found, strict=True)
             ]
-            # Move the cheaper family: prefer one without topics, and then one without links.
+            # Move the cheaper family: prefer one without topics, and then one that no other family must move with.
             order = sorted((1, 0) if found[1].is_empty else (0, 1), key=lambda each: len(groups[each]) > 1)
             going = next((each for each in order if groups[each]), None)
             if going is None:
@@ -85,7 +86,8 @@ class UnusedFamilies:
         if local.clock.monotonic_ms() >= deadline_ms:
             raise moving
         changes.check_free(local.directory, families)
-        # The target must respond, and must not revive topics from when it was the home before.
+        # Skip the copy only if the target responds and has no topics of the family either. Topics left over from when
+        # it was the home before would otherwise reappear.
         if found.is_empty and (await self._handover.examine(first, target)).is_empty:
             await self._handover.place(first, target.number)
             return

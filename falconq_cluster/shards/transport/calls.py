@@ -26,7 +26,7 @@ PROBE_MS = 2000
 
 class _Call(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     position: int = 0
-    """The receiver first waits until its copy of the directory has this position."""
+    """The receiver first waits until it has copied the directory up to the change with this number."""
 
     @property
     def waits(self) -> bool:
@@ -44,7 +44,7 @@ class Follow(_Call, frozen=True, kw_only=True):
     shard: str
     cluster_id: str
     root: str
-    """This names the directory that the caller has a copy of. It is empty if there is none."""
+    """The id of the directory that the caller has copied (`Layout.root`), or "" if it has no copy."""
     copy: CopyState
     member: Member
     present: tuple[str, ...] | None
@@ -55,15 +55,18 @@ class Followed(msgspec.Struct, frozen=True):
     number: int
     page: Page
     id_index: int = 0
-    """No earlier home of a family that the page assigns has issued a higher id. Releases before 0.5.0 send none."""
+    """An upper bound of the ids that other shards have issued for the families that the page assigns.
+
+    The receiver raises its own ids above it. Releases before 0.5.0 send none.
+    """
 
 
 class GetStatus(_Call, frozen=True, kw_only=True):
-    """The result is `Status`."""
+    """Asks a member for the status of its shard. The result is `Status`."""
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """A group that contacts shard 0 and is not given the directory."""
+    """A Raft group that asks shard 0 for the directory but is refused, usually because it has not been added yet."""
 
     name: str
     cluster_id: str
@@ -92,39 +95,45 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class Announce(_Call, frozen=True, kw_only=True):
-    """Shard 0 sends its addresses and its position to a member that does not follow it. This call has no result."""
+    """Shard 0 sends its addresses to a node that is not copying the directory from it. This call has no result.
+
+    `last` is the number of the latest change of shard 0's directory.
+    """
 
     addresses: tuple[str, ...]
     last: int
 
 
 class Reach(_Call, frozen=True, kw_only=True):
-    """This call only waits for the position. It has no result."""
+    """Waits until the receiver has copied the directory up to `position`. This call has no result."""
 
 
 class GetPage(_Call, frozen=True, kw_only=True):
-    """The result is a `Page` of the receiver's own copy."""
+    """Reads the receiver's copy of the directory after the position `after`. The result is a `Page`."""
 
     after: int
 
 
 class GetFamilies(_Call, frozen=True, kw_only=True):
-    """The result is a list of `FamilySize`."""
+    """Lists the families that have topics in the receiver's shard. The result is a list of `FamilySize`."""
 
     family_dots: int
 
 
 class Examine(_Call, frozen=True, kw_only=True):
-    """The result is an `Examination`."""
+    """Asks whether these families could leave the receiver's shard. The result is an `Examination`."""
 
     families: tuple[str, ...]
     family_dots: int
     is_split: bool = False
-    """Without this, releases before 0.4.0 look for a link only if the families are unused."""
+    """Makes releases before 0.4.0 always look for dead-letter topics shared with other families.
+
+    Without it, they do so only if the families have never held a message.
+    """
 
 
 class GetTarget(_Call, frozen=True, kw_only=True):
-    """The result is a `Target`. The receiver must be the topic's home."""
+    """Asks a topic's home about the topic, as a destination for dead letters. The result is a `Target`."""
 
     topic: str
 
@@ -137,9 +146,9 @@ class Join(_Call, frozen=True, kw_only=True):
 
 
 class Expect(_Call, frozen=True, kw_only=True):
-    """The receiver begins or aborts a move to itself, which its copy of the directory can't record.
+    """Begins or aborts a move to the receiver's shard, if the cluster version is too old for `Move` entries.
 
-    The result lists the families that it concerns.
+    The result lists the families of the receiver's existing moves that include any of `families`.
     """
 
     families: tuple[str, ...]
@@ -154,7 +163,7 @@ class GetRows(_Call, frozen=True, kw_only=True):
     sequence: int
     target: int
     version: int
-    """The caller's shard number, and its cluster version, which must be able to read the rows."""
+    """`target` is the caller's shard number. `version` is its cluster version, which must not be below the source's."""
 
 
 class Fence(_Call, frozen=True, kw_only=True):
@@ -166,7 +175,7 @@ class Fence(_Call, frozen=True, kw_only=True):
 
 
 class EndMove(_Call, frozen=True, kw_only=True):
-    """Shard 0 switches the homes if the copy is complete, and otherwise lifts the fences.
+    """Shard 0 makes the target the families' home if the copy is complete, and otherwise resumes them where they are.
 
     The result is the directory's position afterwards.
     """
@@ -185,7 +194,7 @@ class FailMove(_Call, frozen=True, kw_only=True):
 
 
 class GetMoves(_Call, frozen=True, kw_only=True):
-    """The result is `Moves`."""
+    """Asks for the progress of the moves into the receiver's shard. The result is `Moves`."""
 
 
 Phase = Literal["waiting", "copying", "paused", "failed"]
@@ -235,7 +244,7 @@ class Watch(_Call, frozen=True, kw_only=True):
     pull_id: str = ""
     """If this is the id of a retried pull, the result lists only the consumers in which its first try holds leases."""
     count: int = 1
-    """The limit of that pull."""
+    """The most messages that the retried pull asks for."""
 
     @property
     def waits(self) -> bool:

@@ -16,14 +16,14 @@ _BEYOND_ALL = 1 << 62
 
 
 class Health:
-    """A shard that is suspected is probed in the background until it serves."""
+    """Tracks the failing shards. One that was slow or has failed is probed in the background until it serves again."""
 
     def __init__(self, local: LocalShard, peers: Peers) -> None:
         self._local = local
         self._peers = peers
         self._failures: dict[str, FalconQError] = {}
         self._probes: dict[str, asyncio.Task[None]] = {}
-        """Both tables are by cluster id."""
+        """The keys of `_failures` and `_probes` are the shards' cluster ids."""
 
     async def check(self, shard: Shard) -> None:
         """Raises: FalconQError unless the shard has a quorum, and its directory is as recent as this node's."""

@@ -10,17 +10,17 @@ from falconq_cluster.errors import FalconQError
 
 
 class Placement(IntEnum):
-    """What a response says about the request's topic."""
+    """Tells the relaying node whether the shard has handled the request, and if not, why."""
 
     HERE = 0
     ELSEWHERE = 1
     """Nothing was done, because the request belongs to another shard."""
     FENCED = 2
-    """Nothing was done, and no other member would do it either."""
+    """Nothing was done, because the topic is paused for a move. No other member would handle the request either."""
     UNFIT = 3
-    """Nothing was done, but another member may do it.
+    """Nothing was done, because this member can't serve now. Another member may handle the request.
 
-    Only SQS needs this value, because its status 503 can also mean that the outcome is unknown.
+    Only SQS requests need this value, because for them the status 503 can also mean that the outcome is unknown.
     """
 
 
@@ -32,13 +32,13 @@ class Hop(msgspec.Struct, array_like=True):
     remaining_ms: int = 0
     """The time until the request's deadline, not counting a long poll."""
     position: int = 0
-    """The position of the directory by which the request was routed."""
+    """The number of the latest directory change that the relaying node knew when it chose the shard."""
     waited_ms: int = 0
     """How long the request has already waited for messages in another shard."""
     signer: bytes | None = None
     """The digest of the token that signed an SQS request. It is empty without a token, and None for other requests."""
     placement: Placement = Placement.HERE
-    """The home sets this for its response."""
+    """The receiving shard sets this field, to say in its response whether it has handled the request."""
     is_hurried: bool = False
     """Whether the relaying node is stopping, so that a long poll is cut short."""
     traceparent: str = ""

@@ -1,7 +1,8 @@
-"""The dialling side of the shard address: one connection, which carries one request at a time.
+"""An outgoing connection (a link) to a node of another shard, which carries one request at a time.
 
-A response that is still arriving counts as unread (`unread_bytes_max`). If there is no room for it, it is dropped. A
-response that may carry leased messages waits for room instead, mostly in the memory of the other shard.
+A response that is still arriving counts toward the memory budget `unread_bytes_max`. If it does not fit, it is dropped.
+But a response that may carry leased messages waits for room instead. Reading then pauses, so most of it stays in the
+memory of the sending node.
 """
 
 from __future__ import annotations
@@ -33,10 +34,16 @@ from falconq_cluster.tls import BUFFER_BYTES, READ_COPIES, RECORD_BYTES, TlsRead
 
 STREAM_BUFFER_BYTES = 65_536
 TLS_RECEIVE_BYTES = 65_536
-"""The kernel's receive buffer of a TLS link. It bounds the first read, which comes before the budget can refuse it."""
+"""The size of the kernel's receive buffer for a TLS connection.
+
+It limits the first read of a response, which happens before the response is checked against `unread_bytes_max`.
+"""
 ROOM_POLL_SECONDS = 0.02
 GROWN_BYTES_MAX = 16 * 1024 * 1024
-"""The total size of the TLS buffers that large responses have grown. Links beyond this limit are not reused."""
+"""Large responses enlarge a connection's TLS buffers for good. This limits the total size of such buffers.
+
+A connection that exceeds the limit is closed after its response, instead of being reused.
+"""
 REASONS = {
     Verdict.OTHER_SECRET: "its cluster_secret differs",
     Verdict.OTHER_SHARD: "it belongs to another shard, or to another cluster of that name",
@@ -64,9 +71,9 @@ class Contact:
 
     address: str
     is_asked: bool = False
-    """Whether it was dialled or sent a request after its last bytes had arrived."""
+    """Whether the member owes an answer: this node has dialled it or sent it a request since its last bytes arrived."""
     has_answered: bool = False
-    """Whether bytes have arrived since the last sweep of its pool."""
+    """Whether the member has sent any bytes since the last periodic check for silent members."""
     handshake_ms: int = 0
     """How long its latest link took to open, which is more than a round trip."""
 
@@ -91,13 +98,16 @@ class Link(asyncio.Protocol):
         self._opening: asyncio.Timeout | None = None
         self._transport: asyncio.Transport
         self._reader: asyncio.StreamReader | None = asyncio.StreamReader(STREAM_BUFFER_BYTES)
-        """It receives the bytes of the handshake and of a stream."""
+        """Receives the incoming bytes during the handshake and during a streamed response. Otherwise it is None."""
         self._parts: list[bytes] = []
         self._whole: bytearray | None = None
-        """The buffer of an admitted response. Small chunks would fragment memory that large bodies need."""
+        """One buffer for the whole response, allocated once the memory budget has room for it.
+
+        Collecting small chunks instead would fragment the memory.
+        """
         self._missing = 0
         self._held_bytes = 0
-        """The bytes that the response in progress holds in the budget."""
+        """How many bytes the response in progress counts toward the memory budget `unread_bytes_max`."""
         self._read_bytes_max = 0
         self._room_poll: asyncio.TimerHandle | None = None
         self._unwritten: deque[memoryview] = deque()
@@ -258,7 +268,7 @@ class Link(asyncio.Protocol):
         self._held_bytes = size
 
     def _release_soon(self) -> None:
-        """Releases the response's budget just before its handler wakes and passes it to the client's connection."""
+        """Frees the response's share of the memory budget, just before its handler passes it on to the client."""
         size, self._held_bytes = self._held_bytes, 0
         asyncio.get_running_loop().call_soon(self._dialler.responses.release, size)
 

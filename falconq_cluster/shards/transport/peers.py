@@ -31,7 +31,10 @@ class Peers:
         self.responses = dialler.responses
         self._serve = serve
         self._pools: dict[tuple[str, str], Pool] = {}
-        """Pools of replaced groups stay, with their counts and their requests in progress."""
+        """The pools by (shard name, cluster id).
+
+        The pool of a replaced shard is kept, because it has counters for metrics and may have requests in progress.
+        """
         self.is_stopping = False
 
     def new_pool(self, shard: str, cluster_id: str, addresses: Sequence[str]) -> Pool:
@@ -46,7 +49,7 @@ class Peers:
 
     @contextmanager
     def visit(self, shard: str, cluster_id: str, addresses: Sequence[str]) -> Iterator[Pool]:
-        """Provides a pool for a group that the directory does not name."""
+        """Provides a temporary pool of connections to these addresses, whether or not the directory names them."""
         pool = self.new_pool(shard, cluster_id, addresses)
         try:
             yield pool

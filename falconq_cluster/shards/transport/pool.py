@@ -6,9 +6,11 @@ Rules:
 - Requests go to the shard's leader while it can be reached. Writes of all relaying nodes then share log entries, and
   clients read their own writes as they would on one node without shards.
 - A silent member (`silence.py`) loses all its links at once, and gets no request until it has answered a probe. Its
-  reads and calls are retried at the next member. So is every request that a member has refused as unfit to serve.
-- The requests in progress are limited, so a hung shard can't use up the node. Long polls and streams leave room for
-  the requests that end them, and the links of all pools together fit the limit of open files.
+  reads and calls are retried at the next member. A request is also retried there if a member has refused it because
+  that member can't serve at present.
+- The requests in progress are limited, so a hung shard can't use up the node. Long polls and streams can't fill the
+  limit alone, so the publishes that they wait for still get through, and the links of all pools together fit the limit
+  of open files.
 - A link serves one request after another, so no caller holds it. A caller holds its `PendingRequest`, which has the
   deadline and ends exactly once, whatever happens to the link.
 """
@@ -40,11 +42,11 @@ from falconq_cluster.shards.transport.wire import CALL_TYPE, Kind, Relayed, fram
 T = TypeVar("T")
 
 GRACE_MS = 1000
-"""The home responds at the request's deadline. Its response is awaited for this much longer."""
+"""The other shard responds by the request's deadline at the latest. This node waits this much longer for it."""
 IDLE_MS = 30_000
-"""Links are kept, and a member that owes an answer is probed, for this long after the last request."""
+"""Idle connections are closed, and the probing of unresponsive members ends, this long after the last request."""
 AVOID_MS = 10_000
-"""After a member has failed, the pool stays this long with the next one, even if the failed one leads."""
+"""After a member has failed, requests go to the next one for at least this long, even if the failed one leads."""
 DOWNLOAD_SILENCE_MS = 60_000
 """A download, which has no heartbeats, is cut when its home has sent nothing for this long."""
 FOREVER_MS = 1 << 62
@@ -58,15 +60,21 @@ class RelayLimits:
     """What a node may spend on the requests that it relays."""
 
     requests_max: int = 2500
-    """The limit of requests in progress for one shard. If long polls and streams fill it, others may add 25%."""
+    """The limit of requests in progress for one shard.
+
+    If long polls and streams fill it, other requests may exceed it by 25%.
+    """
     waits_max: int = 7500
-    """The long polls and streams for all shards together."""
+    """The limit of relayed long polls and streams, for all shards together."""
     links_max: int = 1 << 30
-    """The open connections to all shards together."""
+    """The limit of open connections, to all shards together."""
     silence_ms: int = 31_000
     """An event stream ends when its home has sent nothing for this long."""
     answer_ms: int = ANSWER_MS_MIN
-    """How long a member may take for a probe that another one has answered. Values below the default are ignored."""
+    """A member counts as silent if it leaves a probe unanswered this long while another member answers.
+
+    Values below the default are ignored.
+    """
 
 
 class PoolGroup:
@@ -98,7 +106,10 @@ class PendingRequest:
 
     def __init__(self, link: Link, kind: int, until_ms: int, done: Callable[[Relayed | None], None]) -> None:
         self._link: Link | None = link
-        """It is None once the link may carry another request. A stream keeps its link."""
+        """The request's connection, or None once the request has ended.
+
+        A stream keeps it after the response has begun.
+        """
         self._done: Callable[[Relayed | None], None] | None = done
         self._kind = kind
         self.until_ms = until_ms
@@ -122,7 +133,9 @@ class PendingRequest:
         if link is None:
             return
         if self._kind == Kind.CALL:
-            link.cut_short()  # Most watches are cancelled. Reading their response is cheaper than opening a new link.
+            # Most `Watch` calls end by being cancelled. Asking for an early response keeps the connection, which is
+            # cheaper than opening a new one.
+            link.cut_short()
         else:
             link.close()
 
@@ -143,7 +156,7 @@ class Pool:
         group.pools[self] = None
         self._first_member = first_member
         self._addresses: list[str] = []
-        """The first one is in use."""
+        """The members' addresses in the order in which they are tried. Requests go to the first one."""
         self._all_addresses: Sequence[str] = ()
         self._home_line = ""
         self._members: Sequence[Member] = ()
@@ -151,14 +164,17 @@ class Pool:
         """The header lines of the latest response, which name the leader."""
         self._stay_until_ms = 0
         self._idle: list[Link] = []
-        """These links all lead to the member in use."""
+        """The idle connections. All of them lead to the first member in `_addresses`."""
         self._busy: dict[Link, PendingRequest] = {}
         self._streams: set[Link] = set()
         """The busy links that carry a stream."""
         self._polls_count = 0
         """The long polls in progress, and the streams that have no response yet."""
         self._downloads: set[Link] = set()
-        """The streams that no other member could continue. They stay open even if their member counts as silent."""
+        """The connections that carry a download, which no other member could continue.
+
+        They stay open even if their member is found to be unresponsive.
+        """
         self._opening: dict[Link, None] = {}
         self._silence = SilenceDetector(dialler, shard, cluster_id, answer_ms=self._limits.answer_ms)
         self._sweep_until_ms = 0
@@ -200,7 +216,7 @@ class Pool:
             self.close_idle()
 
     def avoid(self, address: str) -> None:
-        """Switches to the next member that is not silent, if this one is in use."""
+        """If requests currently go to this address, sends further ones to the next member that still responds."""
         if self._addresses[:1] == [address] and len(self._addresses) > 1:
             self._addresses.append(self._addresses.pop(0))
             self._addresses.sort(key=self._silence.is_silent)
@@ -412,7 +428,7 @@ class Pool:
         """Takes a link back from its request, which has a response or has lost its connection."""
         pending = self._busy.pop(link, None)
         if pending is None:
-            return  # Its deadline has passed.
+            return  # The request has already been ended, because its deadline has passed.
         if link.is_streaming:
             assert response is not None
             assert response.stream is not None
@@ -435,12 +451,12 @@ class Pool:
     async def _watched(
         self, pending: PendingRequest, parts: AsyncGenerator[bytes, None], silence_ms: int
     ) -> AsyncGenerator[bytes, None]:
-        """Yields a stream's chunks. The deadline applies while waiting for the home, but not for the client."""
+        """Yields a stream's chunks. Only the time spent waiting for the other shard counts toward `silence_ms`."""
         async with aclosing(parts):
             async for part in parts:
                 pending.until_ms = FOREVER_MS
                 yield part
-                del part  # It must not stay in memory while the stream waits.
+                del part  # Don't keep the chunk in memory while waiting for the next one.
                 pending.until_ms = self._clock.monotonic_ms() + silence_ms
 
     def _leave_silent_members(self) -> None:
@@ -465,7 +481,8 @@ class Pool:
             self._streams.discard(link)
             self._downloads.discard(link)
             if link.is_open:
-                # The member may be hung. Its idle links would accept more requests, but a new handshake fails safely.
+                # The member may be hung, so close its idle connections too. A request written to one would have an
+                # unknown outcome, while a new connection fails in its handshake, before any request is sent.
                 self.close_idle()
                 self.avoid(link.address)
                 link.close()
@@ -477,7 +494,8 @@ class Pool:
             self._sweep = None
             self._silence.forget()
         for _, pending in over:
-            pending.end(None)  # This comes last, because its caller may send the next request at once.
+            # End the requests last, because their callbacks may send new requests through this pool at once.
+            pending.end(None)
 
 
 def _set_result(future: asyncio.Future[Relayed | None], response: Relayed | None) -> None:

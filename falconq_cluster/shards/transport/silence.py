@@ -7,8 +7,9 @@ while after another one has answered. It stays so until any of its bytes arrives
 
 Rules:
 - Members are compared with each other. A slow network, or a shard that hangs as a whole, makes none of them silent, and
-  some member always remains that is not.
-- Time is counted in the pool's sweeps, so a pause of this node is not taken for another's silence.
+  at least one member always counts as responsive.
+- Time is measured by counting the periodic checks (sweeps), so a pause of this node is not mistaken for another's
+  silence.
 - A member owes its answer even if the request's client has left.
 """
 
@@ -30,11 +31,11 @@ ANSWER_MS_MIN = 600
 RETRY_MS = 250
 """The pause after a probe that has failed."""
 _PROBE = frame(Kind.CALL, Reach())
-"""Every release answers this call without its log or its disk."""
+"""The call that is sent as a probe. Nodes of every release answer it without using their log or their disk."""
 
 
 class _Member:
-    """The silence of one member, and its probe."""
+    """Tracks how long one member has not responded, and holds the probe that checks it."""
 
     __slots__ = ("contact", "is_silent", "link", "outlasted_ms", "probe", "quiet_ms")
 
@@ -63,7 +64,7 @@ class SilenceDetector:
     """Watches the members of one pool."""
 
     def __init__(self, dialler: Dialler, shard: str, cluster_id: str, *, answer_ms: int) -> None:
-        """A member has `answer_ms` for a probe, plus the time of its last handshake."""
+        """A member must answer a probe within `answer_ms` plus the duration of its last handshake."""
         self._dialler, self._shard, self._cluster_id = dialler, shard, cluster_id
         self._answer_ms = max(answer_ms, ANSWER_MS_MIN)
         self._timeout_ms = max(dialler.timeout_ms, self._answer_ms)
@@ -116,12 +117,16 @@ class SilenceDetector:
             elif member.contact.is_asked and self._falls_silent(member, has_other_answered=has_any_answered):
                 member.is_silent = True
                 if member.link is not None:
-                    member.link.close()  # Only the links may be dead, and the next probe dials again.
+                    # The member may be alive and only its connections dead, so make the next probe open a new one.
+                    member.link.close()
                 found.append(member.contact.address)
         return found
 
     def _falls_silent(self, member: _Member, *, has_other_answered: bool) -> bool:
-        """Counts a quiet sweep, starts the due probes, and returns whether the member has just gone silent."""
+        """Notes one more interval without an answer from the member, and starts the probes that are due.
+
+        Returns True only at the moment when the member begins to count as silent.
+        """
         member.quiet_ms += SWEEP_MS
         if member.quiet_ms >= PROBE_AFTER_MS:
             self._start_probe(member)

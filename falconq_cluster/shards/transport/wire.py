@@ -42,7 +42,7 @@ class Kind(IntEnum):
     REQUEST = 2
     CALL = 3
     HURRY = 4
-    """The dialler is stopping, so the long poll of its request should end."""
+    """Asks the receiver to end the current long poll early, for example because the sender is stopping."""
 
 
 class Verdict(IntEnum):
@@ -55,7 +55,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     nonce: bytes
     shard: str
     cluster_id: str
-    """It is empty if any group of that name will do."""
+    """The cluster id that the receiver must have. It is empty if any group with the shard's name will do."""
 
 
 class Relayed(Response, frozen=True, gc=False, kw_only=True):
@@ -64,9 +64,9 @@ class Relayed(Response, frozen=True, gc=False, kw_only=True):
     lines: str
     """The header lines that are passed on to the client."""
     position: int
-    """The position of that node's directory."""
+    """The number (position) of the latest directory change that the responding node has."""
     moved_position: int
-    """The position at which that node last saw a shard change or a family move."""
+    """The number of the latest directory change on that node that altered a shard or moved a family."""
     placement: int
     """A value of `Placement`."""
 
@@ -82,5 +82,8 @@ def hop_line(position: int, moved_position: int, placement: int) -> str:
 
 
 def mac(secret: bytes, role: bytes, nonce: bytes, hello: Hello) -> bytes:
-    """Proves knowledge of the secret for one role on one connection. No MAC of Raft's handshake is valid here."""
+    """Returns the proof that one side (`role`) of this connection knows the secret.
+
+    The prefix ensures that a MAC from Raft's handshake is never valid here.
+    """
     return hmac.digest(secret, b"falconq-shard 1 " + role + nonce + msgspec.msgpack.encode(hello), "sha256")

@@ -47,7 +47,7 @@ def _decoder(shape: type[Any]) -> msgspec.json.Decoder[Any]:
 
 
 def _has_too_many_values(body: bytes) -> bool:
-    """Counts the commas outside of strings."""
+    """Whether the JSON has too many values, estimated without parsing by counting the commas outside of strings."""
     if body.count(b",") < VALUES_MAX:
         return False
     structure = body.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _NEITHER_COMMA_NOR_QUOTE)

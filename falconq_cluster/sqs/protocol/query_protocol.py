@@ -59,7 +59,8 @@ def split_form(data: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def _unquoted(text: bytes) -> bytes:
-    # Quoted-printable differs only in its escape character, and its decoder is 30 times as fast as `urllib`'s.
+    # Decode the percent escapes as quoted-printable, which uses `=` in place of `%`, because that decoder is 30 times
+    # as fast as `urllib`'s.
     return a2b_qp(text.replace(b"=", b"=3D").replace(b"%", b"=")) if b"%" in text else text
 
 

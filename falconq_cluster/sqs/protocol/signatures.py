@@ -54,7 +54,7 @@ class Signature:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claim:
-    """What the head of a request claims about its signer."""
+    """The parts of a signature that a request's headers or query provide. They have not been verified yet."""
 
     access_key_id: str
     scope: tuple[str, str, str]
@@ -128,7 +128,8 @@ def _fields(headers: MultiMapping[str], pairs: list[tuple[bytes, bytes]]) -> dic
         algorithm, _, rest = headers["Authorization"].partition(" ")
         fields = dict(part.strip().partition("=")[::2] for part in rest.split(","))
         fields["Date"] = headers.get("X-Amz-Date") or _basic_time(headers.get("Date", ""))
-        fields.pop("Expires", None)  # The signature does not cover this header, so an expiry in it can't be trusted.
+        # The `Authorization` header itself is not signed, so an expiry in it can't be trusted.
+        fields.pop("Expires", None)
     else:
         own = ((name[6:], value) for name, value in pairs if name.startswith(b"X-Amz-"))
         fields = {name.decode("latin-1"): value.decode("latin-1") for name, value in own}
