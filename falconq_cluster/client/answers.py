@@ -59,11 +59,11 @@ class Published(Answer, frozen=True):
     partition: int | None = msgspec.field(name="partitionID", default=None)
     """The number of its partition."""
     offset: int | None = None
-    """The offset is None while the message is delayed."""
+    """Its position in its partition, or None while the message is delayed."""
     priority: str | None = None
     """The name of its priority."""
     duplicate: bool = False
-    """Whether an earlier publish with the same key appended it."""
+    """Whether an earlier publish with the same idempotency key has stored it, so that this one stored nothing."""
     due_at: str | None = None
     """When a delayed message may be delivered, or None if it has no delay."""
     index: str = msgspec.field(name="FalconQ-Index", default="")
@@ -73,14 +73,14 @@ class Published(Answer, frozen=True):
 
 
 class Crashes(Answer, frozen=True):
-    """What the earlier deliveries of a job say about whether it ends its worker's process."""
+    """The evidence from a job's earlier deliveries that it may be crashing its worker's process."""
 
     lost_count: int = 0
-    """The leases that expired while other jobs may have run beside it. They use up no `maxDeliveries`."""
+    """How many of its leases expired while other jobs may have run beside it. They don't count for `maxDeliveries`."""
     count: int = 0
-    """How often its process ended while it ran alone."""
+    """How often a worker's process died while it was running only this job."""
     must_run_alone: bool = False
-    """Whether it is a suspect, which a worker runs with no other job."""
+    """Whether the job is suspected of crashing its process, so that a worker must run it with no other job."""
 
 
 class Lease(Answer, frozen=True, gc=False):
@@ -169,7 +169,7 @@ class Batch(Answer, frozen=True):
 
     deliveries: list[Message] = []
     leases: list[str] = []
-    """Ids that together stand for all of these deliveries."""
+    """The leases of all `deliveries` in short form, in which one id may cover a range of leases."""
     failed: list[FailedLease] = []
     """The leases that the pull was to acknowledge and could not."""
     reasons: dict[str, str] = {}
@@ -186,7 +186,7 @@ class Settled(Answer, frozen=True):
     cancelled: list[str] = []
     """The leases in `progress` and `extend` whose jobs were cancelled. Stop their work, and release them."""
     unpaused: list[str] = []
-    """The leases in `postpone` whose keys could not be paused, because they have none or keys don't take turns."""
+    """The leases in `postpone` whose partition key was not paused: the job has none, or keys don't take fair turns."""
 
 
 class Pause(Answer, frozen=True):
@@ -224,7 +224,7 @@ class Topic(Answer, frozen=True):
     outcome_bytes: int = 0
     """The size of its jobs' results and histories. `stored_bytes` leaves them out."""
     fill: float | None = None
-    """The used share of its tightest limit that refuses publishes, where 1 is full, or None if it has no such limit."""
+    """How full it is by the nearest limit that refuses publishes, where 1 is full, or None if it has no such limit."""
     lost_dead_letter_count: int = 0
     """The number of its dead letters that retention has dropped."""
 
@@ -233,15 +233,15 @@ class KeyBacklog(Answer, frozen=True):
     """The messages of one key that wait for a consumer's first or next try."""
 
     partition_key: str | None
-    """None for messages without a key, and if the consumer orders by partition."""
+    """The partition key. It is None for messages without a key, and if the consumer orders by partition."""
     partition: int = msgspec.field(name="partitionID")
     """The partition of its newest message."""
     waiting: int
     """The number of its undelivered messages, including cancelled ones that were not skipped yet."""
     in_flight: int | None
-    """None unless the key is ordered or has a limit."""
+    """The number of its leased messages, or None unless the key is ordered or has a limit."""
     waits_for: str
-    """`turn`, `key_limit`, `key_order`, `key_rate`, `pause` or `retry`."""
+    """What the key's next message waits for: `turn`, `key_limit`, `key_order`, `key_rate`, `pause` or `retry`."""
     oldest_at: str
     """When its oldest undelivered message was published."""
     retrying: int = 0
@@ -260,7 +260,7 @@ class Keys(Answer, frozen=True):
     by_key: bool
     """Whether the consumer delivers by key. Otherwise it has no keys to list."""
     unsorted: int
-    """The number of messages that are not sorted by key yet."""
+    """The number of waiting messages that the cluster has not grouped by partition key yet."""
     exact: bool
     """False if so many keys have a similar backlog that these are only a sample."""
     pauses: list[Pause] = []
@@ -275,7 +275,7 @@ class ReportedError(Answer, frozen=True):
     at: str
     """When it was last reported."""
     count: int
-    """How often it was reported at least. The count starts anew whenever the error returns to the list."""
+    """A lower bound on how often it was reported. The count restarts if the error leaves `last_errors` and returns."""
     job_id: str | None = None
     """The id of the job for which it was last reported, if that is known."""
 
@@ -362,7 +362,7 @@ class Schedule(Answer, frozen=True, dict=True):
     every_ms: int | None
     """Its interval, or None if it has a cron expression."""
     missed: str
-    """`once` if one message stands for the runs that an outage has missed, or `skip` if none does."""
+    """What follows if an outage has missed runs: `once` publishes one message for all of them, and `skip` none."""
     skip_if_unsettled: bool
     """Whether a run is skipped while a consumer has not settled the previous run's message."""
     message: Any
@@ -390,7 +390,7 @@ class Schedule(Answer, frozen=True, dict=True):
     owner: str | None = None
     """The name of the token that set it, whose quotas its runs count toward."""
     warnings: list[str] = []
-    """What in `cron` is valid, but hardly means what was wanted."""
+    """Warnings about parts of `cron` that are valid, but are probably mistakes."""
     keep_outcome_ms: int | None = None
     """For how long the outcome of each run is kept, or None if it is not."""
 
@@ -404,9 +404,9 @@ class DataCheck(Answer, frozen=True):
     """The background check of a member's store and journal, and the repair of its store."""
 
     checked_at: str | None = None
-    """When the last whole pass ended, or None if there was none."""
+    """When the last complete check of the data ended, or None if there was none."""
     percent: int | None = None
-    """The progress of the running pass, or None if none runs."""
+    """The progress of the running check, or None if none runs."""
     repairing: bool = False
     """Whether the store is damaged, and not replaced yet."""
     repaired_at: str | None = None
@@ -597,6 +597,6 @@ class NewToken(Token, frozen=True, kw_only=True):
     token: str
     """The secret, which a client passes as its `token`."""
     keys: KeyPair | None = None
-    """The key pair is None unless the node has an SQS endpoint."""
+    """The token's credentials for AWS clients, or None unless the node has an SQS endpoint."""
     late_shards: list[str] = []
-    """The shards that refuse the token until they hear from the first one."""
+    """The shards that have not learned of the token from the first shard yet, and refuse it until they do."""

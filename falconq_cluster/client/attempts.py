@@ -1,5 +1,8 @@
 """The attempt ids of `consume` calls that have not received messages yet.
 
+An attempt id is to a `consume` what an idempotency key is to a publish: a request with the same id gets the same
+messages again.
+
 Rules:
 - An id is reused until a response has messages, because an abandoned request may still take messages under it.
 - No two calls use the same id at the same time, whether in threads or in forked processes.
@@ -19,7 +22,7 @@ from falconq_cluster.client.calls.building import new_key
 
 @dataclass(slots=True)
 class OpenAttempt:
-    """The attempt of one call."""
+    """The attempt id of one `consume` call, and whether that call has received messages."""
 
     id: str
     has_messages: bool = False
@@ -30,14 +33,20 @@ class OpenAttempt:
 
 
 class OpenAttempts:
-    """The open attempts of one client. A consumer has at most as many as it ever had concurrent calls."""
+    """A client's attempt ids that have brought no messages yet, which its next `consume` calls reuse.
+
+    A consumer has at most as many of them as it ever had concurrent calls.
+    """
 
     def __init__(self) -> None:
         self._ids: dict[tuple[int, str, str], deque[str]] = {}
 
     @contextmanager
     def next(self, topic: str, consumer: str, own: str | None) -> Iterator[OpenAttempt]:
-        """Yields the oldest open attempt or a new one. A caller that passes its `own` id handles retries itself."""
+        """Yields the id that has waited longest for reuse, or a new one, and keeps it if the call gets no messages.
+
+        If the caller passes its `own` id, that one is used and not kept, because the caller handles retries itself.
+        """
         ids = deque([own]) if own else self._ids.setdefault((os.getpid(), topic, consumer), deque())
         try:
             attempt = OpenAttempt(ids.popleft())

@@ -64,7 +64,7 @@ def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
 
 
 def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Client, P], list[LeasedMessage]]:
-    """Like `_asks`, for a call whose messages can then settle themselves."""
+    """Returns a client method that sends this pull, and gives the messages methods such as `ack`."""
 
     @described_as(build, returns=list[LeasedMessage])
     def pull(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> list[LeasedMessage]:
@@ -74,7 +74,7 @@ def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Clie
 
 
 def _changes(build: Callable[P, list[Call[Changed]]]) -> Callable[Concatenate[Client, P], Changed]:
-    """Like `_asks`, for an action on more ids than one request may have."""
+    """Returns a client method that sends the several requests of an action on many ids, and joins their results."""
 
     @described_as(build, returns="Changed")
     def change(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Changed:
@@ -262,9 +262,9 @@ class Client:
         """Returns the job once it has succeeded. Its `result` is what the handler returned, as the `result_type`.
 
         Publish the job with `keep_outcome_ms`. The wait goes on through retries of the job and outages of the cluster,
-        for `timeout_s`, which is the client's by default and may be `math.inf`. Without a `consumer`, it waits for
-        all of them. It does not wait for the steps that the job forwards, as `wait_for_steps` does. A job that
-        lacks the `partition_key` is unknown.
+        for `timeout_s`, which is the client's by default and may be `math.inf`. Without a `consumer`, it waits for all
+        consumers of the topic. To wait also for the steps that the job forwards, use `wait_for_steps`. If you pass a
+        `partition_key` that is not the job's, the job counts as unknown.
 
         Raises: JobFailed, WaitTimeout, JobUnknown, and ProblemError for a refusal such as a missing role.
         """
@@ -287,8 +287,8 @@ class Client:
     ) -> JobSteps[Result]:
         """Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps.
 
-        In each topic that has the `consumer`, only that one counts. It raises once all steps have ended, if one has
-        failed, and the exception's `job` is that step.
+        If a step's topic has a consumer named `consumer`, its other consumers are ignored. The call raises once all
+        steps have ended, if one has failed, and the exception's `job` is that step.
         """
         timeout_s = self._timeout_s if timeout_s is None else seconds(timeout_s)
         waiting = WaitingForSteps(
@@ -395,8 +395,9 @@ class Client:
     ) -> Worker[Body]:
         """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
 
-        Without a `consumer`, it uses the topic's only one, and creates one named `default` if there is none. Among
-        several it uses `default`, and otherwise `run` raises `BadRequest` with their names.
+        Without a `consumer`, it uses the topic's only one, and creates one named `default` if there is none. If the
+        topic has several, it uses the one named `default`; if none has that name, `run` raises `BadRequest` with their
+        names.
 
         If this process dies, other workers get its messages after `lease_ms`, which by default is that of the
         consumer or its topic. A pull waits up to `wait_ms` for
@@ -408,9 +409,9 @@ class Client:
         With a `message_type`, such as a Pydantic model, a dataclass or a `msgspec.Struct`, each job's `message` is
         decoded into it. A message that does not fit becomes a dead letter with the reason.
 
-        A handler that runs for `time_limit_s` is cancelled, and its delivery fails. Only `falconq worker` can end one
-        that goes on. A job is logged if it runs for `warn_after_s`. With `lease_ahead`, a worker with quick jobs also
-        leases those that it will start within about 20 ms.
+        A handler that runs for `time_limit_s` is cancelled, and its delivery fails. Only `falconq worker` can end a
+        handler that ignores the cancellation. A job is logged if it runs for `warn_after_s`. With `lease_ahead`, a
+        worker with quick jobs also leases those that it will start within about 20 ms.
 
         Lists of workers and running jobs show the `name`, such as a version, beside the worker's host and process.
         """

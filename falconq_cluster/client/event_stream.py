@@ -25,7 +25,7 @@ from falconq_cluster.client.workers.key_order import ordering_key
 from falconq_cluster.client.workers.leases import lease_of
 
 STOPPED = 204
-"""This status means that another stream has replaced this one."""
+"""This HTTP status means that another stream has replaced this one."""
 OVER = frozenset({"replaced", "deleted"})
 PAUSE_S = 0.1
 
@@ -60,7 +60,11 @@ class Following:
         self._has_connected, self.is_over = True, status == STOPPED
 
     def refused(self, error: BadRequest | TopicNotFound) -> None:
-        """Handles a refusal to resume after the topic was deleted or a backup was restored. Raises any other."""
+        """Handles a refusal to resume the stream, and raises the error if it has neither of these two causes.
+
+        If the topic was deleted, the stream ends. If a restore has made the last event's id invalid, its number is
+        reset.
+        """
         number, _, name = self._last_id.partition("-")
         if self._has_connected and isinstance(error, TopicNotFound):
             self.is_over = True

@@ -14,18 +14,21 @@ from falconq_cluster.client.connections.exchange import Call
 T = TypeVar("T")
 
 VALUE_BYTES_MAX = 128
-"""Even if each byte is escaped, the header stays below the 1,024 bytes that nodes take."""
+"""The limit on each value in `Worker-Info`. Even if all is escaped, the header stays below the nodes' 1,024 bytes."""
 
 
 def worker_header(name: str | None = None, *, isolates: bool = False) -> dict[str, str]:
-    """Returns the header for a new worker in this process. With `isolates`, it promises to run suspects alone."""
+    """Returns the header for a new worker in this process.
+
+    With `isolates`, the worker promises to run a job alone if the cluster suspects it of crashing processes.
+    """
     values = {"id": secrets.token_hex(8), "host": socket.gethostname(), "pid": str(os.getpid()), "name": name}
     values["isolates"] = "true" if isolates else None
     return {"Worker-Info": "; ".join(f"{key}={_escaped(text)}" for key, text in values.items() if text)}
 
 
 def with_header(call: Call[T], header: dict[str, str]) -> Call[T]:
-    """Returns the call as the worker of this header sends it."""
+    """Returns the call with the worker's `Worker-Info` header added."""
     return replace(call, headers={**call.headers, **header})
 
 

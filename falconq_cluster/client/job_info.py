@@ -54,7 +54,7 @@ class JobFailed(JobError):
     error: str | None
     """The last error that a worker has reported, or None."""
     traceback: str | None
-    """Where that error or else the rejection was raised, or None. Python also prints it below this exception."""
+    """The traceback of `error`, or else of the rejection, or None. Python also prints it below this exception."""
 
     def __init__(self, message: str, job: JobInfo | None = None, *, status: str = "dead") -> None:
         super().__init__(message, job)
@@ -150,15 +150,15 @@ class _State(Answer, frozen=True, dict=True, kw_only=True):
     error: str | None = None
     """The last error that a worker has reported. An acknowledgement clears it."""
     reason: str | None = None
-    """Why it is dead: the reason of the reject, or `maxDeliveries`. A step also says why it is unknown."""
+    """Why it is dead: the reason of the reject, or `maxDeliveries`. For a step, it also explains `unknown`."""
     next_try_at: str | None = None
     """When a delayed or retrying job is due."""
     started_at: str | None = None
-    """When the running delivery began, or the last one of a kept job."""
+    """When the running delivery began. For a kept job that is not running, it is when the last delivery began."""
     running_ms: int | None = None
     """For how long a running job has run."""
     worker: WorkerName | None = None
-    """The worker of that delivery, if that is known."""
+    """The worker of the delivery that `started_at` refers to, if that is known."""
     dead_letter: DeadLetterId | None = None
     """The dead letter of a dead job, while that is retained."""
     ended_at: str | None = None
@@ -191,7 +191,7 @@ class _Outcome(_State, frozen=True, kw_only=True):
     ended: bool = False
     """Whether the status is final. Only a redrive, a seek or a new consumer changes it then."""
     traceback: str | None = None
-    """Where `error` was raised, or without one the rejection, in up to 1,000 bytes."""
+    """The traceback of `error`, or of the rejection if there is no error, in up to 1,000 bytes."""
     lease_expired: bool | None = None
     """Whether it is retrying or dead because its worker did not settle it in time, as after a crash."""
     redrives: int | None = None
@@ -205,7 +205,7 @@ class _Outcome(_State, frozen=True, kw_only=True):
     forwarded: Forwarded | None = None
     """The jobs that a kept job has forwarded, or None."""
     final_job: JobAddress | None = None
-    """The job that it has named with `then`, or None."""
+    """The final job that its handler has named with `Job.then`, or None."""
     postponed_for: str | None = None
     """The reason that its worker has given for postponing it, or None."""
     replaced_by: str | None = None
@@ -243,7 +243,7 @@ class ListedJob(_State, frozen=True, kw_only=True):
     job_id: str = ""
     """The id that the job's publish has returned, also for a dead letter or a redriven message."""
     has_message: bool = True
-    """Whether `message` and `headers` are known. They are not once the message is gone, or to a publisher."""
+    """Whether `message` and `headers` are shown: not once the message is gone, and not without the role `consume`."""
     priority: str | None = None
     """The name of its priority."""
     partition_key: str | None = None
@@ -272,7 +272,7 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     job_id: str = ""
     """The id that the job's publish has returned, also for a dead letter or a redriven message."""
     has_message: bool = True
-    """Whether `message` and `headers` are known. They are not once the message is gone, or to a publisher."""
+    """Whether `message` and `headers` are shown: not once the message is gone, and not without the role `consume`."""
     priority: str | None = None
     """The name of its priority."""
     partition_key: str | None = None
@@ -282,7 +282,7 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     published_at: str | None = None
     """When it was published, if that is known."""
     forwarded_by: JobAddress | None = None
-    """The job of which this kept one is a step, or None."""
+    """The job that has forwarded this one, or None. Only kept jobs have this."""
     headers: dict[str, str] | None = None
     """Its headers, or None if it has none or the message is gone."""
     raw: msgspec.Raw = msgspec.field(name="message", default=_ABSENT)
@@ -290,8 +290,8 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     keep_outcome_ms: int | None = None
     """For how long its outcome is kept after its end, or None if it is not."""
     result_count: int | None = None
-    """The number of consumers that have a result. If any result is stored, it includes those that have expired or were
-    too large. A result of None counts only if no consumer has another."""
+    """The number of consumers that have a result. If any result is stored, results that have expired or were too large
+    count too. A result of None counts only if no consumer has a different result."""
     consumers: list[ConsumerJob] = msgspec.field(default_factory=list)
     """Its state for each consumer."""
 
@@ -332,7 +332,7 @@ class JobStep(JobInfo[Result], Generic[Result], frozen=True, kw_only=True):
 
     @property
     def own_result(self) -> Result:
-        """The `result`, which must not be that of a `shared` step. Raises: NoResult."""
+        """The `result`. Raises: NoResult, also if the step is `shared`, since the result may then be another job's."""
         if self.shared:
             raise NoResult(f"{job_name(self)} {SHARED}", self)
         return self.result
@@ -342,21 +342,22 @@ class JobSteps(Answer, Generic[Result], frozen=True, kw_only=True):
     """A job with all the steps that it has forwarded, directly or through other steps."""
 
     status: str
-    """That of a step that has not ended, or else of a failed one whose final job has not succeeded, or `acked`."""
+    """The status of a step that has not ended, if there is one. Otherwise it is that of a failed step, unless that
+    step's final job has succeeded. Otherwise it is `acked`."""
     ended: bool
     """Whether all steps have ended."""
     truncated: bool = False
-    """Whether there are further steps, which `status` and `ended` include."""
+    """Whether `steps` leaves some steps out. `status` and `ended` cover those too."""
     following: str | None = msgspec.field(name="next", default=None)
     """The `after` of the next page, or None if no step and no result is left out."""
     cause: JobStep[Result] | None = None
-    """A step that has the `status`, or None if that is `acked` or the node is older than 0.6.0."""
+    """The step from which `status` is taken, or None if that is `acked` or the node is older than 0.6.0."""
     steps: list[JobStep[Result]]
-    """The job itself, then the steps that it has forwarded, and so on. On pages, each is followed by its own steps."""
+    """The job, its steps, their steps, and so on. If you read by pages, each step is directly followed by its own."""
 
     @property
     def last_steps(self) -> list[JobStep[Result]]:
-        """The steps whose results are the job's, in the order of the forwards."""
+        """The steps at the ends of the flow, whose results count as the job's, in the order of the forwards."""
         later: dict[int | None, list[int]] = {}
         for at, step in enumerate(self.steps):
             later.setdefault(step.parent, []).append(at)
@@ -368,7 +369,7 @@ class JobSteps(Answer, Generic[Result], frozen=True, kw_only=True):
 
     @property
     def results(self) -> list[Result]:
-        """The results of the `last_steps`. Raises: NoResult unless all steps have succeeded, and those have one."""
+        """The results of the `last_steps`. Raises: NoResult if a step has not succeeded, or a result is missing."""
         if self.status != "acked":
             first = self.steps[0]
             raise NoResult(f"job {first.id} has no results, because the status of its steps is {self.status}", first)
@@ -394,7 +395,8 @@ class FlowProgress(Answer, frozen=True, kw_only=True):
     """How far a job and all its steps are. The job itself counts as a step, and so does a final job."""
 
     status: str
-    """That of a step that has not ended, or else of a failed one whose final job has not succeeded, or `acked`."""
+    """The status of a step that has not ended, if there is one. Otherwise it is that of a failed step, unless that
+    step's final job has succeeded. Otherwise it is `acked`."""
     ended: bool
     """Whether all steps have ended."""
     total: int
@@ -431,7 +433,7 @@ def with_result_type(job: JobInfo, result_type: Any) -> JobInfo:
 
 
 def job_name(job: JobInfo) -> str:
-    """Returns the name of a job in a message. A step may be in another topic than the one that the caller has named."""
+    """Returns how an error's text names the job. A step's name has its topic, which may not be the caller's."""
     return f"step {job.id} in topic {job.topic}" if isinstance(job, JobStep) else f"job {job.id}"
 
 

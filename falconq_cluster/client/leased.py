@@ -35,7 +35,10 @@ EXTENSION_S_MIN = 30.0
 
 
 class _Leased(Message, frozen=True):
-    """The part that both kinds share. Its `__dict__` holds the client's `ask` and the time of the pull."""
+    """The base of `LeasedMessage` and `AsyncLeasedMessage`.
+
+    Its `__dict__` holds the client's `ask` and the time of the pull.
+    """
 
     if TYPE_CHECKING:
         lease: Lease = msgspec.field(default=Lease("", ""))

@@ -1,8 +1,8 @@
 """Decodes the responses of nodes, whatever numbers they contain.
 
 Rules:
-- A publisher chooses the numbers in its message. If one of them could not be decoded, it would block every other
-  message of the same response, again and again, until all of them were dead letters.
+- A publisher chooses the numbers in its message. Even one such as 1e400 must be decoded. Otherwise the whole response
+  would fail at each delivery, until all its messages were dead letters.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ reserve. The nodes recognise it by the header `Use-Reserve`, which releases befo
 
 Rules:
 - A publish has the header if its call is built inside `use_reserve`. A producer builds its calls when it sends.
-- The header names the job's topic and consumer, so that the nodes can tell who waits for whom.
+- The header names the job's topic and consumer, so that the nodes can tell which consumer waits for room in which
+  topic.
 - Beyond the reserve, the publish is refused like any other. Its sender keeps its lease, and tries again for as long
   as `workers.leases.is_transient` is true of the error.
 """

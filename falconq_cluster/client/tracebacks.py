@@ -1,7 +1,7 @@
 """Writes the part of a traceback that a node keeps with a failure.
 
-A whole traceback rarely fits, and its end is often deep inside a library. So the frames are chosen by their use: the
-application's innermost one, the place of the error, the handler, and then the others. Those that are left out are
+A whole traceback rarely fits, and its end is often deep inside a library. So the most useful frames are chosen first:
+the application's innermost one, the place of the error, the handler, and then the others. Those that are left out are
 counted. The exception's own text is not repeated, because it is stored as the error.
 """
 

@@ -30,7 +30,7 @@ def milliseconds(value: Duration) -> int: ...
 @overload
 def milliseconds(value: None) -> None: ...
 def milliseconds(value: Duration | None) -> int | None:
-    """Returns whole milliseconds, rounded up so that a short duration does not become none. Raises: ValueError."""
+    """Returns whole milliseconds, rounded up so that a short duration does not become 0. Raises: ValueError."""
     if value is None or type(value) is int:
         return value
     if isinstance(value, str):

@@ -1,7 +1,8 @@
 """Waits for a job's end with one long poll after the other, without I/O.
 
 Rules:
-- Each lookup is linearizable. A node that is behind could call a new job unknown, or one that was just retried dead.
+- Each lookup is linearizable. A node that is behind could report a new job as unknown, or a job that was just retried
+  as dead.
 - An outage never ends a wait before its deadline, and says nothing about the job.
 - A client's waits share a bounded number of connections. Those that get no long poll ask once a second.
 """
@@ -45,15 +46,15 @@ log = logging.getLogger("falconq.client")
 POLL_MS = 10_000
 """The wait of one long poll."""
 GRACE_S = 5.0
-"""How long after the deadline the last response may arrive. A wait of no time must still get one."""
+"""How long after the deadline the last response may arrive, so that even a wait with timeout 0 gets one."""
 INTERVAL_S = 0.2
 """The least time between two requests, since a node that is stopping or busy may respond without waiting."""
 LONG_POLLS_MAX, LOOKUPS_MAX = 100, 10
-"""So many waits of a client have a long poll, and so many others a lookup that returns at once."""
+"""At most this many waits of one client have a long poll open, and this many others a lookup that returns at once."""
 CROWDED_INTERVAL_S, TURN_S = 1.0, 0.05
-"""The time between the lookups of a wait without a long poll, and after which it tries again to get a connection."""
+"""The pause between the lookups of a wait that gets no long poll, and the pause of a wait that gets no connection."""
 NAMES_MAX = 5
-"""An error names this many consumers."""
+"""The text of an error names at most this many consumers."""
 ONE_CONSUMER = "to wait for one alone, pass consumer="
 _UNKNOWN = (
     "it was published without keeping its outcome, that time is over, the outcome was deleted, or the id is wrong"
@@ -68,7 +69,7 @@ class Poll(NamedTuple):
 
 
 class Connections:
-    """Counts the requests of one client's waits. It has no lock, so that any thread and any event loop can use it."""
+    """Limits how many requests a client's `wait` calls have open. It has no lock, so any thread or loop can use it."""
 
     def __init__(self) -> None:
         self._free = {True: deque([None] * LONG_POLLS_MAX), False: deque([None] * LOOKUPS_MAX)}
@@ -90,7 +91,11 @@ class Connections:
 
 
 class Waiting:
-    """One wait. The client pauses, sends the `next_poll`, and passes its result to `take`, until that has the job."""
+    """The state of one call of `Client.wait`.
+
+    The client sleeps for `pause_s`, sends the `next_poll` and passes the response to `take`, until that returns the
+    job.
+    """
 
     _look_up: Callable[..., Call[Any]] = staticmethod(jobs.job)
 
@@ -119,7 +124,10 @@ class Waiting:
         return max(self._next_at - time.monotonic(), 0.0)
 
     def next_poll(self, request_timeout_s: float, *, is_long: bool | None = True) -> Poll | None:
-        """Takes what `Connections.take` has yielded, and returns None without a connection. Raises: WaitTimeout."""
+        """Returns the next lookup to send, which is a long poll if `is_long`.
+
+        If `is_long` is None, no connection is free, and this returns None. Raises: WaitTimeout.
+        """
         now = time.monotonic()
         if is_long is None:
             if now > self._deadline + GRACE_S:
@@ -175,7 +183,7 @@ class Waiting:
 
 
 class WaitingForSteps(Waiting):
-    """One wait for a job with all its steps. Once those have succeeded, it reads them by pages if it must."""
+    """The state of one call of `wait_for_steps`. If the succeeded steps don't fit one response, it reads all pages."""
 
     _look_up = staticmethod(jobs.steps)
     _steps: JobSteps | None = None
@@ -194,7 +202,7 @@ class WaitingForSteps(Waiting):
 
     def _take_page(self, page: JobSteps) -> JobSteps | None:
         if self._pages is None:
-            self._pages = []  # The first response was no page.
+            self._pages = []  # The first response is dropped, and the steps are read again by pages.
         else:
             self._pages += page.steps
         self._options["after"], self._next_at = page.following, 0.0
@@ -227,7 +235,7 @@ def results_of_awaited(page: JobSteps[Result]) -> list[Result]:
 
 
 def _error_of_end(name: str, job: JobInfo) -> JobError | None:
-    """The job has not succeeded. Returns None if it has not ended either."""
+    """Returns the exception for a job that has not succeeded, or None if the job has not ended yet."""
     if job.status == "unknown":
         return JobUnknown(f"it is not known how {name} has ended; {job.reason or _UNKNOWN}", job)
     return JobFailed(f"{name} {_fate(job)}", job) if job.ended else None
@@ -239,7 +247,10 @@ def _consumers(names: Sequence[str]) -> str:
 
 
 def _awaited(job: JobInfo) -> str:
-    """A forgotten consumer keeps a job from ending although its real worker has finished it."""
+    """Returns the part of a timeout's text that names the consumers for which the job has not ended.
+
+    This reveals an unused consumer, which keeps a job from ending although another consumer's worker has finished it.
+    """
     if isinstance(job, JobStep):
         return f"; it waits for consumer {job.consumer}" if job.consumer else ""
     pending = [each.consumer for each in job.consumers if not each.ended]

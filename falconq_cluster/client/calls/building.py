@@ -74,9 +74,10 @@ def reads_messages(kind: type[T], field: str | None) -> Callable[[Reply], T]:
 
 
 def listed(values: Iterable[T], name: str, *, of_messages: bool = False) -> list[T]:
-    """Raises: TypeError for a single value that Python would split into characters, bytes, keys or fields.
+    """Returns the values of the argument `name` as a list.
 
-    Where ids or names are expected, the keys of a dict are those.
+    A dict gives its keys, unless the values are messages (`of_messages`), where a dict is one message.
+    Raises: TypeError for a single value that Python would split into characters, bytes, keys or fields.
     """
     if isinstance(values, _TEXTS) or (of_messages and not _is_many_messages(values)):
         advice = "put one in square brackets, or pass several as list(...)"
@@ -85,7 +86,7 @@ def listed(values: Iterable[T], name: str, *, of_messages: bool = False) -> list
 
 
 def _is_many_messages(values: object) -> bool:
-    """Only what is known to hold several values counts, since models and rows iterate over their fields."""
+    """Returns whether this is a collection of messages. Being iterable is not enough, as a model or a row is too."""
     if isinstance(values, Iterator | AbstractSet | ValuesView):
         return True
     # This is what a list, a NumPy array and a Django QuerySet have in common.
@@ -125,5 +126,5 @@ def since_release(release: str, action: str, call: Call[T]) -> Call[T]:
 
 
 def as_dictionary(call: Call[Any]) -> Call[dict[str, Any]]:
-    """Returns every field of the response, including those that the client has no attribute for."""
+    """Returns the call changed to give the response as a dict, including fields that the client does not know."""
     return replace(call, read=lambda response: msgspec.json.decode(response.body))

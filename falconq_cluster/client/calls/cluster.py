@@ -106,5 +106,8 @@ def token_keys(name: str) -> Call[KeyPair]:
 
 
 def revoke_token(name: str) -> Call[list[str]]:
-    """Revokes the token on all nodes. Returns the shards that accept it until they hear from the first one."""
+    """Revokes the token on all nodes.
+
+    Returns the shards that have not learned this from the first shard yet, and accept the token until they do.
+    """
     return Call("DELETE", path("v1", "tokens", name), _late_shards, done_codes=frozenset({"token_not_found"}))

@@ -77,7 +77,8 @@ def pause(
 ) -> Call[Consumer]:
     """Stops deliveries to the consumer until it is resumed, or with `for_ms` for up to a week.
 
-    With `key` and `for_ms`, only that partition key is paused. Raises: PreconditionFailed unless keys take turns.
+    With `key` and `for_ms`, only that partition key is paused. Raises: PreconditionFailed for a `key` unless the keys
+    take fair turns, as with the topic's fairness `key`.
     """
     if name is None:
         return for_only_consumer(topic, lambda found: pause(topic, found, key=key, for_ms=for_ms, reason=reason))

@@ -65,7 +65,8 @@ def job(
     """Returns a job's status, tries, last error, worker and result. With `wait_ms`, it first waits for the job's end.
 
     Unlike `wait`, it also returns a job that has failed or has not ended.
-    Raises: MessageNotFound if the message is gone and its outcome is not kept, or if it lacks the `partition_key`.
+    Raises: MessageNotFound if the message is gone and its outcome is not kept, or if the `partition_key` that you pass
+    is not the job's.
     """
     query = {
         "consumer": consumer,
@@ -125,9 +126,10 @@ def steps(
 ) -> Call[JobSteps[Result]]:
     """Returns a kept job with the steps that it has forwarded. With `wait_ms`, it first waits for their end.
 
-    In each topic that has the `consumer`, only that one counts. If steps or results are left out, pass `following` as
-    `after` to read them by pages of up to `count`. With `awaited`, the steps are those that this final job has waited
-    for. Raises: MessageNotFound if the outcome is not kept, or if the job lacks the `partition_key`.
+    If a step's topic has a consumer named `consumer`, its other consumers are ignored. If steps or results are left
+    out, pass the response's `following` as `after` to read them by pages of up to `count`. With `awaited`, `job_id`
+    must be a final job, and the steps are those that it has waited for. Raises: MessageNotFound if the outcome is not
+    kept, or if the `partition_key` that you pass is not the job's.
     """
     result_decoder(result_type)
     wait_ms = milliseconds(wait_ms)
@@ -150,7 +152,7 @@ def flow_progress(
     """Counts the steps of a kept job, without their results. With `wait_ms`, it first waits for their end.
 
     It suits a progress bar, and may lag by a second. The role `track` for the job's topic is enough.
-    Raises: MessageNotFound if the outcome is not kept, or if the job lacks the `partition_key`.
+    Raises: MessageNotFound if the outcome is not kept, or if the `partition_key` that you pass is not the job's.
     """
     wait_ms = milliseconds(wait_ms)
     query = {"consumer": consumer, "partitionKey": key_text(partition_key), "waitMs": wait_ms or None}
@@ -189,8 +191,8 @@ def retry_jobs(
 ) -> list[Call[Changed]]:
     """Has retrying, delayed and dead jobs delivered now. A dead job returns to this consumer alone.
 
-    `retry_jobs(topic, ids=[...])` means the topic's only consumer, as for `worker`. With the `status` by which the jobs
-    were listed, those that have another by now are left as they are.
+    `retry_jobs(topic, ids=[...])` means the topic's only consumer, as for `worker`. If you pass a `status`, such as the
+    one by which you listed the jobs, those that no longer have it are left as they are.
     """
     return _actions(topic, consumer, "retry", ids, status=status)
 
@@ -244,7 +246,10 @@ def workers(topic: str, consumer: str | None = None) -> Call[list[ConnectedWorke
 
 
 def changes(target: str, ids: Iterable[str], **fields: object) -> list[Call[Changed]]:
-    """Returns the requests of an action on any number of ids. A retry would report those that it changed as failed."""
+    """Returns the requests that apply an action to any number of ids.
+
+    They are not retried after an unknown outcome, because a retry would report the ids already changed as failed.
+    """
     return [
         Call("POST", target, _read_changed, body(ids=part, **fields), JSON, is_repeatable=False)
         for part in in_parts(listed(ids, "ids"))
@@ -257,7 +262,7 @@ def in_parts(ids: Sequence[str]) -> list[Sequence[str]]:
 
 
 def joined(parts: Sequence[Changed]) -> Changed:
-    """Returns the result of a whole action."""
+    """Combines the results of the requests among which an action's ids were divided."""
     return Changed(sum(part.count for part in parts), [each for part in parts for each in part.failed])
 
 
@@ -275,7 +280,10 @@ class _KeyMessages(msgspec.Struct, frozen=True):
 def unique_messages(
     topic: str, keys: Sequence[str], seen: Sequence[str], wait_ms: int
 ) -> Call[list[KeyMessage | None]]:
-    """Returns the messages of the first of up to 100 keys, once one has another version than those that were `seen`."""
+    """Returns the latest message of each of up to 100 unique keys. The response may cover only the first keys.
+
+    It waits up to `wait_ms` until one of the messages has a version that is not in `seen`.
+    """
     data, read = body(keys=keys, seen=seen or None, waitMs=wait_ms or None), reads(_KeyMessages)
     target = path("v1", "topics", topic, "unique", "lookup")
     return Call("POST", target, lambda reply: read(reply).messages, data, JSON, wait_s=wait_ms / 1000)

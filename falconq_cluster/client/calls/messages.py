@@ -75,9 +75,9 @@ class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
     unique_key: Key | None = None
     """While a job with this key waits for its first delivery, no second one is created."""
     if_waiting: Literal["keep", "replace"] | None = None
-    """Whether that job stays as it is, which is the default, or gets this message and its options."""
+    """If a job with this `unique_key` waits, `keep` (the default) leaves it, and `replace` gives it this message."""
     replace_within_ms: Duration | None = None
-    """A job that was first due this long ago is not put off, and another is created. The default is one hour."""
+    """With `replace`, a job that was first due this long ago stays, and another is created. The default is one hour."""
 
 
 class Beside(TypedDict, total=False):
@@ -109,7 +109,7 @@ def encode_message(new: NewMessage) -> bytes:
     if type(new.message) is str:
         pass  # Any text is valid.
     elif isinstance(new.message, BINARY):
-        # A node shows a binary message in the same way: in base64, which is how msgspec encodes bytes.
+        # msgspec encodes bytes in base64. A node shows a binary message in base64 and with these headers too.
         headers = {"contentType": "application/octet-stream", **(new.headers or {}), "encoding": "base64"}
         new = replace(new, headers=headers)
     elif (message := checked(new.message, is_message=True)) is not new.message:
@@ -236,9 +236,10 @@ def forward(
 ) -> Call[list[Published | ProblemError]]:
     """Acknowledges messages and publishes their results to the topic `to`, atomically and exactly once.
 
-    `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. With several kept jobs, pass
-    the lease that each message comes from in `sources`, so that each job has only its own steps. With one, `then` may
-    name the topic and the message of a final job, as `Job.then` does. Raises: LeaseLost.
+    `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. If the leases belong to
+    several kept jobs, pass the lease that each message comes from in `sources`, so that each job has only its own
+    steps. If they belong to one kept job, `then` may name the topic and the message of a final job, as `Job.then` does.
+    Raises: LeaseLost.
     """
     held, places = listed(leases, "leases"), None
     if sources is not None:
@@ -273,8 +274,8 @@ def forward_encoded(
 def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int, ProblemError]]:
     """Publishes one message per line, and returns the errors by the index of their message.
 
-    With a key, the batch is atomic and is stored once. Without one, each message succeeds or fails alone, and a retry
-    after an unknown outcome may store it twice.
+    With an idempotency `key`, the batch is atomic and is stored once. Without one, each message succeeds or fails
+    alone, and a retry after an unknown outcome may store it twice.
     """
     return Call(
         "POST",
@@ -289,7 +290,7 @@ def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int
 def publish_unique_lines(topic: str, lines: Sequence[bytes], stored: set[int]) -> Call[dict[int, ProblemError]]:
     """Like `publish_lines`, for messages with distinct unique keys, which an atomic batch can't have.
 
-    The whole batch is retried under one key while any message has an error that may pass. `stored` collects the
+    The whole batch is retried under one idempotency key while any message has a transient error. `stored` collects the
     indexes of the messages that have succeeded, since the call may yet end with the error of another.
     """
 
@@ -357,7 +358,7 @@ def replay(
 
 
 def message(topic: str, message_id: str, *, min_index: str | None = None) -> Call[dict[str, Any]]:
-    """Returns one message and its state for each consumer, as the node sends them. `job` returns an object."""
+    """Returns one message and its state for each consumer, as a dict of the node's JSON. `job` returns a `JobInfo`."""
     target = path("v1", "topics", topic, "messages", message_id)
     return Call("GET", target, reads(dict[str, Any]), headers=index_header(min_index))
 
@@ -417,7 +418,7 @@ def _counter(*_name: object) -> Iterator[int]:
 
 
 def _failures(reply: Reply) -> dict[int, ProblemError]:
-    """A node applies `return=minimal` only when all messages were stored."""
+    """Returns the errors of a batch by index. A node honours `Prefer: return=minimal` only if there are none."""
     if "preference-applied" in reply.headers:
         return {}
     return {index: each for index, each in enumerate(_results(reply)) if isinstance(each, ProblemError)}

@@ -1,7 +1,7 @@
 """Finds the consumer that a worker or a call means if it names none.
 
 That is the topic's only consumer. Among several it is the one named `default`, and without that the caller must choose.
-If the topic has none yet, whoever takes messages creates `default`, so those that start together end up with the same.
+If the topic has none yet, a worker or a pull creates `default`, so workers that start together share one consumer.
 """
 
 from __future__ import annotations

@@ -27,15 +27,15 @@ LEASE_LOST = frozenset({"lease_lost"})
 LEASES_MAX = 400
 """The number of leases that one request can take or settle."""
 _PULL_RETRY = {"Pull-Retry": "true"}
-"""It asks for the leases of a try whose response was lost. Nodes before 0.3.0 ignore it."""
+"""This header asks again for the leases of a pull whose response was lost. Nodes before 0.3.0 ignore it."""
 ERROR_BYTES_MAX = 500
 """Nodes keep this much of an error."""
 _ENTRY_FIELD = re.compile(r"(ack|nack|reject|extend|release|postpone|complete|progress)\[")
-"""A refusal that names such a field is about a mistake in an entry. Those of results name no entry."""
+"""Matches the `field` of an error about a malformed entry, such as `nack[3]`. Errors about results never match."""
 Groups = Mapping[str, Sequence[Any]]
 """The entries of a settlement, by their action."""
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f]")
-"""Each takes six bytes in JSON, so a full request of them would exceed a node's limit."""
+"""These characters are replaced in error texts. Each takes six bytes in JSON, which could make a request too large."""
 
 
 class Nack(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -63,7 +63,7 @@ class Nack(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
 
 class Completion(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """A message that was processed, with its result. That is stored if the message `keeps_outcome`."""
+    """A message that was processed, with its result. The result is stored only if the message `keeps_outcome`."""
 
     id: str
     """The id of the lease, from the message's `lease.id`."""
@@ -108,7 +108,7 @@ class Postponement(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tr
     pause: PauseScope | None = None
     """With `key` or `consumer`, the other messages of its key or of its consumer wait for as long."""
     reason: str | None = None
-    """Why; lookups show its first 200 characters."""
+    """Why the message is postponed. Lookups show the first 200 characters."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "delay_ms", milliseconds(self.delay_ms))
@@ -125,7 +125,7 @@ class Reject(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     reason: str | None = None
     """Why it can't be processed. The dead letter shows this."""
     traceback: str | None = None
-    """Where that was found, of which the last 1,000 bytes are kept."""
+    """The traceback of the rejection, of which the last 1,000 bytes are kept."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "traceback", _traceback_text(self.traceback))
@@ -211,7 +211,10 @@ _read_batch = reads_messages(Batch, "deliveries")
 
 
 def pull_headers(pull_id: str | None = None, *, is_retry: bool = False) -> dict[str, str]:
-    """A retry gets the leases of an earlier call with its `pull_id`, which has given up without a response."""
+    """Returns the headers of a pull.
+
+    With `is_retry`, the pull asks for the leases of an earlier pull with the same `pull_id`, whose response was lost.
+    """
     return {**JSON, "Pull-Id": pull_id or new_key(), **(_PULL_RETRY if is_retry else {})}
 
 
@@ -229,7 +232,7 @@ def next_batch(
 ) -> Call[Batch]:
     """Acknowledges these leases and pulls more messages, with one request and one log entry.
 
-    A retry gets the leases of an earlier call with its `pull_id`, which has given up without a response.
+    With `is_retry`, it asks for the leases of an earlier pull with the same `pull_id`, whose response was lost.
     """
     return Call(
         "POST",
@@ -319,7 +322,11 @@ def settle(
 
 
 def settle_groups(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
-    """Works like `settle`, and also takes the leases in `alone` and `stopping`, and a `Nack` for each `crash`."""
+    """Works like `settle`, with three more groups by which the cluster finds jobs that crash their workers.
+
+    `alone` has the leases of jobs that run with no other job, and `stopping` those of such jobs whose worker is
+    stopping. `crash` has a `Nack` for each job whose process has died.
+    """
 
     def divide(refusal: ProblemError) -> Division[Settled]:
         return Division([settle_groups(topic, consumer, part) for part in after_refusal(groups, refusal)], _joined)
@@ -340,7 +347,8 @@ def settle_groups(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
 def after_refusal(groups: Groups, refusal: Exception) -> list[Groups]:
     """Returns what to send in place of a settlement that was refused for its results or tracebacks, or else nothing.
 
-    Halving it finds the one at fault. That lease is then settled without it, so that its job does not run again.
+    The entries are halved until the one at fault is alone. It is then sent without its result or traceback, so that its
+    lease is still settled.
     """
     if not isinstance(refusal, BodyTooLarge | BadRequest) or _ENTRY_FIELD.match(str(refusal.details.get("field"))):
         return []
@@ -406,7 +414,7 @@ def _encode_groups(groups: Groups) -> bytes:
 
 
 def _without_tracebacks(groups: Groups) -> bytes | None:
-    """Nodes before 0.4.0 know no tracebacks."""
+    """Returns the body for nodes before 0.4.0, which refuse tracebacks, or None if no entry has a traceback."""
     failures = {name: groups.get(name, ()) for name in ("nack", "reject")}
     if not any(getattr(each, "traceback", None) for group in failures.values() for each in group):
         return None
@@ -420,9 +428,12 @@ def _without(entries: Sequence[Any], *names: str) -> list[Any]:
 
 
 def _older_body(groups: Groups) -> bytes | None:
-    """Nodes before 0.3.0 know no errors, and the closest they have to a postponement is a nack with a delay."""
+    """Returns the body for a node that does not know some field of these entries, or None if there is no such body.
+
+    Nodes before 0.3.0 know neither error texts nor postponements, so a postponement becomes a nack with a delay.
+    """
     postponements = groups.get("postpone", ())
-    if any(each.pause or each.reason for each in postponements):  # A cluster before 0.6.0 only postpones.
+    if any(each.pause or each.reason for each in postponements):  # Before 0.6.0 neither field exists.
         groups = {**groups, "postpone": [Postponement(each.id, each.delay_ms) for each in postponements]}
         if not groups.get("crash"):
             return _encode_groups(groups)

@@ -23,7 +23,7 @@ class ShardMember(Answer, frozen=True):
 
 
 class Split(Answer, frozen=True):
-    """A split in progress."""
+    """A split in progress, which makes a new shard out of some families of an existing one."""
 
     source: str = msgspec.field(name="from")
     """The shard that is being split."""
@@ -41,7 +41,7 @@ class ShardStatus(Answer, frozen=True):
     leader: str | None
     """The id of the shard's leader, or None if the member knows none."""
     position: int
-    """How far the member's copy of the directory has come."""
+    """The version of the member's copy of the directory, which is the list of shards and of their families."""
     topics: int
     """The number of the shard's topics."""
     messages: int
@@ -51,7 +51,7 @@ class ShardStatus(Answer, frozen=True):
     foreign_topics: int
     """The number of topics that the shard has yet to delete after a split."""
     copy_age_ms: int | None = None
-    """The time since that copy was known to be complete."""
+    """The time since the member's copy of the directory of shards was last known to be up to date."""
 
 
 class Move(Answer, frozen=True):
@@ -72,7 +72,7 @@ class Move(Answer, frozen=True):
 
 
 class Shard(Answer, frozen=True):
-    """A shard as the directory records it."""
+    """A shard, as the cluster's directory of shards and families records it."""
 
     name: str
     """The name of the shard."""
@@ -89,9 +89,9 @@ class Shard(Answer, frozen=True):
     split: Split | None = None
     """The split that creates it, or None."""
     status: ShardStatus | None = None
-    """This is None if no member responded."""
+    """What one of its members reports, or None if no member responded."""
     moves: list[Move] = msgspec.field(default_factory=list)
-    """The first running and failed moves into the shard, without their sizes."""
+    """The moves into the shard that are running or have failed, without their sizes. A long list is cut off."""
 
 
 class PendingShard(Answer, frozen=True):
@@ -109,7 +109,7 @@ class Shards(Answer, frozen=True):
     """All shards of a cluster."""
 
     position: int
-    """The version of the directory, which rises with each change."""
+    """The version of the directory of shards and families, which rises with each change."""
     family_dots: int
     """The number of dots within a family's name."""
     shard: str
@@ -134,7 +134,7 @@ class Home(Answer, frozen=True):
     shard: str
     """The name of its shard."""
     placed: bool
-    """Whether the directory names the family. Other families belong to the first shard."""
+    """Whether the family was assigned to a shard. A family that was not belongs to the first shard."""
     moving_to: str | None = None
     """The shard to which it is moving, or None."""
 
@@ -191,9 +191,9 @@ def _read_moves(reply: Reply) -> list[Move]:
 
 
 def move_families(moving: Sequence[str], shard: str, *, force: bool = False, dry_run: bool = False) -> Call[list[Move]]:
-    """Begins to move these families, with their messages, to a running shard. Returns as `moves` does.
+    """Begins to move these families, with their messages, to a running shard. Returns a list like that of `moves`.
 
-    `force` agrees to the risks that a refusal names, and `dry_run` only checks the move.
+    `force` accepts the risks for which the move would otherwise be refused, and `dry_run` only checks the move.
     """
     sent = body(families=listed(moving, "families"), force=force or None, dryRun=dry_run or None)
     return Call("POST", path("v1", "shards", shard, "moves"), _read_moves, sent, JSON)
@@ -205,9 +205,10 @@ def moves(shard: str) -> Call[list[Move]]:
 
 
 def abort_move(moving: Sequence[str], shard: str, *, force: bool = False) -> Call[list[Move]]:
-    """Aborts the move of these families and of those that travel with them. `home` tells whether it came too late.
+    """Aborts the move of these families, and of those that move together with them.
 
-    After a restore, `force` gives up the copies that other shards have kept of them.
+    The abort may come too late, so call `home` to see where they are. After a restore, `force` gives up the copies that
+    other shards have kept of these families.
     """
     sent = body(families=listed(moving, "families"), force=force or None)
     return Call("POST", path("v1", "shards", shard, "moves:abort"), _read_moves, sent, JSON)
@@ -237,11 +238,17 @@ def split_shard(name: str, source: str, moving: Sequence[str], *, family_dots: i
 
 
 def accept_shard(name: str, *, force: bool = False) -> Call[Shard]:
-    """Finishes a split, or accepts a restored shard. `force` agrees to the losses that a refusal names."""
+    """Finishes a split, or puts a restored shard into service.
+
+    `force` accepts the losses for which the call would otherwise be refused.
+    """
     return Call("POST", path("v1", "shards", name, "accept"), reads(Shard), body(force=force), JSON)
 
 
 def adopt_shards(*, without: Sequence[str] = (), force: bool = False) -> Call[Shards]:
-    """Merges all copies of the directory into a restored first shard. It must be sent to a node of that shard."""
+    """Puts the first shard into service after its restore. The call must be sent to a node of that shard.
+
+    It merges all shards' copies of the directory, which lists the shards and their families.
+    """
     sent = body(without=listed(without, "without"), force=force)
     return Call("POST", path("v1", "shards:adopt"), reads(Shards), sent, JSON)

@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 READ_BYTES = 16 * PART_BYTES
 LAST_TURNS = 8
-"""A due timer waits for so many turns of the event loop, in which a response that has arrived is read."""
+"""Before a request times out, the event loop gets this many iterations to read a response that has already arrived."""
 UPLOAD_LOOK_S = 0.5
 
 
@@ -54,7 +54,7 @@ class _Timer:
     def __init__(
         self, send: Send, timeout: asyncio.Timeout, deadline: float, first_s: float, connection: AsyncConnection | None
     ) -> None:
-        """The watch begins after a silence of `first_s`, once the request has a connection."""
+        """`first_s` is how long a connected request may be silent before its `Watch` begins to probe the node."""
         self._send, self._timeout, self._deadline, self._first_s = send, timeout, deadline, first_s
         self._connection = connection
         self._loop = asyncio.get_running_loop()
@@ -102,7 +102,7 @@ class _Timer:
             self._timeout.reschedule(self._loop.time())
 
     def _watch(self, now: float) -> float:
-        """Returns when to look again. Raises: TimeoutError if the request must leave."""
+        """Returns when to check the request again. Raises: TimeoutError if it must give up on this node."""
         if self._connection is None:
             return now + self._first_s
         if now < self._moved_at + self._first_s:
@@ -124,7 +124,7 @@ class AsyncConnection(BaseConnection):
         self._reader, self._writer = reader, writer
 
     def is_usable(self) -> bool:
-        """Whether it may carry another request. On a closed connection, a request's outcome would be unknown."""
+        """Whether it may carry another request. If the node has closed it, a request would have an unknown outcome."""
         return time.monotonic() - self._used_at < IDLE_S and not (self._reader.at_eof() or self._writer.is_closing())
 
     async def request(self, send: Send, data: bytes, timer: _Timer, *, is_stream: bool) -> Reply:
@@ -145,7 +145,7 @@ class AsyncConnection(BaseConnection):
                 return response.reply()
 
     async def parts(self, *, is_resumable: bool = False) -> AsyncIterator[bytes]:
-        """Yields the body of a stream as it arrives. One that can be resumed elsewhere leaves a silent node early.
+        """Yields the body of a stream as it arrives. With `is_resumable`, it gives up early on a silent node.
 
         Raises: ConnectionError if the connection breaks.
         """
@@ -172,7 +172,11 @@ class AsyncConnection(BaseConnection):
         self._writer.transport.abort()
 
     def disown(self) -> None:
-        """Lets go of the socket without telling its peer. Its number stays taken until the transport closes it."""
+        """Drops a forked process's copy of the socket, without ending the connection, which the parent still uses.
+
+        The file descriptor is pointed at /dev/null instead of being closed, because the asyncio transport closes it
+        later.
+        """
         with suppress(OSError, ValueError), Path(os.devnull).open("rb") as nothing:
             if (descriptor := self._connected.fileno()) >= 0:
                 os.dup2(nothing.fileno(), descriptor, inheritable=False)

@@ -54,7 +54,7 @@ class Credentials:
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The headers of a token that is no function. Raises: ValueError if it is invalid or cannot be read."""
+        """The headers for a token that is a string or a file. Raises: ValueError if it is invalid or cannot be read."""
         if not isinstance(self.token, Path):
             return self._fixed
         try:
@@ -88,7 +88,7 @@ class Credentials:
 
 
 def headers_of(called: Future[Mapping[str, str] | OSError]) -> Mapping[str, str]:
-    """Returns the result of `call_function` after the time for it is over. Raises: OSError."""
+    """Returns the headers from `call_function`. Raises: OSError if the token function has failed or still runs."""
     headers = called.result() if called.done() else OSError("the token function did not return in time")
     if isinstance(headers, OSError):
         raise headers

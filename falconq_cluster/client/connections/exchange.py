@@ -4,7 +4,8 @@ Rules:
 - Only a 2xx response with the header `FalconQ-Node` is a success. Redirects and sign-in pages come from a proxy.
 - A request that certainly had no effect is retried. One that may have had an effect is retried only if that is safe.
 - After a 503 or a broken connection the next node is tried at once. After a 429 the call waits for `Retry-After`.
-- A request leaves a silent node as `silence.py` decides. A client that knows of no live node probes before it sends.
+- `silence.py` decides when a request gives up on a silent node. If the chosen node has not responded recently, the
+  client first sends it a probe, which is a cheap GET.
 - A call goes to its topic's home if that is known and reachable, and otherwise to the configured addresses.
 - No call outlives its deadline. A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
 """
@@ -46,21 +47,25 @@ from falconq_cluster.errors import ERROR_CODES, quoted
 T = TypeVar("T")
 
 TRY_S = 7.0
-"""The longest silence of a repeatable request, even if its node is alive. A node waits up to 5 s for a leader."""
+"""How long a repeatable request waits without a byte, even from a live node. A node waits up to 5 s for a leader."""
 TRY_GROWTH = 3
-"""If a live node has needed longer, the next try gets so many times as long. Otherwise no try might ever finish."""
+"""If a request times out at a live node, its retry's timeout grows by this factor. Otherwise none might ever finish."""
 PROBE_S = 0.5
 GREETING_S, GREETING_SHARE, GREETINGS_MAX = 0.2, 0.1, 2
-"""A first call gives so many addresses this long to respond, and each at most this part of its timeout."""
+"""The limits of the probes by which a client looks for a live node before a call (`_greet`).
+
+It probes up to `GREETINGS_MAX` addresses. Each gets `GREETING_S` to respond, but at most `GREETING_SHARE` of the call's
+timeout.
+"""
 GREETING_LOOK_S = 0.005
 RECONNECTS_MAX = 4
 KNOWN_S = 30.0
-"""A call counts as a first call if its node has not been heard for this long."""
+"""If the chosen node has not responded for this long, a call first probes for a node that does (`_greet`)."""
 NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 PAUSE_S = 0.05
 PAUSE_S_MAX = 1.0
 BRIEF_S = 60.0
-"""A node that has refused details gets none for this long. It may have been upgraded by then."""
+"""After a node has refused a newer field, it gets calls' `brief_body` for this long. By then it may be upgraded."""
 NODE, LEADER, SHARD = "falconq-node", "falconq-leader", "falconq-shard"
 OTHER_SHARD_CODES = frozenset({"shard_unavailable", "family_moving", "wrong_shard"})
 """These errors are no reason to avoid the responding node, which still serves other topics."""
@@ -68,7 +73,7 @@ SUCCESSES, REDIRECTS = range(200, 300), range(300, 400)
 PROXY_REFUSALS: Mapping[int, type[ProblemError]] = {408: RequestTimeout, 413: BodyTooLarge, 429: Overloaded}
 """The statuses that mean the same from a proxy as from a node."""
 NEVER_LOOKED_AT = (ProxyError, Unauthenticated, Forbidden, UnknownHost, InternalError)
-"""These errors of a retry say nothing about what an earlier request did."""
+"""If a retry fails with one of these errors, it stays unknown whether the earlier request took effect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +91,7 @@ class Reply:
 
     @property
     def member(self) -> str | None:
-        """The node at the other end of the connection. A relayed response names another, and a proxy's none."""
+        """The id of the node at the other end of the connection, or None if the response is relayed or a proxy's."""
         return None if HOME in self.headers else _member(self, NODE)
 
 
@@ -116,7 +121,7 @@ class Call(Generic[T]):
     is_repeatable: bool = True
     """Whether a retry is harmless after an unknown outcome."""
     is_of_topics: bool = False
-    """Whether it is a pull from several topics, which only a node of 0.6.0 or later can give to a retry."""
+    """Whether it is a pull from several topics. Only nodes from 0.6.0 on give its retry the same leases again."""
     may_pause: bool = True
     """If this is false, a 429 or a failure of every node ends the call, and its caller decides when to try again."""
     done_codes: frozenset[str] = frozenset()
@@ -130,7 +135,7 @@ class Call(Generic[T]):
     is_anonymous: bool = False
     """Whether the token is withheld, because the address may belong to somebody else."""
     brief_body: bytes | None = None
-    """The body without details that may be lost. A node that has just refused them gets this at once."""
+    """The body without optional details, such as tracebacks, for a node that is too old to know them."""
     older_body: bytes | None = None
     """The body to send instead if a node of an earlier release does not know a field."""
     retry_headers: Mapping[str, str] | None = None
@@ -138,12 +143,15 @@ class Call(Generic[T]):
     on_part: Callable[[], None] | None = None
     """The asynchronous transport calls this whenever a part of the response arrives."""
     divide: Callable[[ProblemError], Division[T]] | None = None
-    """Returns what to send instead after a refusal."""
+    """Takes the error with which this call was refused, and returns the smaller calls to send in its place."""
 
 
 @dataclass(frozen=True, slots=True)
 class Division(Generic[T]):
-    """The calls that replace a refused one, and the function that joins their results. Without calls, it has failed."""
+    """The calls that replace a refused call, and the function that joins their results.
+
+    If `calls` is empty, the original refusal is raised.
+    """
 
     calls: Sequence[Call[T]]
     join: Callable[[Sequence[T]], T]
@@ -160,13 +168,16 @@ class Send:
     left_s: float
     """The longest time for the whole request."""
     addresses: Sequence[Node] = ()
-    """All addresses to which the call can go. Without any, the request is a probe, and is not watched."""
+    """All addresses to which the call can go. This is empty for a probe, which `silence.py` does not watch."""
     is_first: bool = False
-    """Whether no request of this call has met silence yet."""
+    """Whether none of this call's earlier requests has timed out or found its node's machine unreachable."""
 
     @property
     def connect_s(self) -> float:
-        """A short time for connecting, if the client knows its network and the next try may reach another node."""
+        """The timeout for connecting, or infinity if the transport's usual one applies.
+
+        It is short only if the client has measured its network's delay, and a retry could reach another node.
+        """
         health = self.node.health
         if not self.is_first or (len(self.addresses) == 1 and len(health.members) <= 1):
             return math.inf
@@ -308,7 +319,7 @@ def _retried(
         if error.code.status == HTTPStatus.TOO_MANY_REQUESTS:
             wait_s = _retry_after_s(reply)
         elif is_unknown and may_stay and "shard" in error.details:
-            may_stay = False  # This relay has just left a silent member, which another one would have to find first.
+            may_stay = False  # Retry here: this node now knows which node of that shard is silent.
         else:
             if isinstance(reply, Broken) and reply.is_silence:
                 is_first = False
@@ -341,7 +352,7 @@ def _retried(
 
 
 def _waiting_at_most(call: Call[T], wait_s: float) -> Call[T]:
-    """Shortens the wait of a retry, which the deadline would otherwise cut off with an unknown outcome."""
+    """Limits a retry's long poll to `wait_s`, or else the deadline would cut it off with an unknown outcome."""
     if call.wait_s <= wait_s:
         return call
     wait_ms = max(int(wait_s * 1000), 1)
@@ -351,7 +362,7 @@ def _waiting_at_most(call: Call[T], wait_s: float) -> Call[T]:
 
 
 def _greet(nodes: Nodes, timeout_s: float) -> Steps[None]:
-    """Moves to an address that responds promptly. The call then uses the probe's connection."""
+    """Probes addresses until one responds promptly, and makes that the one in use. The call reuses the connection."""
     if nodes.now() < nodes.greeted_at + KNOWN_S:
         while nodes.now() < min(nodes.greeting_until, nodes.greeted_at + timeout_s / 2):
             yield Pause(GREETING_LOOK_S)
@@ -372,7 +383,10 @@ def _greet(nodes: Nodes, timeout_s: float) -> Steps[None]:
 
 
 def _connect_past_silence(node: Node, left_s: float) -> Steps[None]:
-    """Gets a connection that responds for a retry, because a balancer may send a new one to the silent node again."""
+    """Opens connections with probes until one gets a response, so that the retry can use that connection.
+
+    A load balancer might otherwise send the retry to the silent node again.
+    """
     patience_s = node.health.patience_s
     for _ in range(min(RECONNECTS_MAX, int(left_s / 2 / patience_s))):
         reply = yield Probe(node, LIVE, patience_s, patience_s)
@@ -381,7 +395,7 @@ def _connect_past_silence(node: Node, left_s: float) -> Steps[None]:
 
 
 def _learn_release(node: Node, now: float, deadline: float) -> Steps[None]:
-    """Asks a node for its release. It is asked again later unless that is recent, since it may be upgraded."""
+    """Asks a node for its release. One before 0.6.0 is asked again after `BRIEF_S`, since it may be upgraded."""
     node.release_known_until = now + BRIEF_S
     patience_s = max(min(node.health.patience_s, (deadline - now) / 8), 0.001)
     reply = yield Probe.of(node, START, patience_s)
@@ -397,7 +411,7 @@ def _revive(nodes: Nodes, pause_s: float, deadline: float) -> Steps[None]:
         patience_s = max(node.health.patience_s, 2 * pause_s)
         left_s = min(2 * patience_s, (deadline - nodes.now()) / 2)
         if left_s > 0:
-            node.health.fell_silent(nodes.now() + patience_s)  # Other calls leave the probe to this one.
+            node.health.fell_silent(nodes.now() + patience_s)  # Other calls don't probe it meanwhile.
             yield Probe(node, LIVE, min(patience_s, left_s), left_s)
 
 
@@ -486,7 +500,10 @@ def _retry_after_s(reply: Reply | Broken) -> float:
 def _given_up(
     error: ProblemError, refusal: ProblemError | None, *, may_be_done: bool, timeout_s: float
 ) -> ProblemError:
-    """Returns the error of a call that reached its deadline, which may have cut off the retry of a `refusal`."""
+    """Returns the error of a call that has reached its deadline.
+
+    `refusal` is the last error that a node sent. It is quoted too, because `error` may be only the timeout of a retry.
+    """
     text = f"{error.message} (gave up; the timeout is {timeout_s:g} s)"
     if refusal is not None and refusal is not error:
         text += f"; the last response was: {refusal.message}"

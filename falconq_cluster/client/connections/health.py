@@ -9,11 +9,14 @@ from __future__ import annotations
 import math
 
 PATIENCE_S = 0.5
-"""How long a probe may be silent, unless the address has recently been slow."""
+"""How long a probe, which is a request that tests an address, waits for a response, unless that has been slow."""
 DELAYS_PER_PATIENCE = 2.5
-"""A new TLS connection takes up to three round trips, of which the first is timed apart."""
+"""A probe waits this many times the address's recent delay.
+
+A new TLS connection takes up to three round trips, and the first of them has a timeout of its own.
+"""
 REST_S = 1.0
-"""The time until an address is probed again after a probe that was of no use."""
+"""The time until an address is probed again, after it was found silent or a probe's result was inconclusive."""
 MEMBERS_MAX = 64
 
 
@@ -23,19 +26,19 @@ class Health:
     def __init__(self) -> None:
         self.heard_at = -math.inf
         self.members: dict[str, float] = {}
-        """When each member has last responded."""
+        """When each node behind this address has last responded, by the node's id."""
         self.lost_at: dict[str | None, float] = {}
-        """When a member was found to be silent, until it responds again. None stands for the whole address."""
+        """When each node at this address was found silent, until it responds again. The key None means all of them."""
         self.is_silent = False
         """Whether nothing has come since a request ran out of time. Calls then prefer every other address."""
         self.is_proxy = False
-        """Whether one connection has led to several members, so that it does not tell where a request is."""
+        """Whether several nodes have responded on one connection. Then a connection doesn't tell who has a request."""
         self.delay_s = 0.0
         """How late responses have recently been. It rises at once, and halves with each prompt response."""
         self.response_s = 0.0
-        """The same without probes, which need no disk."""
+        """Like `delay_s`, but it ignores probes, which are quicker because they need no disk."""
         self.probe_every_s = 0.0
-        """The least time between probes for a request that waits, which a node with many clients has asked for."""
+        """The least time between probes during a long poll or a stream. A node with many clients sets it."""
         self.probe_at = -math.inf
         """No request begins to probe before this time, because another is doing so or just has."""
 
@@ -45,7 +48,10 @@ class Health:
         return max(PATIENCE_S, DELAYS_PER_PATIENCE * self.delay_s)
 
     def heard(self, member: str | None, now: float, took_s: float, *, wait_s: float = 0.0, is_probe: bool) -> None:
-        """Records a response. One that came before the end of its wait only shows what the delay is at most."""
+        """Records a response that took `took_s`, to a request that allowed the node to wait for `wait_s`.
+
+        If it came before `wait_s` was over, `took_s` is only an upper bound on the delay, and can only lower `delay_s`.
+        """
         self.heard_at, self.is_silent = now, False
         if member is not None:
             if len(self.members) >= MEMBERS_MAX:
@@ -62,7 +68,7 @@ class Health:
             self.response_s = max(took_s - wait_s, self.response_s / 2)
 
     def last_heard(self, member: str | None) -> float:
-        """Returns since when the member is silent. A request whose member is unknown may be at any of them."""
+        """Returns when this node has last responded. For None, it returns the earliest such time of all nodes."""
         if member is not None:
             return self.members.get(member, -math.inf)
         return min(self.members.copy().values(), default=self.heard_at)
@@ -71,13 +77,13 @@ class Health:
         self.is_silent, self.probe_at = True, now + REST_S
 
     def lose(self, member: str | None, now: float) -> None:
-        """Ends the silent requests that may be at this member, or with None all of them."""
+        """Marks this node as silent, or with None the whole address. Requests that may be there then give up."""
         if len(self.lost_at) >= MEMBERS_MAX:
             self.lost_at = {}
         self.lost_at[member] = now
 
     def was_lost(self, member: str | None, since: float) -> bool:
-        """Returns whether a request that is silent since this time may be at a member that was lost meanwhile."""
+        """Returns whether this node was marked as silent after the time `since`. For None, any node counts."""
         return any(
             at > since and (member is None or lost in (None, member)) for lost, at in self.lost_at.copy().items()
         )

@@ -1,4 +1,4 @@
-"""Remembers which shard holds a topic, so that its messages can skip the relay.
+"""Remembers which shard holds a topic, so that requests go straight there, and no other node relays them.
 
 A relayed response names the addresses of the topic's home. They may be unreachable from here, or lead to another
 cluster, as a private address can. So an address is used only after a probe without a token has shown the home's
@@ -19,11 +19,11 @@ PROBE_EVERY_S_MAX = 3600.0
 _MESSAGE_ROUTE = re.compile(
     r"/(?:v1/topics|topic)/([^/]+)/(?:messages|publish|consume\b|consumers/[^/]+/(?:pull|ack|events))"
 )
-"""Other routes stay with the configured addresses, which may be the only ones that serve operators."""
+"""Only these routes go straight to a topic's shard, since operators' routes may work only at configured addresses."""
 
 
 class Home:
-    """The members of one shard."""
+    """The addresses of one shard's nodes. An address is *proven* once a probe there has shown the shard's id."""
 
     def __init__(self, cluster_id: str, configured: Nodes) -> None:
         self.cluster_id = cluster_id
@@ -85,7 +85,10 @@ class Homes:
         return self._by_topic.get(route[1]) if route else None
 
     def learn(self, target: str, node: Node, headers: Mapping[str, str]) -> None:
-        """Takes the headers of a relayed response. A proxy with a path or a password is never bypassed."""
+        """Remembers the topic's home from the headers of a relayed response.
+
+        It does not if the address of `node` has a path or a password, because such a proxy must not be bypassed.
+        """
         route = _MESSAGE_ROUTE.match(target)
         if route is None or CLUSTER not in headers or node.prefix or node.headers:
             return

@@ -3,7 +3,8 @@
 Rules:
 - A client stays with one node while that node works, so it reuses connections and reads its own writes.
 - It moves to the leader when the leader is among its addresses, because a follower has to forward every write. It
-  finds the leader's address with probes, so a node that hangs never gets a real request only to be identified.
+  finds the leader's address with probes, which are cheap GETs, so that no real request is risked on a node that may
+  hang.
 - A failure moves the client to another node at once. The failed one is avoided for a time that doubles with each
   failure. If all have failed, the one whose backoff ends first is used: a call never waits for a backoff.
 - A node that has fallen silent gets no request until it has responded to a probe, unless all are silent.
@@ -62,7 +63,7 @@ class Node:
         """Whether its release is before 0.6.0, so that the retry of a pull from several topics gets other leases."""
         self.release_known_until = -math.inf
         self.brief_until = -math.inf
-        """Until this time, the node gets the `brief_body` of calls."""
+        """Until this time, calls to this node leave out the details that it is too old to know (`Call.brief_body`)."""
 
 
 class Nodes:
@@ -89,7 +90,7 @@ class Nodes:
         self.greeted_at = -math.inf
         """When a call has last begun to look for a node that responds."""
         self.greeting_until = -math.inf
-        """Other calls wait for that call until this time."""
+        """While one call looks for a node that responds, other calls wait for it until this time at most."""
 
     def choose(self, tried: Collection[Node] = ()) -> Node:
         """Returns the node for the next request, if possible one that this call has not `tried`."""
@@ -109,7 +110,7 @@ class Nodes:
         return all(node in tried or node.health.is_silent for node in self.all)
 
     def next_to_revive(self) -> Node | None:
-        """Returns a silent node that is due for a probe, unless all are silent and therefore get requests."""
+        """Returns a silent node that is due for a probe, or None if all are silent, as calls then try them anyway."""
         silent = [node for node in self.all if node.health.is_silent]
         if not 0 < len(silent) < len(self.all):
             return None

@@ -1,7 +1,7 @@
-"""Decides when a request leaves a node that has fallen silent, without I/O. Both transports follow it.
+"""Decides when a request *leaves* a silent node, which means that it gives up there and is retried. It does no I/O.
 
-A slow response alone is no reason to leave, since a second request would add to an overload. So the client asks for
-`/livez` on another connection, which a node answers without its disk or its leader.
+A slow response alone is no reason to leave, since a second request would add to an overload. So the client sends a
+*probe*: it asks for `/livez` on another connection, which a node answers without its disk or its leader.
 
 Rules:
 - When a request and its node have both been quiet for a while, the address is probed. All requests share that check.
@@ -9,8 +9,8 @@ Rules:
 - Behind a load balancer, only the node that may have the request counts. If many probes in a row reach other nodes,
   the balancer has dropped it.
 - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
-  more if it is overdue at an address that responds. A pull or a settlement might overtake itself, so it is sent again
-  only if the system reports that its packets get lost.
+  more if it is overdue at an address that responds. The retry of a pull or a settlement might overtake the original, so
+  it is sent only if the operating system reports that the original's packets get lost.
 - All times grow with the delays that the address has recently shown. A node with many clients asks those that
   wait to probe less often.
 - A request that is not safe to repeat never leaves, and neither does a pull whose leases a retry would not find.
@@ -27,16 +27,19 @@ from falconq_cluster.client.connections.exchange import LIVE, NODE, Broken, Prob
 from falconq_cluster.client.connections.health import DELAYS_PER_PATIENCE, PATIENCE_S, REST_S
 
 QUIET_S, WAITING_QUIET_S = 0.4, 0.6
-"""The silence after which a node is probed. It is longer for a request that waits, whose node is probed all along."""
+"""How long a request may be silent before its node is probed. Long polls and streams use the second time."""
 SOLE_QUIET_S = 1.2
-"""The same for a client with one address, which most often has no other node to go to."""
+"""The silence before a probe if the client has only one address, and so most often no other node to go to."""
 DELAYS_PER_QUIET = 1.5
 TIMEOUT_SHARE = 0.25
-"""The quiet time and the probe each take at most this part of a short timeout, which leaves half for another node."""
+"""The silence before a probe, and the probe itself, each take at most this part of a call's timeout.
+
+That leaves half of the timeout for a retry at another node.
+"""
 LOOK_S = 0.1
-"""How often a request looks for the result of a check."""
+"""How often a silent request checks whether the probes have found its node dead."""
 SAMPLES_MAX = 24
-"""So many probes miss one of three balanced nodes once in 17,000 checks."""
+"""The most probes of one check. If a load balancer has three nodes, all miss a given one once in 17,000 checks."""
 OVERDUE_S = 2.0
 SLOW_LINK_BYTES_PER_S = 125_000
 
@@ -73,14 +76,14 @@ class Watch:
     def look(self, moved_at: float) -> float:
         """Takes the time at which a byte has last moved, and returns when to look again.
 
-        Raises: TimeoutError if the request must leave.
+        Raises: TimeoutError if the request must give up on this node.
         """
         health, now = self._health, self._now()
         if health.was_lost(self._member, moved_at):
             raise TimeoutError
         overdue_at = self._overdue_at(moved_at)
         if now >= overdue_at and health.heard_at > moved_at:
-            # If the node is only slow, the other requests now wait for it.
+            # The node may only be slow, so other requests now get longer before they count as overdue.
             health.response_s = max(health.response_s, now - moved_at)
             raise TimeoutError
         due_at = max(moved_at, health.last_heard(self._member)) + quiet_s(self._send, is_stream=self._is_stream)
@@ -121,7 +124,7 @@ class Watch:
                     missing = []  # Nothing responds, so there is nowhere to go.
                 has_hung = True
             elif not isinstance(outcome, Reply) or NODE not in outcome.headers:
-                # A node that stops refuses connections while it ends its requests, and a proxy may hide the route.
+                # This proves nothing: a stopping node still ends its requests, and a proxy may hide `/livez`.
                 health.probe_at = self._now() + REST_S
                 return
             else:
@@ -136,7 +139,7 @@ class Watch:
         health.probe_at = self._now()
 
     def _responds_elsewhere(self, patience_s: float) -> Generator[Probe, Reply | Broken | None, bool]:
-        """Returns false if the client itself or its network is at fault, or if all nodes are overloaded."""
+        """Returns whether another address responds. If none does, the client's network or an overload is to blame."""
         others = [each for each in self._send.addresses if each is not self._send.node]
         for other in sorted(others, key=lambda each: (each.health.is_silent, each.failure_count)):
             outcome = yield from self._ask(Probe.of(other, LIVE, max(patience_s, 2 * other.health.delay_s)))
@@ -145,6 +148,6 @@ class Watch:
         return False
 
     def _ask(self, probe: Probe) -> Generator[Probe, Reply | Broken | None, Reply | Broken | None]:
-        # This claim expires by itself, because a fork or the end of an event loop may end the check at any time.
+        # Keep other requests from probing, but only for a time, since a fork or the loop's end may cut this probe off.
         self._health.probe_at = self._now() + probe.left_s + LOOK_S
         return (yield probe)

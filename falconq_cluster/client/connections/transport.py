@@ -60,7 +60,7 @@ class Connection(BaseConnection):
         self._process_id = os.getpid()
 
     def is_usable(self) -> bool:
-        """Whether it may carry another request. On a closed connection, a request's outcome would be unknown."""
+        """Whether it may carry another request. If the node has closed it, a request would have an unknown outcome."""
         idle_s = time.monotonic() - self._used_at
         # A forked process inherits the socket, and would read the responses to its parent.
         if idle_s >= IDLE_S or self._process_id != os.getpid():
@@ -97,7 +97,7 @@ class Connection(BaseConnection):
                 raise TimeoutError
 
     def parts(self, *, is_resumable: bool = False) -> Iterator[bytes]:
-        """Yields the body of a stream as it arrives. One that can be resumed elsewhere leaves a silent node early.
+        """Yields the body of a stream as it arrives. With `is_resumable`, it gives up early on a silent node.
 
         Raises: ConnectionError if the connection breaks.
         """

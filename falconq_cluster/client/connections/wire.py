@@ -29,7 +29,7 @@ SILENT_S = 30.0
 PART_BYTES = 65_536
 FINAL_STATUS_MIN = 200
 RETRANSMITS_AT, RETRANSMITS_MIN = 2, 2
-"""Where `tcp_info` counts the timeouts since the last acknowledgement, and how many mean that packets get lost."""
+"""The offset of the retransmission count in Linux's `tcp_info`, and the count from which packets count as lost."""
 COMMON_HEADERS = f"User-Agent: falconq-python/{__version__}\r\nAccept-Encoding: identity\r\n"
 
 
@@ -89,7 +89,10 @@ class BaseConnection:
         return None if self.node.health.is_proxy else self.last_member
 
     def watch(self, send: Send) -> Watch:
-        """Returns the watch of the request in progress. The head of its response may have named the node."""
+        """Returns a `Watch`, which decides when the request in progress gives up on a silent node.
+
+        If the response's headers have arrived, they tell which node has the request.
+        """
         member = self.response.head().member or self.member
         is_stream, is_undelivered = self._stream is not None, _loses_packets(self._connected)
         return Watch(send, member, self._start, time.monotonic, is_stream=is_stream, is_undelivered=is_undelivered)
@@ -104,7 +107,10 @@ class BaseConnection:
         health.heard(member or self.member, now, now - began_at, wait_s=send.call.wait_s, is_probe=not send.addresses)
 
     def is_worth_keeping(self, send: Send) -> bool:
-        """Returns whether it goes back to the pool. Probes that miss their node would fill that with connections."""
+        """Returns whether the connection goes back to the pool.
+
+        That of a probe which has reached another node than the wanted one does not, since many would fill the pool.
+        """
         return self.response.keeps_alive and (bool(send.addresses) or wanted_member(send) in (None, self.last_member))
 
 

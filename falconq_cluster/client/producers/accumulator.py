@@ -2,10 +2,11 @@
 
 Rules:
 - Each message is reported exactly once, either as delivered or with its error.
-- A batch is atomic and has one key, so it can be retried. A refused message is removed, and the rest is sent again.
+- A batch is atomic and has one idempotency key, so it can be retried. A refused message is removed, and the rest is
+  sent again.
 - Batches are sent one at a time, in the order of their messages.
-- Messages with unique keys form batches of their own, which are not atomic. A key is in each at most once, so that
-  the retry of one message can't overwrite a later one.
+- Messages with unique keys form batches of their own, which are not atomic. A unique key is in each batch at most once,
+  so that the retry of one message can't overwrite a later one.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ Failures = dict[int, ProblemError]
 Waiting = tuple[NewMessage, bytes]
 """A message that has not been reported yet, with its encoded line."""
 Report = Callable[[Iterable[Waiting], ProblemError | None], None]
-"""Takes messages that have the same result."""
+"""A function that reports the result of messages: the error that they share, or None if they were stored."""
 _NEW, _LINE, _UNIQUE_KEY = itemgetter(0), itemgetter(1), attrgetter("unique_key")
 
 
@@ -151,7 +152,7 @@ class Reports:
         self._on_delivery: Callable[[NewMessage, ProblemError | None], object] | None = on_delivery
         self._process_id = os.getpid()
         self.unreported_count = 0
-        """The producer adds each message that it accepts."""
+        """The number of messages without a result yet. The producer raises it for each message that it accepts."""
         self._failed_count = 0
         self._first: ProblemError | None = None
 
@@ -180,7 +181,7 @@ class Reports:
         return not self.unreported_count and not self._failed_count
 
     def forget_inherited(self) -> bool:
-        """Leaves the messages from before a fork to the parent, and returns whether there was a fork."""
+        """Returns whether the process was forked since the last call, and then forgets the parent's messages."""
         if self._process_id == os.getpid():
             return False
         self._process_id, self._first = os.getpid(), None

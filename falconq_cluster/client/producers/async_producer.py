@@ -1,7 +1,7 @@
 """The producer for asyncio.
 
 Rules:
-- `publish` waits while the unreported messages fill `memory_bytes_max`.
+- `publish` waits while the messages that have no result yet fill `memory_bytes_max`.
 - One task sends the batches. It runs only while there are messages to send.
 - Closing the client flushes the producer. A producer that ends with messages in any other way logs a warning.
 """
@@ -37,7 +37,10 @@ class AsyncProducer:
         exactly_once: bool,
         unfinished: dict[AsyncProducer, asyncio.AbstractEventLoop] | None = None,
     ) -> None:
-        """The producer is in `unfinished`, with its event loop, while it has messages or errors to report."""
+        """`unfinished` has the producers that the client must flush when it closes, each with its event loop.
+
+        This producer is in it while it has messages or errors to report.
+        """
         self._ask = ask
         self._topic = topic
         self._linger_s = linger_ms / 1000
@@ -128,7 +131,7 @@ class AsyncProducer:
             self._has_moved.set()
 
     def _sending_ended(self, task: asyncio.Task[None]) -> None:
-        """This is a callback, because a task that is cancelled before its first step runs none of its own code."""
+        """Cleans up after the sending task, which runs none of its own code if it is cancelled before it starts."""
         if task.cancelled():
             self._defect = RuntimeError("the producer's task was cancelled; unreported messages may not be stored")
             self._has_moved.set()

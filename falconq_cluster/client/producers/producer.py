@@ -37,7 +37,10 @@ class Producer:
         exactly_once: bool,
         unfinished: dict[Sender, None] | None = None,
     ) -> None:
-        """The producer's sender is in `unfinished` while it has messages to send or errors to raise."""
+        """`unfinished` has the senders that the client must flush when it closes.
+
+        This producer's `Sender` is in it while it has messages to send or errors to raise.
+        """
         reports = Reports(topic, on_delivery)
         self._sender = Sender(ask, topic, reports, {} if unfinished is None else unfinished, exactly_once=exactly_once)
         self._linger_s = linger_ms / 1000

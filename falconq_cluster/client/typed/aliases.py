@@ -26,10 +26,10 @@ _read_array = msgspec.json.Decoder(list[Raw]).decode
 
 
 class Renaming(NamedTuple):
-    """What one class writes and does not read."""
+    """The names that one Pydantic class writes to JSON, but does not look for when it reads JSON."""
 
     moved: Mapping[str, list[Path]] = {}
-    """For each such name, the places at which the class looks for that field."""
+    """For each name that is written but not read, the JSON paths at which the class looks for that field."""
     computed: frozenset[str] = frozenset()
     ignores_extras: bool = True
 
@@ -82,7 +82,10 @@ def _read_paths(name: str, field: Any, config: Mapping[str, Any]) -> list[Path]:
 
 
 def _rewriter(kind: Any) -> Rewrite:
-    """The rewriters of the parts are made on first use, since a type may contain itself."""
+    """Returns a function that renames the fields in this type's JSON to the names that Pydantic reads.
+
+    The functions for nested types are built on first use, since a type may contain itself.
+    """
     if not _needs_rewriting(kind):
         return lambda raw: raw
     build = cache(partial(_build, bare(kind)))

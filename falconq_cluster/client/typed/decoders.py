@@ -65,7 +65,10 @@ def decoder_of(kind: Any) -> Decode:
 
 
 def tag_of(kind: Any) -> tuple[str, dict[bytes, Any]] | None:
-    """For a union of records that a field tells apart, returns its name, and the member for each of its JSON texts."""
+    """For a union of classes that a tag field tells apart, returns that field's name and the class for each tag.
+
+    The tags are JSON texts. For any other type, it returns None.
+    """
     choices = members(kind)
     if len(choices) == 1 or not all(map(is_record, choices)):
         return None
@@ -105,7 +108,10 @@ def _bases(kind: Any) -> tuple[type, ...]:
 
 
 def _needs_pydantic(kind: Any) -> bool:
-    """Within a record, msgspec hands Pydantic's models to a hook, but would build its dataclasses without any check."""
+    """Returns whether Pydantic must decode the whole type, instead of msgspec.
+
+    msgspec can hand a nested Pydantic model to a hook, but would build a nested Pydantic dataclass without validation.
+    """
 
     def is_direct(part: Any) -> bool:
         return _is_of_pydantic(part) or any(map(is_direct, get_args(part)))
@@ -184,7 +190,7 @@ def _msgspec_decoder(kind: Any) -> Decode:
 
 
 def _custom_types(info: Any, seen: set[int], *, is_required: bool = False) -> list[Any]:
-    """Returns the classes that msgspec leaves to a hook, in one of its descriptions of a type.
+    """Returns the classes in a type that msgspec can't decode without a hook. `info` is from `msgspec.inspect`.
 
     With `is_required`, it leaves out those in a union or in a field with a default, which a message can do without.
     """
@@ -201,7 +207,7 @@ def _custom_types(info: Any, seen: set[int], *, is_required: bool = False) -> li
 
 
 def _hook(kind: Any) -> Callable[[Any], Any] | None:
-    """Returns None for a class that has no JSON form."""
+    """Returns the function that builds this class from a JSON value for msgspec, or None if there is none."""
     if kind is object:
         return lambda value: value
     if not _is_of_pydantic(kind):

@@ -1,8 +1,9 @@
 """Encodes the values of messages, and reports those that would arrive changed.
 
 Rules:
-- A record is decoded again as a worker of its type would decode it, and the result should be equal. Otherwise it
-  is sent with a warning, because its JSON may be just what a reader without that type expects.
+- A record, such as a model or a dataclass, is decoded again as a worker of its type would decode it, and the result
+  should be equal. Otherwise it is sent with a warning, because its JSON may be just what a reader without that type
+  expects.
 - A masked secret is of no use to any reader, so it is refused.
 - A value in a field whose annotation does not name its type, such as a `UUID` in an `Any`, arrives in its JSON form, as
   it does in a dict. That loses nothing but the type, so it is only logged, once.
@@ -37,7 +38,10 @@ _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 _MISSING = object()
 _MASK = b'"**********"'
 _DEPTH_MAX = 300
-"""No node takes a value this deep. Python 3.13.0 can miss its own recursion limit, and then uses up all memory."""
+"""No node takes a value nested this deep.
+
+The depth is counted here, because Python 3.13.0 can miss its own recursion limit, and then uses up all memory.
+"""
 _SHOWN_MAX = 1024
 _shown: dict[Any, int] = {}
 """The registry of the warnings that were shown. It is bounded, because their texts may name the keys of a dict."""
@@ -146,7 +150,10 @@ def _check_numbers(plain: object) -> None:
 
 
 def _encode_record(record: Any, *, is_message: bool = False) -> bytes:
-    """Pydantic writes a dataclass of its own if that is the whole message, and otherwise msgspec does."""
+    """Returns the JSON of a model, dataclass or struct, and warns if decoding that would give another value.
+
+    A Pydantic dataclass is encoded by Pydantic if it is the whole message, and otherwise by msgspec.
+    """
     kind: type = type(record)
     written = _as_json(record) if is_message and is_pydantic(kind) else record
     _check_numbers(msgspec.to_builtins(written, builtin_types=(msgspec.Raw,), enc_hook=_as_json))
@@ -181,7 +188,7 @@ def _warn(kind: type, problem: str) -> None:
 
 @lru_cache(maxsize=1024)
 def own_decoder(kind: type) -> Decode | None:
-    """Returns None for a class that no worker can have as its `message_type`. Its readers get plain JSON."""
+    """Returns the decoder that a worker with this `message_type` would use, or None if no worker can have it."""
     try:
         return decoder_of(kind)
     except TypeError:
@@ -262,7 +269,7 @@ def _is_equal(sent: Any, got: Any) -> bool:
     except (ValueError, TypeError):
         return type(sent) is type(got) and not (is_record(type(sent)) or _is_container(sent))
     if isinstance(sent, datetime) and isinstance(got, datetime) and sent.tzinfo and got.tzinfo:
-        return sent.timestamp() == got.timestamp()  # An hour that a zone repeats equals no time of another zone.
+        return sent.timestamp() == got.timestamp()  # `==` fails across zones in the hour that DST repeats.
     kind: Any = type(sent)
     if hasattr(kind, "unicode_string"):  # Equal URLs of Pydantic 2.10 may compare as different.
         return kind is type(got) and str(sent) == str(got)

@@ -1,7 +1,8 @@
 """Decides how many jobs a worker leases beyond its `concurrency`, so that quick handlers don't wait for round trips.
 
-It leases as many as it will start in the next `AHEAD_S`. The measure is the rate at which handlers have ended while
-the worker had work. The concurrency divided by a job's duration would be far too high for handlers that compute.
+It leases as many as it will start in the next `AHEAD_S`. Those jobs are *leased ahead*. The estimate uses the rate at
+which handlers have ended while the worker had work. The concurrency divided by a job's duration would be far too high
+for CPU-bound handlers, which don't run in parallel.
 """
 
 from __future__ import annotations
@@ -22,22 +23,22 @@ AHEAD_S = 0.02
 OVERDUE_S = 0.05
 """A job that has waited this long for a handler is released, so that another worker can have it."""
 MEMORY_S = 0.1
-"""The measurement covers about this much of the time in which the worker had work."""
+"""The rate at which handlers end is averaged over about this much of the time in which the worker had work."""
 SETTINGS_S = 5.0
 """How long the settings of the topic and consumer are relied on."""
 REFRESH_S = 4.0
 REFUSED_S = 60.0
-"""The pause after a pull was refused for lack of room, as under a token's quota, which a worker can't look up."""
+"""How long a worker leases no jobs ahead after a pull has hit a limit, such as a token's quota, which it can't read."""
 BACK_PRESSURE_S = 1.0
-"""The pause after a forward to another worker's topic was refused."""
+"""How long a worker leases no jobs ahead after a forward to another worker's topic was refused."""
 SUSPECT_COUNT = 3
-"""From this delivery on, and in its last one, a job is not leased ahead."""
+"""From this delivery on, and in its last one, a job may be crashing workers, and is leased only to start at once."""
 SUSPECT_S = 1.0
-"""The pause after such a job has arrived."""
+"""How long a worker leases no jobs ahead after it has received a job that keeps failing (`SUSPECT_COUNT`)."""
 IN_FLIGHT_MIN = 1_000
-"""This is the default of `maxInFlight`. Whoever has lowered it wants that room for running jobs."""
+"""No job is leased ahead if `maxInFlight` is below this, its default. Such a low limit is meant for running jobs."""
 SHARES = 4
-"""One worker leases ahead at most this part of `maxInFlight`."""
+"""One worker leases at most `maxInFlight / SHARES` jobs beyond its concurrency."""
 
 
 class Pace:
@@ -61,7 +62,10 @@ class Pace:
         self._count = self._busy_s = 0.0
 
     def soon_count(self, now: float) -> int:
-        """Returns how many jobs will start within `AHEAD_S`. A few quick jobs are no evidence for many more."""
+        """Returns how many jobs will start within `AHEAD_S`.
+
+        The measured time counts as at least half of `AHEAD_S`, so that a few quick jobs don't predict many more.
+        """
         busy_s = max(self._busy_s + self._elapsed_s(now), AHEAD_S / 2)
         return int(self._count * AHEAD_S / busy_s)
 
@@ -70,7 +74,7 @@ class Pace:
 
 
 class Ahead:
-    """The pace of a worker, and what the settings of its consumers allow."""
+    """Decides how many jobs a worker leases beyond its concurrency, from its handlers' speed and the settings."""
 
     def __init__(self, ask: Ask, sources: Sequence[Source], *, concurrency: int, is_enabled: bool) -> None:
         self._ask, self._sources, self._concurrency = ask, sources, concurrency
@@ -108,7 +112,10 @@ class Ahead:
             self._is_outdated.clear()
 
     async def _read(self, source: Source) -> int | None:
-        """Returns None for a topic of a `Spread` that has had no message yet."""
+        """Returns how many jobs this source's settings allow to lease ahead, or None if it does not exist yet.
+
+        That is the case for a topic of a `Spread` that has had no message.
+        """
         try:
             topic = await self._ask(topics.topic(source.topic), SETTINGS_S)
             self._suspect_counts[source] = suspect_count(topic.settings.get("maxDeliveries") or 0)

@@ -49,8 +49,8 @@ class AsyncWorker(BaseWorker[Body]):
     async def drain(self) -> int:
         """Works until nothing is left to deliver, and returns how many messages were handled successfully.
 
-        It waits for a rate and for room for its forwards, but not for delays, for pauses, for retries that are not
-        due, or for messages that other workers hold.
+        It waits for a rate limit and for room for its forwards, but not for delays, for pauses, for retries that are
+        not due, or for messages that other workers hold.
         Raises: ProblemError, also when the cluster can't be reached within the client's timeout.
         """
         return await run_workers([self], is_draining=True, heeds_earlier_stop=False)
@@ -64,7 +64,10 @@ class AsyncWorker(BaseWorker[Body]):
 
 
 class _Stop:
-    """Unlike a coroutine, this need not be awaited. Unlike a future, it is not awaited when a handler returns it."""
+    """The awaitable that `AsyncWorker.stop` returns.
+
+    A coroutine would warn if it is not awaited, and a future would be awaited by the worker if a handler returns it.
+    """
 
     def __init__(self, engines: Sequence[Engine]) -> None:
         self._engines = engines

@@ -23,7 +23,10 @@ BatchHandler = TypeVar("BatchHandler", bound=Callable[[list[Job[Any]]], Any])
 Middleware = TypeVar("Middleware", bound=Callable[[Job, Callable[[Any], Any]], Any])
 
 UNNAMED_LOG = logging.getLogger("falconq.client.unnamed")
-"""Nothing uses or names this logger. If it is disabled, so were all others, and the client's was not meant."""
+"""A logger that nobody configures. It shows whether `dictConfig` has disabled all existing loggers by default.
+
+In that case the application did not mean to silence the client, so the supervisor enables the client's logger again.
+"""
 
 
 class BaseWorker(ABC, Generic[Body]):
@@ -84,7 +87,7 @@ class BaseWorker(ABC, Generic[Body]):
         """Ends `run` or `drain` once the running handlers finish."""
 
     def _stop(self) -> list[Engine]:
-        """Returns the runs that now stop."""
+        """Tells each `run` or `drain` in progress to stop, and returns their engines."""
         self._is_stopped = True
         engines = self._engines.copy()
         for engine in engines:

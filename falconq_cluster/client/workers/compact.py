@@ -31,7 +31,7 @@ _decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 
 
 def read_compact(body: bytes, worker: WorkerLink) -> Batch:
-    """Returns the jobs, and a few ids for all their leases. Raises: ValueError if the body is not in this form."""
+    """Returns the jobs, and their leases as ids of ranges. Raises: ValueError if the body is not in compact form."""
     jobs: list[Message] = []
     ranges: list[tuple[int, int, int, str]] = []
     position = 0
@@ -61,7 +61,7 @@ def _read_group(
         values = list(map(_decode_value, raws))
     except msgspec.ValidationError:
         values = list(map(_read_value, raws))  # It is slower, but reads any number.
-    # The jobs are built column by column, which takes no step in Python for each field.
+    # The jobs are built column by column, so that no Python code runs for each single field.
     offsets, id_start, lease_start, lease_end = range(first, first + count), f"{index}.", f"{partition}.", f".{nonce}"
     ids = [f"{id_start}{number}" for number in range(first_id, first_id + count)]
     leases = map(Lease, [f"{lease_start}{offset}{lease_end}" for offset in offsets], repeat(_time(expires_ms)))

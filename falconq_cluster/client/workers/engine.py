@@ -4,7 +4,7 @@
 - It leases only what it can start now or within milliseconds, which leaves the rest to other workers.
 - It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
 - It extends a lease while the handler runs, and cancels a handler whose lease is lost or whose job is cancelled.
-- It keeps a job whose forward finds no room, and goes on pulling if that room is in a topic of its own.
+- It keeps a job whose forward finds its target full. If this worker consumes that target, it goes on pulling.
 - It runs a job alone if that may be killing its processes (`isolation.py`).
 - When it stops, it lets handlers finish and releases the other messages (`stopping.py`).
 - It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
@@ -68,16 +68,25 @@ T = TypeVar("T")
 log = logging.getLogger("falconq.client")
 
 GATHER_S = 0.003
-"""How long finished handlers wait for the others, which is about the time of one request. Without this wait, fast
-handlers split their batch into ever smaller pulls and acks."""
+"""How long the outcomes of finished handlers wait for those of the others, so that they share a request.
+
+It is about the time of one request. Without this wait, fast handlers split their batch into ever smaller pulls and
+acks.
+"""
 COLLECT_S = 0.001
-"""While handlers have a stock of jobs, their outcomes are collected this often, since a switch of threads is costly."""
+"""While enough jobs wait to keep the handlers busy, the engine collects their outcomes at this interval.
+
+Waking it for each outcome would cost a switch of threads.
+"""
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""
 
 
 class Engine:
-    """It is created in the application's event loop, and runs once in another. Any thread may stop or abort it."""
+    """One run of a worker, which pulls jobs, hands them to the handlers, and settles them.
+
+    It is created in the application's event loop, and runs once in another loop. Any thread may stop or abort it.
+    """
 
     def __init__(self, plan: Plan, host: Host[Engine], *, is_draining: bool = False) -> None:
         """Raises: TypeError if the handlers and the middleware don't fit together."""
@@ -87,7 +96,10 @@ class Engine:
         self._is_spread, self._takes_batches = isinstance(topic, Spread), plan.handling.takes_batches
         self.source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer or "")
         self.sources = [Source(each, self.source.consumer) for each in getattr(topic, "topics", [topic])]
-        """The parts of the engine share this list. Its consumer is empty until it is found, if the plan names none."""
+        """The topic and consumer of each topic to pull from. The engine's helpers share this list.
+
+        If the worker names no consumer, the consumer is "" until it has been looked up.
+        """
 
         handle, is_async = plan.handling.chained()
         if not self._takes_batches:
@@ -95,7 +107,7 @@ class Engine:
         self.suspects = Suspects(self._ask, host, self._source_of)
         self._reserve_headers = headers_for(None if self._is_spread else self.source)
         self._unanswered: list[str] = []
-        """The ids of pulls that may have leased jobs, although no response has arrived. The next ones repeat them."""
+        """The ids of pulls whose responses were lost. The next pulls reuse them, to get any jobs that were leased."""
         duty = Duty(
             handle=handle,
             conclude=partial(conclude, self.source.topic, self.suspects),
@@ -117,10 +129,10 @@ class Engine:
         self._leases = {
             each: Leases(self.lease_time.ms, linger_s=linger_s, on_settled=host.settled) for each in self.sources
         }
-        """Each topic has its own requests, so one whose shard is down delays no other."""
+        """The leases of each topic. Each has its own requests, so a topic whose shard is down delays no other."""
         may_lease_ahead = options.lease_ahead and not self._takes_batches
         self._ahead = Ahead(plan.ask, self.sources, concurrency=options.concurrency, is_enabled=may_lease_ahead)
-        # One of several pulls could not tell whether the others are about to bring more work.
+        # A drain ends at an empty pull, so it uses only one. A parallel pull might be about to bring more work.
         self._pull_count = 1 if is_draining else math.ceil(options.concurrency / options.pull_max)
         self.timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s
         self.pulls = Pulls(
@@ -146,7 +158,7 @@ class Engine:
         """Whether its stop has given up a running job."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context = contextvars.copy_context()
-        """What a handler's thread asks of the engine runs in this context, and not in that of its job."""
+        """The context of the callbacks that other threads schedule here, so that they don't see a job's variables."""
         self._unfinished: dict[str, float] = {}
         """The jobs that wait for a handler, run or are being forwarded: their lease ids, and since when."""
         self._requested_count = 0
@@ -165,7 +177,7 @@ class Engine:
         self.is_aborted = False
         self._is_connected = False
         self.has_finished = False
-        """Whether it waits for no handler and no outcome any more."""
+        """Whether the engine has stopped waiting for handlers, and for their outcomes to be sent."""
         self.stuck: HandlersStuck | None = None
         self._outage: ProblemError | None = None
         """The error of a forward that has ended a drain."""
@@ -174,7 +186,7 @@ class Engine:
         self.done_count = 0
         """The number of messages whose handlers have succeeded."""
         self.ended: Future[None] = Future()
-        """Whoever runs the engine sets this afterwards."""
+        """This future is completed by `run_engines` once the run has ended."""
         self.ended.set_running_or_notify_cancel()  # Somebody who stops waiting for it can't cancel it now.
 
     @property
@@ -189,7 +201,10 @@ class Engine:
 
     @property
     def is_working(self) -> bool:
-        """Like `is_busy`, without the jobs that are set aside, which may end only after further pulls."""
+        """Like `is_busy`, but it ignores jobs whose forwards wait for room in one of this worker's own topics.
+
+        Those may end only after the worker has pulled further jobs.
+        """
         return self._placed_count > 0 or not self.is_settled
 
     @property
@@ -202,12 +217,12 @@ class Engine:
         return sum(map(len, self._leases.values()))
 
     def is_handling(self, job: Job) -> bool:
-        """Returns whether the job waits for a handler or runs. One whose forward waits for room has run."""
+        """Returns whether the job waits for a handler or runs. It is false once its forward only waits for a retry."""
         return job.lease.id in self._unfinished and not self.forwards.is_waiting(job.lease.id)
 
     @property
     def _placed_count(self) -> int:
-        """The number of unfinished jobs that count toward the concurrency, or are leased ahead."""
+        """The number of unfinished jobs, without those whose forwards wait for room in this worker's own topics."""
         return len(self._unfinished) - self.forwards.aside_count
 
     @property
@@ -305,7 +320,10 @@ class Engine:
             raise error
 
     async def _greet(self) -> None:
-        """Warns of a wrong address or topic, since a pull takes long to fail for the one and works for the other."""
+        """Warns early of a wrong address or topic.
+
+        A pull would take long to fail at a wrong address, and would not fail at all for a mistyped topic.
+        """
         topic = self.sources[0].topic
         try:
             await self._ask(topics.topic(topic), min(GREETING_S, self.timeout_s))
@@ -376,7 +394,7 @@ class Engine:
         """Returns how many jobs to pull now, and how many the worker may hold beyond its concurrency."""
         options, ahead_count = self._options, self._ahead.count(time.monotonic())
         count = options.concurrency + ahead_count - self._placed_count - self._requested_count
-        # It pulls when half of what it leased ahead has started. The rest keeps the handlers busy until the response.
+        # Pull once half of the jobs leased in advance have started. The rest keep the handlers busy meanwhile.
         is_enough = count >= min(ahead_count // 2, options.pull_max)
         if PROCESS.is_isolating or self.forwards.is_full:
             is_enough = False
@@ -387,7 +405,11 @@ class Engine:
         return min(count, options.pull_max, self.host.jobs_left) if is_enough else 0, ahead_count
 
     async def _next_jobs(self, last: Pulled, count: int, *, is_ahead: bool) -> Pulled:
-        """Pulls, with the acks of the last jobs if all have just succeeded. Leasing ahead, it takes any acks along."""
+        """Pulls up to `count` jobs, and sends acks in the same request if it can.
+
+        It sends those of the `last` pull's jobs if all of them have succeeded. While the worker leases beyond its
+        concurrency (`is_ahead`), it sends whichever acks are waiting.
+        """
         source, done = self.sources[0], list[str]()
         leases = self._leases[source]
         ack: Sequence[str] = ()
@@ -416,7 +438,10 @@ class Engine:
                 self._has_outcomes.set()
 
     async def _lease(self, count: int, *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
-        """Sends one pull, and holds its leases. The host knows of them at any moment, at first by the pull's id."""
+        """Sends one pull, and begins to extend its leases.
+
+        The `host` is told the pull's id first, so that a supervisor can find the leases if this process dies meanwhile.
+        """
         host, sent_at, lease_ms, is_retry = self.host, time.monotonic(), self.lease_time.ms, bool(self._unanswered)
         pull_id = self._unanswered.pop() if is_retry else new_key()
         if not self._is_spread:
@@ -442,10 +467,11 @@ class Engine:
         return Pulled(has_failed_acks=pulled.has_failed_acks)
 
     def _gather(self) -> None:
-        """Wakes the pulls and the settlement when all handlers have ended, or after `GATHER_S`.
+        """Wakes the tasks that pull and settle, once all handlers have ended or after `GATHER_S`.
 
-        While the worker leases ahead, it wakes a pull as soon as there is room, and leaves the acks to it.
-        It does so even when all have ended, if there is a backlog: the next pull is then about to be sent.
+        While the worker leases beyond its concurrency, a pull is instead woken as soon as there is room, and carries
+        the acks. If more jobs are waiting in the topic, that holds even when all handlers have ended, since the next
+        pull is then about to be sent.
         """
         count, ahead_count = self._room()
         is_ahead = ahead_count > 0 and not self.runner.is_stopped
@@ -459,7 +485,7 @@ class Engine:
             self._gathering = asyncio.get_running_loop().call_later(GATHER_S, self.wake)
 
     def wake_soon(self) -> None:
-        """Any thread may call it."""
+        """Schedules `wake` in the engine's event loop. Any thread may call it."""
         self._call(self.wake)
 
     def wake(self) -> None:
@@ -495,10 +521,11 @@ class Engine:
         self._begin(ready)
 
     def _without_suspects(self, jobs: Sequence[Job], *, is_ahead: bool) -> Sequence[Job]:
-        """Pauses leasing ahead for jobs that keep failing, and releases those that were leased ahead all the same.
+        """Returns the jobs to run. If one keeps failing, the worker leases none beyond its concurrency for a while.
 
-        Such a job may kill its process. The jobs that are leased beside it then fail too, and return together with it
-        until all are dead letters.
+        If this pull went beyond the concurrency (`is_ahead`), the failing jobs are released. Such a job may kill its
+        process. The jobs that are leased beside it then fail too, and return together with it until all are dead
+        letters.
         """
         suspect_count = self._ahead.suspect_count
         if suspects := [job for job in jobs if job.delivery_count >= suspect_count]:
@@ -653,14 +680,14 @@ class Engine:
             self._sweeper.sweep()
             if due := self.watch.take_ended():
                 self.record(due)
-            self._stop_if_stuck()  # This comes before the look, since handlers need time to end once cancelled.
+            self._stop_if_stuck()  # This precedes `look`, so that handlers which it cancels get time to end.
             due = self.watch.look()
             if self.watch.is_starved:
-                self._stop_if_stuck()  # The job that is released must not return to the same pool.
+                self._stop_if_stuck()  # Stop first, or this worker would pull the released job into its full pool.
             if due:
                 self.record(due)
             if self.runner.is_stopped:
-                self.has_moved.set()  # A stop waits for the clock too, and for other engines.
+                self.has_moved.set()  # A stop also waits for deadlines and other engines, which set no event.
 
     def _stop_if_stuck(self) -> None:
         if not self.runner.is_stopped and (stuck := self.watch.stuck()) is not None:
@@ -703,7 +730,10 @@ class Engine:
                 self.runner.cancel(running)
 
     def _cancel(self, lease_ids: Collection[str]) -> None:
-        """Tells the handlers of cancelled jobs, once. A batch is interrupted only if all of its jobs are cancelled."""
+        """Tells each running handler once that its job is cancelled, and releases the cancelled jobs that still wait.
+
+        A batch handler is interrupted only if all of its jobs are cancelled.
+        """
         self.release_now(self._order.take(lease_ids))
         self.forwards.give_up(lease_ids)
         if not self._takes_batches:

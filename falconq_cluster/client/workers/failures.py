@@ -1,4 +1,4 @@
-"""Logs the failure of a handler inside its job, and turns it into an outcome that keeps nothing of the job alive.
+"""Logs a handler's exception in the job's context, and turns it into an outcome that holds none of its frames.
 
 An exception holds its frames, and they hold the handler's variables, such as a database session with its locks.
 """
@@ -30,11 +30,14 @@ log = logging.getLogger("falconq.client")
 _UNLOGGED = (*CHOSEN_OUTCOMES, Failed)
 _STRAY = "The job was not cancelled, so this is a failure. To end a job without a retry, raise RejectMessage."
 COLLECTION_SHARE = 0.01
-"""Collections after failures take at most this part of the time."""
+"""The garbage collections that follow failed jobs take at most this part of the time."""
 
 
 class Sweeper:
-    """Collects garbage soon after a failure. A forgotten session is a cycle, which an idle process would keep."""
+    """Runs the garbage collector soon after a job has failed.
+
+    A database session that the handler left open is often in a reference cycle, which an idle process would never free.
+    """
 
     def __init__(self) -> None:
         self.is_due = False
@@ -48,7 +51,10 @@ class Sweeper:
 
 
 def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | None) -> BaseException | None:
-    """Takes what the handler has raised and what it has passed to `fail`, and returns the outcome of the former."""
+    """Logs the errors that a handler has raised or passed to `Job.fail`, and frees their frames.
+
+    Returns the outcome for the `raised` exception, or None if the handler has raised none.
+    """
     if isinstance(raised, Cancelled) and any(job.is_cancelled for job in jobs_of(work)):
         _clear_frames(raised)
         conclude(topic, suspects, work, None)
@@ -62,7 +68,7 @@ def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | Non
             error.add_note(_STRAY)
     outcome = None if raised is None else detached(raised)
     for error, job in errors.values():
-        # Middleware has reset its variables by now, such as the user that an error tracker shows.
+        # Log in the context saved at the failure. Middleware has since reset variables that error trackers show.
         context = job.__dict__.pop("context", None) or contextvars.copy_context()
         is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
         if is_lack_of_room(error):

@@ -4,9 +4,10 @@ The handler's work is done by then, so a transient error never fails the try. Th
 is sent again until the response is final, the lease is lost, the job is cancelled, or the worker stops. The lease is
 the forward's idempotency key, so that is safe after an unknown outcome too.
 
-Each forward is first sent at once. Those that are refused form a line for each source and target. A line sends one of
-them at a time as a probe, at least every `PROBE_S_MAX`, because the nodes report a wait only while they see it. Each
-one that gets through lets two more follow, so a line empties quickly without flooding a topic that is still full.
+Each forward is first sent at once. Those that are refused wait in a queue, called a *line*, for each source and target.
+A line retries one of them at a time as a *probe*. It does so at least every `PROBE_S_MAX`, because the nodes report
+that a worker waits for room only while they keep refusing it. Each one that gets through lets two more follow, so a
+line empties quickly without flooding a topic that is still full.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ from falconq_cluster.client.workers.pulls import Ask
 log = logging.getLogger("falconq.client")
 
 FIRST_PROBE_S, PROBE_S = 0.05, 0.5
-"""The pause between a line's probes doubles from the first time to the second, whatever `Retry-After` says."""
+"""The pause between retries of refused forwards doubles from the first value to the second, despite `Retry-After`."""
 PROBES_PER_S, PROBE_S_MAX = 20, 4.0
-"""Many lines pause for longer, so that together they keep to this rate, but none for longer than this time."""
+"""If forwards wait for many topics, their pauses grow to keep all retries to this rate, but not beyond this time."""
 FOLLOWERS_MAX = 16
-"""So many forwards of a line are sent at a time once there is room."""
+"""Once a topic has room again, at most this many of a consumer's refused forwards are sent to it at a time."""
 ASIDE_BYTES_MAX = 64 * 1024 * 1024
-"""A worker stops pulling while the jobs that are set aside have this much, with what they forward."""
+"""A worker stops pulling while the jobs that wait for room in its own topics take this much, with their forwards."""
 JOB_BYTES = 4096
-"""A job that is set aside counts with this much more, for the objects around it."""
+"""Each job counts toward `ASIDE_BYTES_MAX` with this much more than its data, for its Python objects."""
 LOG_S, LOGS_MAX = 60.0, 10
-"""A wait is logged once in this time for each target and cause, and in at most so many lines."""
+"""Within `LOG_S`, waiting forwards are logged once for each target and cause, and at most `LOGS_MAX` times in all."""
 
 
 @dataclass(slots=True, eq=False)
@@ -53,7 +54,7 @@ class _Forward:
     size: int = 0
     """The size of the request."""
     line: _Line | None = None
-    """The line that it has joined after its first refusal."""
+    """The queue of refused forwards in which it waits for its retry, or None until it is first refused."""
     task: asyncio.Task[bool] = field(init=False)
 
 
@@ -65,7 +66,7 @@ class _Line:
         self.since = time.monotonic()
         self.is_logged = False
         self._turns: dict[_Forward, asyncio.Event] = {}
-        """The members that are not being sent, in the order of their last refusals."""
+        """The forwards that wait for a retry, in the order of their last refusals. Setting its event sends one."""
         self._is_turn_of_smallest = False
         self._pause_s, self._pause_s_max = FIRST_PROBE_S, pause_s_max
         self._timer = asyncio.get_running_loop().call_later(FIRST_PROBE_S, self._probe)
@@ -75,7 +76,7 @@ class _Line:
         await turn.wait()
 
     def leave(self, forward: _Forward, *, is_answered: bool) -> None:
-        """Removes a member. If that has got a final response, others may get one too."""
+        """Removes a forward. If it got a final response (`is_answered`), there may be room, so two more are sent."""
         self.members.remove(forward)
         self._turns.pop(forward, None)
         if not self.members:
@@ -93,7 +94,10 @@ class _Line:
         self._timer = asyncio.get_running_loop().call_later(self._pause_s, self._probe)
 
     def _send_next(self, sending_max: int) -> None:
-        """Takes in turn the smallest, which is the likeliest to fit, and the one that has waited longest."""
+        """Lets one waiting forward retry, unless `sending_max` are being sent.
+
+        It alternates between the smallest, which is the likeliest to fit, and the one that has waited longest.
+        """
         turns = self._turns
         if turns and len(self.members) - len(turns) < sending_max:
             self._is_turn_of_smallest = not self._is_turn_of_smallest
@@ -142,14 +146,17 @@ class Forwards:
         """Sends what the job's handler has forwarded. `leases` goes on extending its lease."""
         if job.keeps_outcome and job.result is not None:
             log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
-        # It is set aside if either of its targets is a topic of this worker.
+        # Steps and a final job may have different topics. One that this worker consumes counts as the target.
         target = max(targets_of(job), key=self._own_topics.__contains__)
         self._forwards[job.lease.id] = forward = _Forward(job, source, target)
         forward.task = asyncio.create_task(self._send(forward, leases))
         forward.task.add_done_callback(partial(self._ended, forward, leases))
 
     def give_up(self, lease_ids: Iterable[str]) -> None:
-        """Ends the waits of jobs that are cancelled or have lost their leases. A first request may still succeed."""
+        """Stops retrying the forwards of these jobs, which are cancelled or have lost their leases.
+
+        A forward that has not been refused yet is left alone, because it may still succeed.
+        """
         for lease_id in filter(self.is_waiting, lease_ids):
             self._forwards[lease_id].task.cancel()
 
@@ -189,7 +196,7 @@ class Forwards:
                 line = self._refused(forward, error.__cause__ if is_lack_of_room(error.__cause__) else error)
             else:
                 return True
-            if not may_be_done:  # An extension that now finds the lease gone has found a loss.
+            if not may_be_done:  # No forward has settled the lease, so a failed extension means that it is lost.
                 leases.end_forward(lease_id, is_settled=False)
             await line.wait_for_turn(forward)
         return False
@@ -243,7 +250,7 @@ class Forwards:
 
 
 def is_lack_of_room(error: BaseException | None) -> TypeGuard[ProblemError]:
-    """Tells the refusal of a limit from an outage."""
+    """Returns whether a limit has refused the request (status 429), as opposed to an outage."""
     return isinstance(error, ProblemError) and error.code.status == HTTPStatus.TOO_MANY_REQUESTS
 
 

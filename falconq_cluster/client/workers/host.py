@@ -1,7 +1,8 @@
 """The process in which engines run, as they see it.
 
-`Host` is somebody's own program, which can't end a handler and needs no record of its leases. The child of a supervisor
-has a subclass, which writes that record into shared memory. The engines of one run share a host and an event loop.
+An engine is one run of a worker. The class `Host` stands for a user's own program, which can't kill a handler and needs
+no record of its leases. A child process of `falconq worker` uses a subclass, which writes that record into shared
+memory for its supervisor. The engines of one run share a host and an event loop.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ Engine = TypeVar("Engine", bound=Stoppable)
 
 
 class Host(Generic[Engine]):
-    """The methods that record something do nothing here."""
+    """The process in which workers run. The methods that record something do nothing, except under a supervisor."""
 
     is_supervised = False
     """Whether a supervisor will kill this process, and then settle the jobs whose work has not ended."""
@@ -37,7 +38,10 @@ class Host(Generic[Engine]):
         self.jobs_left = sys.maxsize
         """How many more jobs may begin."""
         self.suspects: Collection[tuple[str, str, str]] = ()
-        """The topic, consumer and id of each suspect of the supervisor, which a cluster before 0.6.0 does not know."""
+        """The topic, consumer and id of each job that the supervisor suspects of crashing a process.
+
+        A cluster before 0.6.0 does not keep track of such jobs itself.
+        """
         self.is_debugged = False
         """Whether a handler was found in a debugger, so that no time limit holds in this process any more."""
 
@@ -81,7 +85,7 @@ class Host(Generic[Engine]):
         """Records, in the handler's thread, the latest progress of a job."""
 
     def ended(self, work: Work, error: BaseException | None) -> None:
-        """Records that nothing of this work runs any more."""
+        """Records that the handler of this job or batch has ended, and so has all that it started."""
 
     def settled(self, lease_ids: Iterable[str]) -> None:
-        """Records that these leases need no more care."""
+        """Records that these leases are settled or lost, so that a supervisor need not settle them after a crash."""

@@ -1,4 +1,7 @@
-"""Runs a suspect with no other job in its process, so that a crash shows who is to blame and harms nobody else."""
+"""Runs a job alone in its process if it is a *suspect*, which means that it may have crashed earlier processes.
+
+Another crash then shows that this job is to blame, and harms no other job.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ from falconq_cluster.client.workers.plan import EngineView
 log = logging.getLogger("falconq.client")
 
 ALONE_WAIT_S = 60.0
-"""A suspect waits this long for the other jobs to end. A job that hangs would otherwise halt the worker."""
+"""A job that must run alone waits at most this long for the others to end, or one that hangs would halt the worker."""
 ALONE_LOOK_S, STOP_LOOK_S = 0.01, 0.1
 WITHDRAW_S = 2.0
 
 
 class Process:
-    """The runs of this process, which a job that kills it would all end. Each has its own thread."""
+    """All running workers of this process, across its threads. A job that kills the process would end them all."""
 
     def __init__(self) -> None:
         self._hosts: tuple[Host[Any], ...] = ()
@@ -53,7 +56,10 @@ class Process:
         return was_free
 
     def forked(self) -> None:
-        """A copy of a socket would keep a dead worker's pull waiting, and the node would lease jobs to nobody."""
+        """Detaches a forked child from the workers, and drops its copies of their sockets.
+
+        If the worker died, such a copy would keep its pull open, and the node would lease jobs to nobody.
+        """
         for host in self._hosts:
             host.forked()
         for engine in self.engines:
@@ -84,7 +90,7 @@ async def screen(engine: EngineView, jobs: Sequence[Job]) -> tuple[Sequence[Job]
 
 
 async def run_alone(engine: EngineView, job: Job) -> None:
-    """Waits until the process holds no other lease, and keeps it so until the job has ended."""
+    """Runs the job alone: it waits for the other jobs of the process to end, and lets none start meanwhile."""
     if not PROCESS.begin_isolating():
         engine.release_now([job])
         return
@@ -93,7 +99,7 @@ async def run_alone(engine: EngineView, job: Job) -> None:
     suspects, has_begun = engine.suspects, False
     try:
         is_alone = await _wait_for_others(engine)
-        # Beside a job that has outlasted the wait, it runs unannounced, so that it is not blamed for that one's crash.
+        # If another job still runs, the cluster is not told that this one is alone, or it could get the other's blame.
         if not engine.runner.is_stopped and (not is_alone or await suspects.announce(job, engine.timeout_s)):
             has_begun = True
             engine.receive([job], is_ahead=False)
@@ -111,7 +117,7 @@ async def run_alone(engine: EngineView, job: Job) -> None:
 
 
 async def _wait_for_others(engine: EngineView) -> bool:
-    """Returns whether they have all ended."""
+    """Waits up to `ALONE_WAIT_S` for the other jobs of this process, and returns whether they have all ended."""
     deadline = time.monotonic() + ALONE_WAIT_S
     while any(each.is_working for each in PROCESS.engines):
         if engine.runner.is_stopped or time.monotonic() > deadline:

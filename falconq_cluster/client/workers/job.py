@@ -52,18 +52,18 @@ class WorkerLink(NamedTuple):
 
     report: Callable[[Job, Progress], None]
     read_results: Callable[[Job, Any, str | None], Future[tuple[list[Any], str | None]]]
-    """It takes a final job, a result type and a page, and gives that page's results and the next page."""
+    """Takes a final job, a result type and a page's cursor, and gives that page's step results and the next cursor."""
 
 
 class JobState(TypedDict, total=False):
     """What a worker and its handler have noted in a job's `__dict__`, which is cheaper to read than properties."""
 
     worker: WorkerLink
-    """A copy of the job lacks this."""
+    """The link to the worker that runs the job. A copy of the job lacks it."""
     raw: bytes
     """This is the cache of `Message.raw`."""
     forwarded: Forward | None
-    """This is None if the handler has named only a final job."""
+    """What the handler has passed to `forward`, or None if it has called only `then`."""
     encoded: list[bytes]
     """The forwarded messages as JSON."""
     final_job: FinalJob
@@ -72,7 +72,7 @@ class JobState(TypedDict, total=False):
     result: Any
     completion: Completion
     context: Context
-    """The context variables of the innermost layer that has failed."""
+    """The context variables at the failure, in the handler or else in the innermost middleware that has failed."""
     is_cancelled: bool
     cancel_requested: bool
 
@@ -104,8 +104,9 @@ class Job(Message, Generic[Body], frozen=True):
 
         Nothing is sent until the handler returns, so this is not awaited. If the handler raises, nothing is published.
         A job can forward up to 400 messages, all to one topic. With `keep_key` and `keep_priority`, those that have
-        no partition key or priority of their own get this job's. The target must then have that level.
-        If the target has no room or the cluster is down, the job waits, and its try does not fail.
+        no partition key or priority of their own get this job's. With `keep_priority`, the topic `to` must have this
+        job's priority level. If the target has no room or the cluster is down, the job waits, and its try does not
+        fail.
         """
         _refuse_copy(self, "forward")
         given = listed(messages, "messages", of_messages=True)
@@ -136,7 +137,7 @@ class Job(Message, Generic[Body], frozen=True):
         self.__dict__.setdefault("forwarded", None)
 
     def _encoded(self, messages: Sequence[Any], *, keep_key: bool, keep_priority: bool) -> list[bytes]:
-        """Encoding them now raises in the handler, and keeps later changes of the values out."""
+        """Encodes the messages at once, so that an error is raised in the handler, and later changes have no effect."""
 
         def kept(new: NewMessage) -> NewMessage:
             if new.unique_key is not None:
@@ -188,10 +189,10 @@ class Job(Message, Generic[Body], frozen=True):
         self.__dict__["failure"] = error
 
     def set_result(self, result: Any) -> None:
-        """Gives this job the result that returning it would, as a batch handler must. It counts only after success."""
+        """Sets this job's result, as returning it would. A batch handler must use this. A failed job stores none."""
         _refuse_copy(self, "set_result")
         self.__dict__["result"] = result
-        if self.keeps_outcome:  # Encoding it now keeps later changes of the value out.
+        if self.keeps_outcome:  # It is encoded now, so that later changes of the value have no effect.
             try:
                 completion = Completion(self.lease.id, result)
             except SystemExit:  # It would fail the delivery, although the work is done.
@@ -217,14 +218,17 @@ class Job(Message, Generic[Body], frozen=True):
     def is_cancelled(self) -> bool:
         """Whether the handler should end now, as by raising `Cancelled`. An `async` handler is also cancelled.
 
-        After a cancellation, a handler that returns still succeeds. After its time limit, a stop's `stop_s` or the loss
-        of its lease, what it returns or raises is ignored.
+        If someone has cancelled the job, a handler that returns still succeeds. If instead its time limit has passed, a
+        stopping worker's `stop_s` is over or the lease is lost, what it returns or raises is ignored.
         """
         return self.__dict__.get("is_cancelled", False)
 
     @property
     def cancel_requested(self) -> bool:
-        """Whether someone has cancelled the job or its flow. Only then does no other try follow, so clean up then."""
+        """Whether someone has cancelled the job or its flow, so that no other try follows and you should clean up.
+
+        `is_cancelled` also has other causes, such as a time limit, after which the job may run again.
+        """
         return self.__dict__.get("cancel_requested", False)
 
     @property

@@ -68,7 +68,7 @@ class KeyOrder:
         if key is None:
             return [], []
         waiting = self._waiting[key]
-        # After an outage, another worker may have the key although no response has said so yet.
+        # Check the time: in an outage the lease may have expired unnoticed, so that another worker has the key.
         if may_continue and waiting and time.monotonic() < self._leased_until[lease_of(waiting[0])]:
             del self._leased_until[lease_of(waiting[0])]
             return [waiting.popleft()], []

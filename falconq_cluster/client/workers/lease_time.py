@@ -1,6 +1,7 @@
 """Finds the duration of a worker's leases: its own, or else that of its consumer or topic.
 
-Pulls name it nevertheless, because a response doesn't say how soon its leases must be extended.
+The worker looks up that duration and sends it with each pull, instead of leaving it to the node, because a response
+doesn't say how soon its leases must be extended.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from falconq_cluster.client.workers.pulls import Ask
 TIMEOUT_S = 2.0
 """The first pull waits this long for each read of the settings."""
 KNOWN_S, UNKNOWN_S = 30.0, 5.0
-"""How often they are read again, and how soon if no topic exists or the cluster is unreachable."""
+"""How often the settings are read again: normally, and while no topic exists or the cluster is unreachable."""
 INHERITED_MS_MIN = 1_000
-"""A shorter lease, which suits a program that pulls by itself, would end while a busy worker is extending it."""
+"""The shortest lease that a worker takes from the settings. A shorter one could expire before it is extended."""
 
 
 class LeaseTime:
-    """The topics of a `Spread` share their pulls, so the longest of their durations counts."""
+    """The duration of a worker's leases. For a `Spread`, whose topics share their pulls, the longest one counts."""
 
     def __init__(self, ask: Ask, sources: Sequence[Source], own_ms: int | None) -> None:
         self._ask, self._sources, self._is_own = ask, sources, own_ms is not None

@@ -35,14 +35,14 @@ log = logging.getLogger("falconq.client")
 PAUSE_S = 1.0
 """The wait after a request that failed for a transient reason."""
 EXTENSIONS_PER_LEASE = 4
-"""A lease survives one failed extension, even if that request runs into its timeout."""
+"""A lease is extended this many times within its duration, so that it survives an extension that times out."""
 INTERVAL_S_MAX = 7.5
 """Long leases are extended this often too, because the response tells which jobs were cancelled."""
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 1.0, 30.0
 PROGRESS_S = 1.0
 """The time between two reports of running jobs' progress."""
 NO_PROGRESS_S = 60.0
-"""A node that knows no progress gets none for this long. It may be upgraded at any time."""
+"""If a node is too old to accept jobs' progress, none is sent for this long. By then it may have been upgraded."""
 BACKLOG_BYTES_MAX = 512 * 1024
 """Leases are not extended while their results wait, so a worker with more than this to send takes no further jobs."""
 _LEASE_ID = re.compile(r"(\d+\.)(\d+)(\.\w+)")
@@ -86,12 +86,12 @@ class Leases:
         """Leases whose messages are still being processed."""
         self._forwarding: set[str] = set()
         self._carried: dict[str, tuple[float, Source, Sequence[str]]] = {}
-        """The acks of each pull in progress, by the first of them, with the time at which they were handed over."""
+        """The acks that pulls in progress carry, by each pull's first ack: since when, their source, and the acks."""
         self._outcomes: defaultdict[Source, Outcomes] = defaultdict(Outcomes)
         self._unsettled_count = 0
         """Outcomes that are waiting or being sent."""
         self._result_bytes = 0
-        """The size of the results among them."""
+        """The size of the results in the outcomes that are waiting or being sent."""
         self._extensions: list[tuple[Source, list[str]]] = []
         self._extend_at: float = time.monotonic() + self._interval_s
         self._settle_at = math.inf
@@ -191,7 +191,7 @@ class Leases:
                 self._on_settled(set(lease_ids).difference(held))
 
     def begin_forward(self, lease_id: str) -> None:
-        """Another request will settle the lease. An extension may then find it gone, which is no loss."""
+        """Notes that a forward is about to settle the lease, so that a failed extension does not count it as lost."""
         self._forwarding.add(lease_id)
 
     def end_forward(self, lease_id: str, *, is_settled: bool) -> None:
@@ -223,7 +223,10 @@ class Leases:
             return acks
 
     def acks_sent(self, source: Source, acks: Sequence[str], *, failed: Sequence[str]) -> None:
-        """Ends `take_acks`. Failed acks get a request of their own, which finds out whether their leases are lost."""
+        """Records the end of a pull that carried acks from `take_acks`.
+
+        The `failed` ones are sent again in a request of their own, which finds out whether their leases are lost.
+        """
         with self._lock:
             if acks:
                 self._carried.pop(acks[0], None)
@@ -333,7 +336,7 @@ class Leases:
         return LeaseRequest(source, settle(*source, progress=progress), progress=progress)
 
     def _reported(self, request: LeaseRequest, result: Settled | Exception) -> None:
-        """A lost lease is left to the next extension or to the outcome, which both report it."""
+        """Takes the result of a progress request. It ignores lost leases, which the next extension or outcome logs."""
         topic, now = request.source.topic, time.monotonic()
         is_retried = isinstance(result, ProblemError) and is_transient(result)
         with self._lock:

@@ -1,8 +1,9 @@
 """Puts a worker's middleware around its handler, and makes sure that the code of each has run.
 
 Calling an `async` or generator function runs none of its code, and a decorator or middleware can hide that it is one.
-So the result of every layer is kept until the outermost has returned. An `async` chain awaits the coroutines that its
-layers return. Whatever nobody has started by the end fails the delivery, because an ack would lose the message.
+So the result of every layer, which is a middleware or the handler, is kept until the outermost has returned. An `async`
+chain awaits the coroutines that its layers return. Whatever nobody has started by the end fails the delivery, because
+an ack would lose the message.
 
 A job's result is the outermost value other than None, so middleware need not pass on what the handler returns. An
 exception that a layer returns counts as raised.
@@ -41,7 +42,7 @@ class Handling:
         self._message_type = message_type
         self._decode = None if message_type is None else job_decoder(message_type)
         self._handlers: dict[type | None, Callable[[Any], Any]] = {}
-        """The handlers of the members of a union. That of None gets all other messages."""
+        """The handler for each class of a union `message_type`. The one under the key None gets all other messages."""
         self.takes_batches = False
         self.middleware: list[Around] = []
 
@@ -97,13 +98,13 @@ class Handling:
 
 
 class _Chain:
-    """Layer 0 is the outermost middleware, and the last layer is the handler."""
+    """Calls the middleware and the handler as nested layers. Layer 0 is the outermost, and the handler the last."""
 
     def __init__(self, handler: Handle, middleware: Sequence[Around], *, takes_results: bool) -> None:
         self._handler, self._middleware, self._takes_results = handler, middleware, takes_results
 
     def handle(self, message: Job, results: list[object] | None = None, layer: int = 0) -> Any:
-        """Calls a layer. The worker passes only the message, and that call checks the results of all layers."""
+        """Calls the middleware or handler numbered `layer`. The call of layer 0 checks what all have returned."""
         if results is None:
             results = []
         try:

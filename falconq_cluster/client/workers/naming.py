@@ -1,8 +1,8 @@
 """Finds the consumer of a worker that names none, before its first pull.
 
-The worker waits while its topic is missing. A pull would create the default consumer beside the one that comes with
-the topic, as that of an SQS queue does. A declaration creates its consumers just after their topics, so a worker that
-has seen its topic appear also waits a moment for those.
+The worker waits while its topic is missing. If it pulled at once, it would create the consumer `default`, although the
+topic may come with a consumer of its own, as an SQS queue does. `falconq apply` creates its consumers just after their
+topics, so a worker that has seen its topic appear also waits a moment for those.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ log = logging.getLogger("falconq.client")
 LOOK_S = 0.5
 """How often a worker looks for a topic that is missing."""
 LOOKS_FOR_CONSUMER = 6
-"""How often it then looks again for a consumer, before it creates one."""
+"""Once a missing topic has appeared, a worker looks this many times for a consumer before it creates one."""
 TIMEOUT_S = 7.0
-"""The time for each lookup of a run. It bounds how long a shard that is down delays the other topics of a `Spread`."""
+"""The timeout of each lookup, except in `drain`. It bounds how long a shard that is down delays a `Spread`'s worker."""
 
 
 async def find_consumer(
@@ -31,8 +31,8 @@ async def find_consumer(
 ) -> str | None:
     """Returns the consumer of the topics, which share one if they are a `Spread` with this `name`.
 
-    A run tries until it knows, and tells `on_look` each time whether the cluster has responded. A drain looks once, and
-    gets None if no topic exists. Raises: ProblemError.
+    It tries until it knows, and tells `on_look` each time whether the cluster has responded. With `drain_timeout_s`, it
+    looks only once, and returns None if no topic exists. Raises: ProblemError.
     """
     is_draining, timeout_s = drain_timeout_s is not None, drain_timeout_s or TIMEOUT_S
 

@@ -1,4 +1,4 @@
-"""Follows the work that a handler hands to pools, and an `async` one also to threads, subprocesses and other tasks.
+"""Tracks a handler's *offloads*: its calls in pools, and for an `async` one also its threads, subprocesses and tasks.
 
 Such work outlasts the wait for it, so the end of the handler is not the end of its job. It all passes through the
 `submit` of a pool, or through a few methods of the event loop. These are wrapped, and behave as before for a caller
@@ -26,17 +26,20 @@ Offloads = dict[Offload, Executor | None]
 
 current: ContextVar[Offloads | None] = ContextVar("falconq_offloads", default=None)
 caller: ContextVar[float | None] = ContextVar("falconq_caller", default=None)
-"""When the call of the handler has started. That tells the jobs apart which have `Common` offloads."""
+"""The start time of the current call of the handler. It identifies a job's work among the shared `Common` offloads."""
 _callers: WeakKeyDictionary[Offload, float | None] = WeakKeyDictionary()
 
 
 class Common(Offloads):
-    """The offloads of all jobs of a worker. They omit tasks, since one that a library keeps would delay a stop."""
+    """The pool calls and subprocesses of all jobs of a worker that has no time limit.
+
+    Tasks are left out, since a library's long-lived task would delay the worker's stop.
+    """
 
 
 @cache
 def follow_pools() -> None:
-    """Makes the standard library's pools add to the `current` offloads."""
+    """Patches the standard library's pools to record each submitted call as work of the current job."""
 
     def followed(submit: Callable[..., Future[Any]]) -> Callable[..., Future[Any]]:
         return wraps(submit)(lambda pool, /, *args, **kwargs: _add(submit(pool, *args, **kwargs), pool))
@@ -46,7 +49,7 @@ def follow_pools() -> None:
 
 
 def follow(loop: asyncio.AbstractEventLoop, *, with_tasks: bool) -> None:
-    """Makes the loop add to the `current` offloads. It may be called again for the same loop."""
+    """Patches the loop to record the work that it starts as the current job's. Calling this again is harmless."""
     follow_pools()
     wrappers: dict[str, Callable[..., Any]] = {
         "run_in_executor": _run_in_executor,
@@ -67,7 +70,7 @@ def task_creator(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task[
 
 
 def have_ended(offloads: Offloads, *, with_tasks: bool = True, of_caller: float | None = None) -> bool:
-    """Returns whether nothing runs any more, or waits to do so. With `of_caller`, only that one's work counts."""
+    """Returns whether all this work has ended. With `of_caller`, only that of the handler call begun then counts."""
     counted = [each for each in offloads.copy() if with_tasks or not isinstance(each, asyncio.Task)]
     if of_caller is not None:
         counted = [each for each in counted if _callers.get(each) == of_caller]
@@ -75,7 +78,10 @@ def have_ended(offloads: Offloads, *, with_tasks: bool = True, of_caller: float 
 
 
 def _is_in_anyio(offloads: Offloads, of_caller: float | None) -> bool:
-    """Each of AnyIO's threads has the context of its call in a variable. Older versions keep it while they are idle."""
+    """Returns whether one of AnyIO's threads is running work that belongs to these offloads.
+
+    Each thread has its call's context in a local variable. Older versions keep it while idle, so idle ones are skipped.
+    """
     if "anyio" not in sys.modules:
         return False
     for innermost in sys._current_frames().values():  # noqa: SLF001 (it is documented)
@@ -88,7 +94,7 @@ def _is_in_anyio(offloads: Offloads, of_caller: float | None) -> bool:
 
 
 def waits_behind(offloads: Offloads, others: Offloads) -> bool:
-    """Returns whether one of the calls waits for a pool in which one of the others runs."""
+    """Returns whether a call in `offloads` is queued in a pool in which a call in `others` is running."""
     pools = [pool for each, pool in others.copy().items() if isinstance(each, Future) and each.running()]
     calls = [(each, pool) for each, pool in offloads.copy().items() if isinstance(each, Future)]
     return any(pool in pools and not each.running() and not each.done() for each, pool in calls)
@@ -106,7 +112,7 @@ def _add(call: Future[Any], pool: Executor) -> Future[Any]:
 
 
 class _FollowedPool(Executor):
-    """Stands for a pool that may have a `submit` of its own."""
+    """Wraps a pool to record its calls as the current job's, even if its class overrides the patched `submit`."""
 
     def __init__(self, pool: Executor) -> None:
         self._pool = pool

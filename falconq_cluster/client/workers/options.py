@@ -8,7 +8,7 @@ from falconq_cluster.client.calls.queues import LEASES_MAX
 
 CONCURRENCY = 10
 LEASE_MS = 30_000
-"""This is the default of topics. A worker uses it until it knows the setting of its own."""
+"""The default lease duration of topics. A worker uses it until it has read its consumer's or topic's setting."""
 WAIT_MS = 1_000
 """The long poll is short, because a stopping worker waits for it to end."""
 STOP_S = 25.0

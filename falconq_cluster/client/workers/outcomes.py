@@ -32,11 +32,11 @@ from falconq_cluster.client.values import Duration, retry_after_s, seconds
 
 REASON_CHARS_MAX = 1_024
 REJECTS_MAX, NACKS_MAX = 100, 200
-"""More of the longest reasons or tracebacks would not fit into one request."""
+"""The most rejects and nacks in one request. More might not fit if their reasons or tracebacks are long."""
 RESULTS_BYTES_MAX = 256 * 1024
-"""The results of one request, unless a single one is larger. A slow link carries this within a part of a lease."""
+"""The most bytes of results in one request, unless a single one is larger. A slow link sends this within a lease."""
 _COUNTS_MAX = {
-    "alone": LEASES_MAX,  # These two come first, so that a lease that is in both goes into one request.
+    "alone": LEASES_MAX,  # `alone` and `crash` come first, so that a lease in both goes into one request.
     "crash": NACKS_MAX,
     "ack": LEASES_MAX,
     "nack": NACKS_MAX,
@@ -49,9 +49,9 @@ DELAY_MS_MAX = 604_800_000
 """A week is the longest delay that a nack can have."""
 NO_HEADER_S = 10.0
 _HEADER_S_MIN = 1.0
-"""A date may have passed by our clock, and must not make a worker call again at once."""
+"""The least delay taken from a `Retry-After` header. Its date may be past by our clock, which would mean no delay."""
 _LIKE_MS_MIN = 5000
-"""From here on, a round number that is no whole hour was probably meant as milliseconds."""
+"""A delay in seconds of at least this gets a warning if it looks like milliseconds: whole thousands, but not hours."""
 log = logging.getLogger("falconq.client")
 
 
@@ -152,7 +152,7 @@ class Released(BaseException):
 
 
 def is_lack_of_room(error: BaseException) -> bool:
-    """Whether a handler's publish has given up at a limit. That says nothing of its job, so it is no failure."""
+    """Whether a publish in a handler was refused for lack of room. That is not the job's fault, so it costs no try."""
     return isinstance(error, ProblemError) and error.code.code in NO_ROOM
 
 
@@ -182,7 +182,7 @@ class Outcomes:
     complete: list[Completion] = field(default_factory=list)
     alone: list[str] = field(default_factory=list)
     crash: list[Nack] = field(default_factory=list)
-    """Only a supervisor has these two. A lease that is in `alone` is in `crash` too."""
+    """Only a supervisor fills `crash` and `alone`: the jobs whose process has died, and which of them ran alone."""
     parts: list[Outcomes] = field(default_factory=list)
     """The parts of a refused request, each of which gets a request of its own."""
 

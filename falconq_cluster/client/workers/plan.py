@@ -1,4 +1,4 @@
-"""What an engine is given, and what the modules that take over a phase of its run may use of it."""
+"""The inputs of an `Engine`, which is one run of a worker, and the interface that it offers its helper modules."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Plan:
     """None stands for the topic's only consumer, which each run looks up."""
     options: WorkerOptions
     timeout_s: float
-    """The time for each request of a drain, which ends when one fails."""
+    """The timeout of each request during `drain`, which ends when a request fails."""
     run_timeout_s: float
-    """The time for each request of a run, which logs the failure and tries again."""
+    """The timeout of each request during `run`, which logs a failure and tries again."""
     handling: Handling
     transport: AsyncTransport | None = None
     """The transport of `ask`, from which a supervisor learns how to reach the cluster."""

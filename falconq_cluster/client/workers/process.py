@@ -32,9 +32,9 @@ log = logging.getLogger("falconq.client")
 LAST_CHANCE_S = 0.8
 """How long abandoned `async` handlers may still take to end before their process does."""
 EXIT_S = 4.0
-"""How long a program may take to exit after its worker got stuck, or was stopped by a signal and has left work."""
+"""How long a program gets to exit by itself if handlers' work still runs after its worker got stuck or a signal."""
 POLL_S = 0.25
-"""Python runs a signal's handler only while the main thread is awake, and another thread may have got the signal."""
+"""How often the waiting main thread wakes, since Python runs a signal's handler only while that thread is awake."""
 
 
 async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()) -> None:
@@ -94,7 +94,7 @@ async def _until_done(future: asyncio.Future[BaseException | None]) -> None:
 
 
 def _run(work: Coroutine[Any, Any, T]) -> T:
-    """Works like `asyncio.run`. With gevent's threads, which are none, it shares the loop that already runs."""
+    """Works like `asyncio.run`. Under gevent, whose threads are greenlets, it uses the loop that already runs."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:

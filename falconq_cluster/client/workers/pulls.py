@@ -43,10 +43,10 @@ class Pulled(NamedTuple):
 
     jobs: Sequence[Job] = ()
     leases: Sequence[str] = ()
-    """A few ids that together stand for all of the jobs."""
+    """The leases of all the jobs in short form, in which one id may cover a range of leases."""
     has_failed_acks: bool = False
     is_rate_limited: bool = False
-    """Whether it is empty because a rate keeps messages back."""
+    """Whether it is empty because a rate limit keeps messages back."""
     size: int = 0
     lease_ids: Sequence[str] = ()
     """The id of each job's own lease."""
@@ -84,7 +84,7 @@ class Pulls:
     async def pull(
         self, count: int, *, wait_ms: int, ack: Sequence[str] = (), pull_id: str | None = None, is_retry: bool = False
     ) -> Pulled:
-        """Acknowledges these leases, and leases up to `count` jobs. A spread takes no `ack`.
+        """Acknowledges these leases, and leases up to `count` jobs. For a `Spread`, `ack` must be empty.
 
         Raises: ProblemError.
         """

@@ -3,13 +3,14 @@
 The engine has a thread of its own, so it hands work over through a queue, and gets the results through another. Work
 stays in the first queue until the moment it starts, so the engine can take back whatever has not started.
 
-There is no lock. Each flag is cleared before its queue is read, and checked after that queue is appended to. When a
-handler ends while the engine abandons it, the one who removes it from `running` decides its outcome.
+There is no lock. Each queue has a flag that says that its reader has been woken. The reader clears it before it reads,
+and a writer checks it after it appends. When a handler ends while the engine abandons it, the one who removes it from
+`running` decides its outcome.
 
-Each call has a context of its own, so that its variables don't reach the next. A task's is a copy of the context in
-which the runner was created. A plain call's is a copy of its thread's, because a copy shares the values, and libraries
-keep objects there that only one thread may use, such as sockets. In both, publishes use the reserve, since they are
-part of work that the cluster has accepted.
+Each call has a context of its own, so that its variables don't reach the next. An `async` call gets a copy of the
+context in which the runner was created. A plain call gets a copy of its own thread's context, because a copy shares the
+values, and libraries keep objects there that only one thread may use, such as sockets. In both, publishes use the
+reserve, since they are part of work that the cluster has accepted.
 """
 
 from __future__ import annotations
@@ -42,18 +43,21 @@ from falconq_cluster.client.workers.outcomes import Failed, Released
 from falconq_cluster.client.workers.signals import StopSignals
 
 TASKS_S = 2.0
-"""How long a failure waits for the tasks that its handler has left. They may be a library's, and never end."""
+"""How long a failed job's outcome waits for tasks that its handler left running. A library's tasks may never end."""
 LOOK_S = 0.02
 
 Ended = tuple[Work, BaseException | None]
 """The work, and the exception of its handler if there was one."""
 Running = tuple[Work, float, Any, Offloads]
-"""The work, the monotonic time of its start, the id of its thread or its task, and what it has offloaded."""
+"""A call of the handler: its job or batch, its monotonic start time, its thread's id or its task, and its offloads.
+
+Offloads are the work that the handler has started, such as calls in pools.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Duty:
-    """What a runner calls."""
+    """What a `Runner` gets from its engine: the handler, the callbacks and the limits."""
 
     handle: Callable[[Work], Any]
     conclude: Callable[[Work, Exception | None], BaseException | None]
@@ -84,11 +88,17 @@ class Runner(ABC):
         self.running: dict[int, Running] = {}
         """The calls in progress, by the `id` of their work."""
         self.lost: set[int] = set()
-        """The same ids of the calls that were abandoned and have not ended."""
+        """The calls that the engine has given up and that still run, by the `id` of their job or batch."""
         self.held: dict[int, BaseException] = {}
-        """The outcomes of the calls that count as running only because of their offloads, by the same ids."""
+        """The outcomes of handlers that have ended while work that they started, as in a pool, still runs.
+
+        Those calls stay in `running`, and have the same keys here.
+        """
         self.leftovers: dict[int, Offloads] = {}
-        """The offloads of calls that have their outcome, by their own `id`. Whoever reads it removes the ended ones."""
+        """The work, as in pools, that finished calls have left running, by the `id` of each `Offloads`.
+
+        `Watch.look` removes the entries whose work has ended.
+        """
         self._has_time_limit, self._reserve_headers = duty.has_time_limit, duty.reserve_headers
         self.is_stopped = False
         """Whether waiting work must not start any more."""
@@ -113,7 +123,10 @@ class Runner(ABC):
         return bool(self._ended) and len(self.waiting) > self._count
 
     def take_ended(self, *, will_return: bool) -> list[Ended]:
-        """With `will_return`, the engine soon calls this again by itself, and is not called until then."""
+        """Removes and returns the calls that have ended.
+
+        With `will_return`, the engine promises to call this again soon, so handlers that end don't wake it meanwhile.
+        """
         self._is_engine_called = will_return
         ended = self._ended
         return [ended.popleft() for _ in range(len(ended))]
@@ -152,7 +165,10 @@ class Runner(ABC):
             job.__dict__["is_cancelled"] = True
 
     def blocked_s(self) -> float:
-        """Returns for how long no handler could start or go on, as far as the earlier calls of this method show."""
+        """Returns for how long the handlers' event loop has been blocked, or 0 if the handlers run in threads.
+
+        A block is noticed only from the first call of this method during it.
+        """
         return 0.0
 
     def is_executing(self, running: Running) -> bool:  # noqa: ARG002
@@ -160,7 +176,7 @@ class Runner(ABC):
         return True
 
     def has_been_told(self, running: Running) -> bool:  # noqa: ARG002
-        """Returns whether an abandoned call has had the chance to end."""
+        """Returns whether the cancellation has reached an abandoned call. It can't while the event loop is blocked."""
         return True
 
     def close(self) -> None:
@@ -182,11 +198,12 @@ class Runner(ABC):
         return self._conclude(work, _as_outcome(raised))
 
     def _waits_for_offloads(self, work: Work, error: BaseException | None, own: Offloads) -> Generator[float]:
-        """Yields the pauses until a call may end.
+        """Yields the times to sleep until the work that an ended handler has started, as in a pool, has ended too.
 
-        A handler with a timeout of its own fails while its work goes on. That must not meet the retry, so the call
-        lasts until the work has ended, or is given up at its time limit. That needs a supervisor, which can end it.
-        A cancelled job always waits for its work, so that the next job of its key does not run beside that.
+        A handler with a timeout of its own fails while its work goes on. That work must not run beside the job's retry,
+        so the call lasts until the work has ended, or is given up at its time limit. This applies only under a
+        supervisor, which can kill the work. A cancelled job always waits for its work, so that the next job of its key
+        does not run beside it.
         """
         key, failed_at = id(work), time.monotonic()
         can_be_ended = isinstance(error, Failed) and self._has_time_limit and self._is_supervised
@@ -231,7 +248,7 @@ class Threads(Runner):
         """Idle threads wait here. False ends them."""
         self._idle: deque[None] = deque()
         self._unstarted: deque[None] = deque([None] * duty.count)
-        """These two are counters that threads can lower without a lock."""
+        """`_idle` and `_unstarted` count threads by their length. They are deques so that no lock is needed."""
         self._is_thread_called = False
         if duty.has_time_limit:
             offloads.follow_pools()
@@ -320,7 +337,10 @@ class Tasks(Runner):
         offloads.follow(self._loop, with_tasks=duty.has_time_limit)
         self._create_task = offloads.task_creator(self._loop)
         self._common: Offloads | None = None if duty.has_time_limit else offloads.Common()
-        """Without a time limit, only a stop gives calls up, and all at once. So they share their offloads."""
+        """The shared record of the work that handlers have started, as in pools, or None if each call has its own.
+
+        Without a time limit, one record is enough, since only a stop gives calls up, and it gives up all at once.
+        """
         self._context = contextvars.copy_context()
         self._context.run(offloads.current.set, self._common)
         self._context.run(reserve_headers.set, self._reserve_headers)
@@ -330,11 +350,11 @@ class Tasks(Runner):
         self._abandoned: set[asyncio.Task[None]] = set()
         self._is_loop_called = False
         self._asked_at = math.inf
-        """When the loop was asked for a sign of life that it has not given yet."""
+        """When a test callback was scheduled in the handlers' loop, or infinity once it has run. It reveals a block."""
 
     def cancel(self, running: Running) -> None:
         def cancel() -> None:
-            if id(running[0]) not in self.held:  # There the handler has ended, and the task waits for its work.
+            if id(running[0]) not in self.held:  # In `held`, the handler has ended, and only work that it started runs.
                 running[2].cancel()
 
         super().cancel(running)
@@ -393,7 +413,7 @@ class Tasks(Runner):
         self._tasks.add(task)
 
     async def _run(self, place: list[asyncio.Task[None]]) -> None:
-        if not place:  # An eager task factory starts a task before it has taken its place.
+        if not place:  # An eager task factory runs this before `_start_task` has put the task into `place`.
             await asyncio.sleep(0)
         task = place.pop()
         try:
@@ -438,7 +458,7 @@ class Tasks(Runner):
 
 
 def _keep_thread_locals(context: contextvars.Context) -> None:
-    """Passes on to the thread's next call what libraries treat as the thread's own in plain code.
+    """Copies into the thread's own context the variables that libraries expect to last from one job to the next.
 
     Django keeps its caches in asgiref's `Local`, and programs push Flask's contexts once for each thread.
     """
@@ -448,7 +468,7 @@ def _keep_thread_locals(context: contextvars.Context) -> None:
 
 
 async def _pause(pauses: Generator[float]) -> None:
-    """A cancellation only ends the wait, since the handler's outcome is known."""
+    """Sleeps for each of these times. A cancellation only ends the sleep, since the handler's outcome is known."""
     with closing(pauses), suppress(asyncio.CancelledError):
         for pause_s in pauses:
             await asyncio.sleep(pause_s)

@@ -10,7 +10,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
 REPEAT_S = 0.5
-"""A signal this soon after the first is the same one: `timeout` and `uv run` pass on what their group got as well."""
+"""A signal this soon after the first is ignored as a duplicate.
+
+`timeout` and `uv run` pass on a signal that the worker has already got as a member of their process group.
+"""
 
 
 class StopSignals:
@@ -21,7 +24,7 @@ class StopSignals:
         self._first_at: float | None = None
         self.first: int | None = None
         self.second: int | None = None
-        """These are the numbers of the signals, once they have come."""
+        """`first` and `second` are the numbers of the signals that have come, or None."""
 
     @property
     def has_come(self) -> bool:
@@ -61,7 +64,10 @@ def _after_fork() -> None:
 
 
 def _restore_defaults() -> None:
-    """Python's handlers can't run during a native call, so `terminate()` would not end a fork that has them."""
+    """Restores the default action of the stop signals in a forked child.
+
+    A Python signal handler can't run during a native call, so with the worker's, `terminate()` might not end the child.
+    """
     for number in _fork.numbers:
         signal.signal(number, signal.SIG_DFL)
         signal.set_wakeup_fd(-1)  # Otherwise this process's signals would reach its parent's event loop.

@@ -19,7 +19,7 @@ log = logging.getLogger("falconq.client")
 SETTLE_S = 2.0
 """How long a worker whose `stop_s` is over tries to send its last outcomes."""
 FIRST_REPORT_S, REPORT_S = 1.0, 5.0
-"""When a stopping worker says what it waits for."""
+"""A stopping worker logs what it waits for after `FIRST_REPORT_S`, and then every `REPORT_S`."""
 
 
 async def finish(
@@ -69,7 +69,10 @@ async def _end_pulls(engine: EngineView, pulls: Sequence[asyncio.Task[None]], de
 
 
 async def _wait_for_jobs(engine: EngineView, deadline: float) -> float:
-    """Waits for handlers and forwards. Returns the deadline, which it sets if the worker had none."""
+    """Waits for handlers and forwards until the deadline, and returns the deadline.
+
+    If the worker has no `stop_s` and only forwards remain, the deadline is lowered to `STOP_S` from then.
+    """
     wait_s = FIRST_REPORT_S
     while not await engine.wait_until(
         lambda: engine.unfinished_count == engine.watch.pending_count or engine.is_aborted,

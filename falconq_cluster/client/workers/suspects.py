@@ -1,8 +1,9 @@
 """Finds the jobs that may be killing their processes. Such a job runs alone, so that no other shares its failures.
 
-The cluster keeps the evidence, and marks a suspect when it delivers it. One before 0.6.0 does not. But a worker reports
-an error with each failure, and a process that dies reports nothing, so there a job that keeps returning without an
-error is a suspect. Its neighbours of those deliveries are suspects too, and succeed once they run alone.
+These jobs are called *suspects*. The cluster marks a suspect when it delivers it. With a cluster before 0.6.0, which
+does not, a job is a suspect if it keeps returning without an error: a worker reports an error with each failure, but a
+process that dies reports nothing. Innocent jobs that ran in the same process become suspects too, and succeed once they
+run alone.
 """
 
 from __future__ import annotations
@@ -27,14 +28,17 @@ from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.pulls import Ask
 
 LOOKUP_S = 1.0
-"""The jobs of a pull wait for a lookup at most this long."""
+"""The jobs of a pull wait at most this long for the lookups that tell whether one of them must run alone."""
 LOOKUPS_MAX = 10
 """So many jobs are looked up at a time."""
 CLEARED_MAX = 1_000
 
 
 class Suspects:
-    """It makes requests only for a topic's first job, and for jobs that have failed before or can fail only once."""
+    """Finds the pulled jobs that may have crashed a process, and must therefore run alone.
+
+    It makes requests only for a topic's first job, and for jobs that have failed before or can fail only once.
+    """
 
     def __init__(self, ask: Ask, host: Host[Any], source_of: Callable[[Job], Source]) -> None:
         self._ask, self._host, self._source_of = ask, host, source_of
@@ -42,10 +46,10 @@ class Suspects:
         """The topics' `maxDeliveries`, by the `topic` of their jobs. It is 0 if there is none, or none is known."""
         self._read_at: dict[str | None, float] = {}
         self._cleared: deque[tuple[str | None, str]] = deque(maxlen=CLEARED_MAX)
-        """The jobs that have run alone here and done no harm. One that is postponed would otherwise do so forever."""
+        """The jobs that have run alone here without a crash. Otherwise a postponed one would run alone every time."""
 
     def clear(self, job: Job) -> None:
-        """Takes a job that has run alone without harm."""
+        """Records that the job has run alone without a crash, so that this worker no longer suspects it."""
         self._cleared.append((job.topic, job.id))
 
     def delivery_of(self, job: Job) -> str:

@@ -31,7 +31,7 @@ LOOK_S_MIN, LOOK_S_MAX = 0.01, 0.25
 CANCEL_S = 2.0
 """How long a cancelled handler may clean up."""
 BLOCKED_S_MIN = 5.0
-"""An event loop counts as lost if it stays blocked for this long, and for another time limit, after the first."""
+"""The worker stops if the handlers' loop stays blocked after a call was given up, for this long and one time limit."""
 NAMED_MAX = 5
 FRAMES_AT_EACH_END = 3
 
@@ -42,7 +42,7 @@ class HandlersStuck(RuntimeError):
 
 @dataclass(slots=True)
 class GivenUp:
-    """A call that was cancelled, and whose work has not ended."""
+    """A call of the handler that the worker has cancelled and given up, but which still runs or has left work."""
 
     running: Running
     outcome: Failed | Released
@@ -52,7 +52,7 @@ class GivenUp:
 
 
 class Watch:
-    """The engine calls `look` every `interval_s`."""
+    """Enforces the time limit of running handlers, and logs slow ones. The engine calls `look` every `interval_s`."""
 
     def __init__(self, runner: Runner, host: Host[Any], topic: str, options: WorkerOptions) -> None:
         self._runner, self._host, self._topic, self._options = runner, host, topic, options
@@ -62,11 +62,11 @@ class Watch:
         self._warned: dict[int, tuple[float, float]] = {}
         """The calls that were logged, by the `id` of their work: their start, and when to log them again."""
         self.is_starved = False
-        """Whether a job has waited in vain for a pool that the work of ended or given-up calls occupies."""
+        """Whether a job has reached its time limit while queued in a pool that earlier jobs' work still fills."""
 
     @property
     def pending_count(self) -> int:
-        """The number of jobs whose outcomes are held back."""
+        """The number of jobs that were given up, and whose outcomes are held back until their work has ended."""
         return sum(len(jobs_of(each.running[0])) for each in self.given_up if each.is_pending)
 
     @property
@@ -99,7 +99,7 @@ class Watch:
         return due
 
     def give_up(self, running: Running, outcome: Failed | Released) -> bool:
-        """Returns False if the call has just ended by itself."""
+        """Cancels the call, and fixes its outcome. Returns False if the call has just ended by itself."""
         if is_abandoned := self._runner.abandon(running):
             self.given_up.append(GivenUp(running, outcome, time.monotonic()))
         return is_abandoned
@@ -119,7 +119,11 @@ class Watch:
         return self._outcomes(self.given_up)
 
     def verdicts(self) -> dict[str, Failed | Released]:
-        """Returns the outcomes that are held back, by lease. A task that can't run may be no culprit, and has none."""
+        """Returns the outcomes of the calls that were given up but still run, by lease id, for the supervisor.
+
+        It leaves out the failure of a task that is only stuck in a blocked event loop, since another job may be to
+        blame.
+        """
         runner = self._runner
         return {
             job.lease.id: each.outcome
@@ -159,7 +163,10 @@ class Watch:
         return "; ".join(texts) + (f"; and {len(oldest) - NAMED_MAX} more" if len(oldest) > NAMED_MAX else "")
 
     def _is_debugged(self, running: Collection[Running], due_before: float) -> bool:
-        """Looks for a debugger when a call is due. A breakpoint may also hold up the others, so it spares them all."""
+        """Returns whether a debugger was found, which ends all time limits, since a breakpoint may hold up any job.
+
+        It looks for one only when a call has reached its time limit.
+        """
         if not self._host.is_debugged and "bdb" in sys.modules and any(each[1] <= due_before for each in running):
             frames = (frame for top in sys._current_frames().values() for frame, _ in walk_stack(top))  # noqa: SLF001
             debugger = sys.modules["bdb"].Bdb
