@@ -125,7 +125,7 @@ class Body:
     examples: Mapping[str, object] = field(default_factory=dict)
     """A working example for each media type."""
     hint: str = ""
-    """What the error for an invalid body suggests. The default is the example in JSON."""
+    """The sample body that the error for an invalid body tells the client to send. The default is the JSON example."""
 
     def __post_init__(self) -> None:
         if not self.hint:
@@ -134,7 +134,7 @@ class Body:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpReply:
-    """One possible response other than a problem: a success, or the negative result of a probe."""
+    """One response that a route can give, other than a problem+json error: a success, or a probe's negative result."""
 
     text: str
     status: int = 200
@@ -142,7 +142,7 @@ class HttpReply:
     """Struct or schema; None for a response without a body."""
     content_type: str = JSON
     headers: tuple[str, ...] = ()
-    """Names from `RESPONSE_HEADERS` that it may carry."""
+    """The names of the headers that this response may carry. `RESPONSE_HEADERS` describes them."""
 
 
 class Scope(Enum):
@@ -157,7 +157,7 @@ class Scope(Enum):
     BODY = auto()
     """The home shards of the topics in the body serve the request."""
     DIRECTORY = auto()
-    """Shard 0, which owns the directory, serves the request."""
+    """Shard 0 serves the request, because it owns the directory that lists the shards and the families' homes."""
 
 
 SHARD = Name(name="shard", text="Only in a cluster with several shards: the shard that responds.")
@@ -177,34 +177,37 @@ class HttpOperation:
     """A token with one of these roles is admitted too, and the handler limits what it may do."""
     text: str = ""
     on_retry: str = ""
-    """Completes the sentence "A repeat gets …". It is empty if a retry gets the same response as the first try."""
+    """What a retried request gets, as the end of the sentence "A repeat gets …" in the API reference.
+
+    It is empty if a retry gets the same response as the first try.
+    """
     parameters: tuple[Parameter, ...] = ()
     """Query parameters; path variables are in `VARIABLES`."""
     headers: tuple[Parameter, ...] = ()
     refused_headers: tuple[str, ...] = ()
     """Headers that are read only to refuse them."""
     header_prefix: str = ""
-    """Lower-case prefix of further readable headers; `text` describes them."""
+    """A handler may also read every header whose name has this lower-case prefix. `text` describes those headers."""
     body: Body | None = None
     """Without a declared body, a request's body is refused or ignored."""
     replies: tuple[HttpReply, ...]
     problems: tuple[str, ...] = ()
     """Error codes beyond those that `all_problems` adds."""
     is_probe: bool = False
-    """Whether the node serves it even when overloaded."""
+    """Whether it is a health probe or a similar status request, which the node serves even when overloaded."""
     is_diagnostic: bool = False
-    """Whether even an unfit node serves it, because it shows or repairs the cluster's members.
+    """Whether even a node that can't serve clients serves it, because it shows or repairs the cluster's members.
 
     This is always true for probes and for routes that need no token.
     """
     has_large_responses: bool = False
-    """Whether it is refused while unread responses use up `unread_bytes_max`."""
+    """Whether it is refused while the responses that clients have not read yet fill the setting `unread_bytes_max`."""
     publishes: bool = False
-    """Whether it counts toward `publishes_max`."""
+    """Whether it publishes messages, and so counts toward `publishes_max`, the limit on publishes in progress."""
     creates_topic: bool = False
     """Whether it may create the topic in its path, whose family then needs a home."""
     may_wait: bool = False
-    """Whether it can be a long poll. That wait counts neither toward its deadline nor as slowness."""
+    """Whether it can be a long poll. The wait counts neither toward the request's deadline nor for the slow log."""
     is_stream: bool = False
     """Whether its response can be a stream without an end."""
     is_hot: bool = False
@@ -217,7 +220,7 @@ class HttpOperation:
     """Whether it is part of the dashboard."""
     scope: Scope = Scope.NODE
     changes: bool = field(init=False, repr=False)
-    """Whether it proposes something to the log."""
+    """Whether it can change the cluster's state by proposing an operation to the Raft log."""
     readable_headers: frozenset[str] = field(init=False, repr=False)
     """Headers that a handler may read."""
     own_headers: frozenset[str] = field(init=False, repr=False)
@@ -242,7 +245,7 @@ class HttpOperation:
 
     @property
     def is_for_operators(self) -> bool:
-        """Whether only `admin_address` serves it, if that is set."""
+        """Whether it is for operators. If `admin_address` is set, the address for clients refuses such operations."""
         return self.is_dashboard or self.role in (Role.MANAGE, Role.ADMIN, Role.METRICS)
 
     def refuse_unknown(self, headers: Iterable[str]) -> None:
@@ -335,7 +338,7 @@ PROBLEMS_OF_SHARDS = ("shard_unavailable", "family_moving", "wrong_shard")
 PROBLEMS_OF_PAGES = ("foreign_page", "unknown_host")
 PROBLEMS_OF_BODIES = ("request_timeout", "body_too_large", "unsupported_media_type", "unsupported_transfer_coding")
 PROBLEMS_OF_READS = ("index_not_reached", "no_leader", "not_ready", "overloaded")
-"""`FalconQ-Min-Index` and `consistency=linearizable` may time out."""
+"""Reads can respond with these codes, because the wait for `FalconQ-Min-Index` or for a linearizable read may fail."""
 PROBLEMS_OF_WRITES = (
     "index_not_reached",
     "no_leader",

@@ -1,10 +1,11 @@
-"""The one way from a parsed request to its response, for every listener and protocol.
+"""The steps that every parsed request passes on the way to its response, for every listener and protocol.
 
     fitness and limits -> identify -> origin -> authorise -> choose the shard -> handle or relay
 
-A listener only parses a request, calls `serve`, records the response and writes it. The steps know a request by its
-source and by the traits that its operation declares. A single publish of the lane passes the same checks in
-`begin_publish`, which needs no task; whatever is refused or unusual there goes through `serve`.
+A listener only parses a request, calls `serve`, records the response and writes it. The steps decide by the address at
+which a request arrived, and by the traits that its operation declares. As a fast path, `begin_publish` makes the same
+checks for a single publish without starting an asyncio task. A publish that it would refuse, or that is unusual, goes
+through `serve`.
 
 An unexpected error is logged and reported as `internal`. Its details are never sent.
 """
@@ -107,7 +108,7 @@ class Pipeline:
                 await self._access.authorize(request)
             return await self._relay.serve(request)
         except FalconQError as error:
-            # Only a node that is fit can know that something does not exist.
+            # A node that can't serve clients may have stale data, so it reports its own trouble instead of a 404.
             shown = (self._service.refusal() if error.code.code in _ABSENCES else None) or error
             response, pause_ms = request.failure(shown, self.refusal(shown)), request.pause_ms(shown)
             if request.hop is not None:
@@ -116,7 +117,7 @@ class Pipeline:
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             return self._defect(request, error)
         if self._work.is_spent:
-            await asyncio.sleep(0)  # Timeouts bypass the work budget, and many may expire together.
+            await asyncio.sleep(0)  # Many requests may time out together, and the work budget does not pace them.
         if pause_ms and request.hop is None and not self.is_draining:
             self.leave(request.connection)  # While it sleeps, the request must not count toward any limit.
             await asyncio.sleep(pause_ms / 1000)
@@ -125,7 +126,7 @@ class Pipeline:
     def begin_publish(
         self, request: Request, head: Head, body: bytes, done: Callable[[Response | None], None]
     ) -> Begun | None:
-        """Starts a plain single publish without a task, or returns None if the request needs `serve`.
+        """Starts a simple publish of one message without an asyncio task, or returns None if it needs `serve`.
 
         `done` is called later, once. It gets None if a relayed publish had no effect and must go through `serve`.
         """
@@ -159,7 +160,7 @@ class Pipeline:
         done(render(outcome) if isinstance(outcome, Published) else self.refusal(outcome))
 
     def _check(self, request: Request, *, is_plain: bool = False) -> None:
-        """Makes the checks that need no caller. Raises: FalconQError."""
+        """Makes the checks that don't depend on who the caller is. Raises: FalconQError."""
         self._check_limits(request)
         if request.hop is None:
             self._origins.check(request.method, request.operation, request.all_headers)
@@ -200,9 +201,9 @@ class Pipeline:
         return "Connection" in response.headers or not (self._service.unfit is None or request.operation.is_diagnostic)
 
     def refusal(self, error: FalconQError) -> Response:
-        """Returns the native response to an error, and counts it if a quota caused it."""
+        """Returns the problem+json response to an error, and counts the error in the metrics if a quota caused it."""
         if error.code.code == QUOTA_EXCEEDED:
-            self._metrics.quota_refusals(quota := next(iter(error.details))).inc()  # The quota's name comes first.
+            self._metrics.quota_refusals(quota := next(iter(error.details))).inc()  # The first key names the quota.
             self._node.quota_refused(quota)
         return problem(error)
 

@@ -1,8 +1,8 @@
-"""Protocols that the gateway needs from its node: its tokens, its queues and its status, beside the broker.
+"""The interfaces that the gateway needs from its node besides the broker: tokens, SQS queues and the node's status.
 
 Rules:
 - Every failed service call raises a `FalconQError`.
-- Status calls return at once, except a change of leader.
+- The methods of `NodeStatus` that only read return at once.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from falconq_cluster.broker.api.sqs_queues import QueueInfo
 
 
 class Begun(Protocol):
-    """Work that was begun for a client."""
+    """The running work on a client's request, such as a task or a proposal."""
 
     def cancel(self) -> object:
         """Cancels the work, because the client has disconnected."""
@@ -51,7 +51,7 @@ class TokenService(Protocol):
     """The cluster's access tokens; implemented by broker/access.py."""
 
     def tokens(self) -> Mapping[str, Token]:
-        """All tokens by name, as this node knows them: the same mapping until one is created or revoked."""
+        """Returns the tokens that this node knows, by name. It is the same object until one is created or revoked."""
 
     def now_ms(self) -> int:
         """The cluster's clock, by which tokens expire."""
@@ -63,10 +63,10 @@ class TokenService(Protocol):
         """Works like `confirm`, but waits only briefly, and returns whether it succeeded."""
 
     async def create_token(self, request: TokenRequest) -> tuple[Token, int]:
-        """The new token, and the log index from which on it is valid. Raises: already_exists, overloaded."""
+        """Creates a token, and returns it with the log index of its creation. Raises: already_exists, overloaded."""
 
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
-        """The log index from which on the token is refused. Raises: token_not_found."""
+        """Revokes the token, and returns the log index of the revocation. Raises: token_not_found."""
 
 
 class ClusterEvent(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -74,12 +74,12 @@ class ClusterEvent(msgspec.Struct, frozen=True, order=True, gc=False):
 
     at_ms: int
     node: str
-    """The member that saw it; empty for what a log entry did."""
+    """The member that observed the event. It is empty if the event came from applying a log entry."""
     number: int
-    """Orders events of the same millisecond: that member's count, or the index of the entry."""
+    """Orders events of the same millisecond. It is the observing member's event counter, or the log entry's index."""
     id: str
     event: str
-    """Its stable name."""
+    """The stable name of this kind of event, such as `leader_changed`."""
     text: str
     """A sentence for people."""
     topic: str = ""
@@ -105,14 +105,17 @@ class NodeStatus(Protocol):
         """The body of /v1/cluster."""
 
     def events(self, limit: int, sees: Callable[[str], bool]) -> Sequence[ClusterEvent]:
-        """The latest events of the cluster, the newest first, of topics that `sees` admits."""
+        """Returns the cluster's latest events, the newest first. An event about a topic is shown only if `sees` it."""
 
     @property
     def events_count(self) -> int:
         """Rises with each event that this node learns of."""
 
     def activity(self) -> Activity:
-        """The latest sample of all topics and consumers. It is the same object until the next sample is complete."""
+        """Returns the latest sample of all topics' and consumers' counts and rates.
+
+        It is the same object until the next sample is complete.
+        """
 
     def quota_refused(self, quota: str) -> None:
         """Notes that a request was refused for this quota."""
@@ -139,7 +142,7 @@ class NodeStatus(Protocol):
         """Returns once log time is not far ahead of the members' clocks. Raises: not_ready, precondition_failed."""
 
     def check_data(self) -> None:
-        """Starts the check of store and journal on this member, and on those that it is connected to."""
+        """Starts checking the store and the journal for damage, on this member and on those connected to it."""
 
     def live(self) -> bool:
         """Whether the process works; false requests a restart."""

@@ -3,7 +3,8 @@
 Rules:
 - Connections, requests in progress and every part of a request are bounded.
 - A client that disconnects cancels only its own wait.
-- Frequent requests take the lane (`http/lane.py`), and aiohttp parses all others. Neither makes a check of its own.
+- Frequent requests take the lane (`http/lane.py`), and aiohttp parses all others. Both leave all checks to
+  `pipeline.py`.
 - Every response names the node, the leader and the log index that it reflects.
 """
 
@@ -57,12 +58,18 @@ from falconq_cluster.telemetry import Metrics
 log = structlog.get_logger(__name__)
 
 LEAVE_MS = 300
-"""How long a stopping node still serves open connections. A busy client's next request arrives sooner."""
+"""How long a stopping node keeps idle connections open.
+
+A busy client sends its next request within this time, and the response tells it that the connection closes.
+"""
 CROWDED_PROBE_SECONDS = 10
-"""The least `Retry-After` for a waiting client's probes while over half of the connections are in use."""
+"""The least `Retry-After` of a `/livez` response while over half of the allowed connections are in use.
+
+Clients probe that route while they wait for a response, and the header makes them probe less often.
+"""
 LEAVE_POLL_S = 0.02
 PUBLISHED = "published"
-"""The work budget's queue for responding to the publishes that the lane serves without a task."""
+"""The name of the work budget's queue in which responses to fast-path publishes wait to be written."""
 LINGER_SECONDS = 2.0
 """How long the rest of a refused body is read and dropped, so that the client sees the refusal and not a reset."""
 
@@ -89,7 +96,7 @@ class Gateway:
         tracing: RequestTracing | None = None,
         has_lane: bool = True,
     ) -> None:
-        """Without the lane, aiohttp parses all requests. The responses are the same."""
+        """If `has_lane` is false, aiohttp parses all requests. The responses are the same."""
         self._service, self._work, self._tls = service, service.work, tls
         self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, _usages(limits, clock, service))
         service.schedules.charge_runs_to(self.access.usages)
@@ -176,13 +183,16 @@ class Gateway:
         return await self._listen(address, self._shared_server(), self._tls)
 
     def use_endpoint(self, endpoint: Endpoint) -> None:
-        """Serves another protocol, within the same limits: at its own address, and for other shards that relay it."""
+        """Adds another protocol, such as SQS, which shares the gateway's limits.
+
+        Its requests arrive at its own address, or are relayed by other shards.
+        """
         self._endpoint, self._endpoint_router = endpoint, EndpointRouter(endpoint.route, self.router)
         self._endpoint_lane = self._new_lane(self._endpoint_router)
         self._endpoint_origins = Origins(self._pages, endpoint.response_headers)
 
     async def start_endpoint(self, address: Address) -> Address:
-        """Listens for clients of the endpoint. Raises: OSError."""
+        """Listens for clients of the protocol that `use_endpoint` has added. Raises: OSError."""
         return await self._listen(address, self.endpoint_connection, self._tls)
 
     def endpoint_connection(self) -> LaneConnection:
@@ -215,7 +225,10 @@ class Gateway:
         return Address(address.host, listener.port)
 
     def _advice_to_probes(self) -> dict[str, str]:
-        """Returns the headers that keep the probes of waiting clients from using up this node's CPU or connections."""
+        """Returns headers for `/livez` that ask clients to probe less often when this node is busy.
+
+        Clients probe while they wait for a response, which could use up the node's CPU or connections.
+        """
         seconds = len(self._pipeline.busy) // self._limits.client_probes_per_second
         if self._server is not None and self._server.is_half_full:
             return {"Retry-After": str(max(seconds, CROWDED_PROBE_SECONDS)), "Connection": "close"}
@@ -265,7 +278,7 @@ class Gateway:
                 connection.let_go()
         await self._let_clients_leave(min(within_ms, LEAVE_MS))
         for connection in self._server.connections:
-            # Busy connections stay open: a closed one reads no bytes, and the rest of a body may still arrive.
+            # Leave connections with a request in progress open, because the rest of their body may still arrive.
             if connection not in self._pipeline.busy:
                 connection.force_close()
         try:
@@ -346,7 +359,7 @@ class Gateway:
         self._recorder.record(request, response, path)
         if len(response.body) < COMPRESSED_BYTES_MIN:
             return response
-        response = replace(response, about=None)  # The stored messages must not stay in memory too.
+        response = replace(response, about=None)  # Free the stored messages, since the body has a copy of them.
         if request.hop is not None:
             return response
         with self._service.responses.holding(len(response.body)):
@@ -358,7 +371,7 @@ class Gateway:
         """Whether the lane serves the request."""
         limit = head.route.body_bytes_max or self._limits.body_bytes_max
         if head.body_bytes > SMALL_BYTES and "Authorization" not in head.headers and self.access.is_on:
-            return False  # The lane would read the body before the request is refused.
+            return False  # It has no token. aiohttp can refuse it before reading the large body, but the lane can't.
         return self._has_lane and not self._pipeline.is_draining and head.operation.is_hot and head.body_bytes <= limit
 
     def _serve(self, connection: LaneConnection, head: Head, body: bytes) -> Begun:
@@ -371,7 +384,7 @@ class Gateway:
         return begun or asyncio.get_running_loop().create_task(self._respond(connection, request))
 
     def _published(self, connection: LaneConnection, request: Request, response: Response | None) -> None:
-        """Writes the response to a publish that has no task. If `response` is None, a new task serves the request."""
+        """Writes the response to a fast-path publish. If `response` is None, a new task serves the request instead."""
         if response is None and connection.transport is not None:
             connection.continue_with(asyncio.create_task(self._respond(connection, request)))
             return
@@ -446,7 +459,7 @@ class Gateway:
 
 
 def _usages(limits: GatewayLimits, clock: Clock, service: Broker) -> Usages:
-    """Returns the usage accounts of a node with these limits."""
+    """Creates the counters that track each token's use of its quotas on this node."""
     admission = AdmissionControl(clock, slots_max=limits.publishes_max) if limits.publishes_max else None
     return Usages(
         limits.token_quotas,

@@ -4,7 +4,7 @@ Rules:
 - Access control is on once the node has an admin token or a JWT issuer, or the cluster has a token. Until then,
   everybody may do everything.
 - Secrets are compared by their SHA-256, so neither the stored state nor the response time reveals them.
-- A web token is verified once and then cached for a few minutes.
+- A JSON web token is verified once and then cached for a few minutes.
 - Each request counts toward the usage of its token (`broker/quotas/token_quotas.py`).
 - Refusals and administrative requests are logged (`audit.py`).
 """
@@ -33,9 +33,12 @@ from falconq_cluster.gateway.ports import TokenService
 AUTHORIZATION = "Authorization"
 SCHEME = "bearer "
 KNOWN_MAX = 4096
-"""The number of cached `Authorization` values. They take 32 MiB at most, and usually 4 MiB."""
+"""At most this many `Authorization` values are cached. They take 32 MiB at most, and usually 4 MiB."""
 REFUSALS = ("unauthenticated", "forbidden")
-"""A handler refuses access with these codes, for a topic in the body or a token that was revoked while it waited."""
+"""The error codes with which a handler itself can refuse access.
+
+It does so if the token lacks a role for a topic in the body, or was revoked while the request waited.
+"""
 _EVERYBODY = Role.EVERYBODY
 """This alias saves every request the slow lookup of an enum member."""
 _AUDITED = (Role.TRACK, Role.MANAGE, Role.ADMIN)
@@ -53,7 +56,7 @@ class WebTokenVerifier(Protocol):
         """Whether the secret looks like a web token."""
 
     async def caller(self, token: str, now_ms: int) -> Caller:
-        """Returns the token's caller, which says how long it may be cached. Raises: unauthenticated."""
+        """Returns the token's caller, which may be cached until `expires_ms`. Raises: unauthenticated."""
 
 
 class Access:
@@ -158,7 +161,7 @@ class Access:
         return digest in self._current()
 
     def _is_revoked(self, digest: bytes, roles: Sequence[str], role: str, topic: str) -> bool:
-        """Whether the token is gone, or has lost this role for the topic since it had `roles`."""
+        """Whether the token was revoked, or no longer has `role` for the topic although its earlier `roles` gave it."""
         caller = self._current().get(digest)
         if caller is None:
             return True
@@ -206,7 +209,7 @@ class Access:
         return caller
 
     def enter_publish(self, request: Request, body_bytes: int) -> bool:
-        """Returns whether admission control has a slot for the publish, which keeps it until the request ends."""
+        """Takes a slot of admission control for the publish until its request ends. Returns False if none is free."""
         admission = self.usages.admission
         return admission is None or admission.enter(request.connection, request.caller.usage, body_bytes)
 
@@ -246,7 +249,7 @@ class Access:
                 try:
                     await self._allowed_caller(request)
                 except FalconQError:
-                    return  # The client reconnects and then learns the reason.
+                    return  # The stream just ends. When the client reconnects, it gets the error.
                 yield part
                 del part  # It must not stay in memory while the stream waits.
 

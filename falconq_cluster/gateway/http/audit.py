@@ -1,8 +1,8 @@
 """The audit log, which has a line for each administrative request and for refused access.
 
 Rules:
-- A line names the caller, their address, the operation and its object. It never contains a secret.
-- A failed request names its object too, because its outcome may be unknown.
+- A line names the caller, their address, the operation and the resource that it acts on. It never contains a secret.
+- The line of a failed request names that resource too, because the request may still have taken effect.
 - Each refusal gets its own line, or is counted in a summary line at the end of its second.
 """
 
@@ -23,11 +23,11 @@ log = structlog.get_logger(__name__)
 NAME_CHARS_MAX = 200
 """Names from a path are cut to this length, because they have not been validated yet."""
 NAMED_IN_PATH = ("consumer", "schedule", "member")
-"""The variable `token` is not logged, because somebody may put the secret there by mistake."""
+"""The path variables that are logged. `token` is left out, because somebody may put the secret there by mistake."""
 SECOND_MS = 1000
 
 _object: ContextVar[dict[str, object]] = ContextVar("object")
-"""The log fields that name the object of this task's administrative request."""
+"""The log fields that say which resource the current task's administrative request acts on."""
 
 
 class RefusalLog:
@@ -63,7 +63,7 @@ class RefusalLog:
         )
 
     def end_second(self) -> None:
-        """Logs the number of refusals that got no line. A stopping node calls it early."""
+        """Logs how many refusals of this second exceeded the limit on lines. A stopping node calls this early."""
         if self._second is not None:
             self._second.cancel()
         if self._count > self._lines_max:
@@ -72,7 +72,7 @@ class RefusalLog:
 
 
 def acts_on(**fields: str | Sequence[str] | None) -> None:
-    """Names the object of the administrative request in progress; a field that is None is left out."""
+    """Adds fields to the current request's audit line that say what it acts on. A field that is None is left out."""
     _object.get({}).update((name, value) for name, value in fields.items() if value is not None)
 
 

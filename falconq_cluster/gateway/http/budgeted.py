@@ -1,8 +1,8 @@
-"""Counts a connection's memory toward the request budget, and drops a request for which there is no room.
+"""Counts a connection's memory toward the node's budget for requests, and drops a request that does not fit.
 
 Rules:
-- A refused request is never completed, so no handler sees a part of a body. Its handler responds with 429.
-- A request whose head is incomplete has no handler to do that, so its connection is closed.
+- The rest of a refused request is never passed on, and no handler sees a partial body. The handler responds with 429.
+- If the request line and headers (the head) are incomplete, there is no handler yet, so the connection is closed.
 - After a refusal, further bytes are dropped, and the connection closes after the next response.
 - Buffers that outlive a request count too. If there is no room to keep them, the response closes the connection.
 """
@@ -23,9 +23,12 @@ from falconq_cluster.gateway.http.request_budget import UNCOUNTED_BYTES
 from falconq_cluster.tls import BUFFER_BYTES, READ_COPIES
 
 HEAD_COPIES = 3
-"""aiohttp keeps a head as bytes and as text, which may take two bytes for each character."""
+"""A request's head takes up to this many times its size in memory.
+
+aiohttp keeps it both as bytes and as text, and text may take two bytes for each character.
+"""
 HEADER_BYTES = 256
-"""The objects of one parsed header take this much."""
+"""The memory that the Python objects of one parsed header take."""
 HEAD_END = b"\r\n\r\n"
 
 
@@ -50,11 +53,11 @@ class BudgetedConnection(ClientConnection):
         super().__init__(server, **kwargs)
         self._budget = server.request_budget
         self._request_bytes = 0
-        """The bytes that were received and are not answered yet."""
+        """The number of bytes received for requests that have no response yet."""
         self._tls_bytes = 0
         """The size of the TLS layer's read buffers, which grow with the largest read and never shrink."""
         self._head_bytes = 0
-        """The memory of the last head if it was large, because aiohttp keeps it until it has parsed the next one."""
+        """The memory of the last request's head if that was large. aiohttp keeps a head until it parses the next."""
         self._kept_bytes = 0
         """The bytes that the budget has allowed this connection to keep between requests."""
         self._is_counted = False
@@ -62,7 +65,7 @@ class BudgetedConnection(ClientConnection):
         self._unanswered: list[tuple[object, StreamReader]] = []
         """The head and the body of each request that aiohttp has parsed and not answered, oldest first."""
         self._dropped_body: StreamReader | None = None
-        """The body of an answered request that is still arriving. aiohttp drops it."""
+        """A body that is still arriving although its request has been answered. aiohttp discards its bytes."""
         self._is_at_blank_line = False
         self.is_refused = False
         self.body_timeout: asyncio.Timeout | None = None
@@ -76,12 +79,14 @@ class BudgetedConnection(ClientConnection):
     # Counting.
 
     def _admits(self, data: bytes) -> bool:
-        """Reports a read to the budget, and returns whether to process it. Refuses the request if there is no room.
+        """Counts newly received bytes toward the budget, and returns whether to process them.
+
+        If they don't fit, the request is refused.
 
         `_request_bytes` must already include `data`.
         """
         if not data:
-            return not self.is_refused  # This is how aiohttp resumes its parser.
+            return not self.is_refused  # aiohttp passes empty data to resume its parser.
         if self.has_tls and len(data) > UNCOUNTED_BYTES:
             self._tls_bytes = max(self._tls_bytes, READ_COPIES * min(len(data), BUFFER_BYTES))
         self._is_counted = True
@@ -192,7 +197,8 @@ class BudgetedConnection(ClientConnection):
             self._request_bytes, self._dropped_body = 0, body
         elif self._is_counted:
             self._request_bytes = max(self._request_bytes - _size_of(head) - body.total_bytes, 0)
-        # What remains is white space and chunk sizes, unless it is the beginning of a large head.
+        # With no request left, the bytes that still count are only white space and chunk sizes, so forget them. The
+        # exception is a large remainder that may be the beginning of the next request's head.
         if not self._unanswered and (self._request_bytes <= UNCOUNTED_BYTES or self._is_at_blank_line):
             self._request_bytes = 0
         if self._is_counted:
@@ -214,7 +220,7 @@ class BudgetedConnection(ClientConnection):
         self._budget.keep(-self._kept_bytes)
         self._request_bytes = self._tls_bytes = self._head_bytes = self._kept_bytes = 0
         self._is_counted, self.is_refused, self._dropped_body = False, True, None
-        # These refer back to the connection, so only the garbage collector would free them.
+        # The parsed requests refer back to the connection. Clear them, or only the garbage collector could free them.
         self._unanswered.clear()
         self._messages.clear()
         super().connection_lost(exc)
@@ -222,7 +228,7 @@ class BudgetedConnection(ClientConnection):
 
 def _empty(body: StreamReader) -> None:
     if body.exception() is None:
-        with suppress(RuntimeError):  # aiohttp raises this while a handler waits, so the buffer is empty.
+        with suppress(RuntimeError):  # aiohttp raises this if a handler waits for data, so none is buffered.
             body.read_nowait()
 
 
@@ -239,6 +245,6 @@ def _size_of(head: object) -> int:
 
 
 def _memory_of(head: object) -> int:
-    """Returns the memory that a parsed head counts for, which is 0 for an ordinary one."""
+    """Returns the bytes that a parsed head counts toward the budget. A head up to `UNCOUNTED_BYTES` counts 0."""
     size = _size_of(head)
     return HEAD_COPIES * size if size > UNCOUNTED_BYTES else 0

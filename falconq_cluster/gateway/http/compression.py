@@ -17,7 +17,7 @@ from falconq_cluster.broker.api.response import Response
 COMPRESSED_BYTES_MIN = 1024
 """A smaller response fits into one packet anyway."""
 LOOP_BYTES_MAX = 131_072
-"""Compressing this much takes 0.4 ms. Larger bodies go to a thread, where zlib runs without the GIL."""
+"""The largest body that is compressed on the event loop, in 0.4 ms. Larger ones go to a thread, without the GIL."""
 LEVEL = 1
 """This level shrinks JSON lists to a tenth. Higher levels take several times as long to save a few percent."""
 _GZIP = 16 + zlib.MAX_WBITS

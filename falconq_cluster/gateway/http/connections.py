@@ -30,11 +30,11 @@ log = structlog.get_logger(__name__)
 SPARE_PLACES = 64
 """The limit on spare connections. It equals the number of connections that one loop iteration accepts."""
 OPERATORS_MAX = 256
-"""The operators' address has its own limit, so clients cannot use up its connections."""
+"""The limit on connections to the operators' address. It is separate, so that clients can't lock operators out."""
 SPARE_SECONDS = 2.0
 """How long a spare connection may take to send its request, and how long a connection stays open after `dismiss`."""
 QUOTED_BYTES = re.compile(r"[:\s]*(bytearray\(|\bb['\"]).*", re.DOTALL)
-"""The parser's errors quote the line that it refused, which may hold a token."""
+"""Matches the request's bytes that aiohttp quotes in a parse error. They are removed, because they may hold a token."""
 
 
 class Source(Enum):
@@ -43,9 +43,12 @@ class Source(Enum):
     CLIENT = auto()
     OPERATOR = auto()
     ENDPOINT = auto()
-    """This is the address of another protocol (`endpoints.py`)."""
+    """The address for another protocol, such as SQS (`endpoints.py`)."""
     SHARD = auto()
-    """Another node relays requests. That node has checked their origin, and counts them and their connections."""
+    """The address to which other nodes relay their clients' requests.
+
+    The relaying node has checked the `Origin` header, and counts the requests and the clients' connections.
+    """
 
 
 class BoundedServer(web.Server):
@@ -61,7 +64,7 @@ class BoundedServer(web.Server):
         self._handler_arguments = kwargs
         self.respond_to_unparsed = respond_to_unparsed
         self._free = {False: connections_max, True: OPERATORS_MAX}
-        """The number of connections that may still be opened. The key is True for operators, and otherwise False."""
+        """How many more connections may be opened: under True to the operators' address, under False to all others."""
         self._connections_max = connections_max
         self._spare: dict[ClientConnection, asyncio.TimerHandle] = {}
         """The spare connections that have sent no request yet, oldest first, with the timers that close them."""
@@ -138,17 +141,20 @@ class ClientConnection(RequestHandler):
         self.is_spare = False
         """Whether the connection is beyond the limit."""
         self.is_stale = False
-        """Whether it was closed after a long pause of the process. A request that was already read must not start."""
+        """Whether it was closed because the process woke from a long pause. Requests read from it must not start."""
         self.is_half_closed = False
         """Whether the client has closed its sending side."""
         self.needs_open_client = False
-        """Whether the current request takes messages or is a stream, and so must end when the client half-closes."""
+        """Whether the current request must end as soon as the client closes its sending side.
+
+        This holds for streams and for requests that take messages, because such a client may be gone.
+        """
         self.usage: Usage | None = None
-        """The usage of the token whose request is in progress."""
+        """The quota counters of the token whose request is in progress on this connection."""
         self.owner: Usage | None = None
         self.hop: Hop | None = None
         self.wait: Wait | None = None
-        """`hop` and `wait` describe the request that another node has relayed on this connection."""
+        """For a request that another node has relayed, `hop` is its metadata and `wait` the state of its long poll."""
         self._dismissal: asyncio.TimerHandle | None = None
         self._closing: select.poll | None = None
 
@@ -162,8 +168,8 @@ class ClientConnection(RequestHandler):
     async def start(self) -> None:
         """Serves the connection until it is lost, which cancels this task.
 
-        A cancelled task keeps its exception. While aiohttp drops the rest of a refused body, its frame refers to the
-        task, so the two would be a reference cycle.
+        The cancellation is suppressed to avoid a reference cycle. A cancelled task keeps its exception with the
+        traceback, and aiohttp's frame that discards a refused body refers back to the task.
         """
         with suppress(asyncio.CancelledError):
             await super().start()
@@ -183,7 +189,7 @@ class ClientConnection(RequestHandler):
     def has_client_closed(self) -> bool:
         """Returns whether the client has closed its sending side, even if the loop has not read that far yet.
 
-        A client may have given up on a paused or busy node. It would never receive messages that are taken for it.
+        A client may have given up while the node was paused or busy. Messages pulled for it would then never arrive.
         """
         if self._closing is None:
             connected = None if self.transport is None else self.transport.get_extra_info("socket")
@@ -202,7 +208,7 @@ class ClientConnection(RequestHandler):
         self._bounded.asked(self)
 
     def dismiss(self) -> None:
-        """Closes the connection soon, in case its client does not."""
+        """Closes the connection after `SPARE_SECONDS`, in case the client keeps it open."""
         if self._dismissal is None:
             self._dismissal = self._loop.call_later(SPARE_SECONDS, self.force_close)
 
@@ -219,10 +225,10 @@ class ClientConnection(RequestHandler):
         return bool(self._messages)
 
     def eof_received(self) -> bool:  # type: ignore[override]  # aiohttp's returns None, which closes the transport.
-        """Keeps the connection open for the response (RFC 9112, section 9.6).
+        """Keeps a connection open for its response after the client has closed its sending side (RFC 9112, 9.6).
 
-        A client that has only closed its sending side looks like one that is gone. So the wait is short, and no
-        messages are handed to such a client. asyncio cannot keep a TLS connection half open.
+        Such a client can't be told from one that is gone. So the connection stays open only briefly, and not at all for
+        a request that takes messages. asyncio cannot keep a TLS connection half open.
         """
         if self.transport is None or self.has_tls or self.needs_open_client or not self.has_request:
             return False

@@ -1,7 +1,7 @@
-"""Lets another protocol use the gateway's connections, limits and telemetry, at an address of its own.
+"""Lets another protocol, such as SQS, use the gateway's connections, limits and telemetry at its own address.
 
-The route of such a request does not follow from its path, so an endpoint has one route for all paths. The exchange
-replaces that route once it has read the request.
+In such a protocol the path does not determine the route, so an `Endpoint` has one route for all paths. Each request is
+wrapped in an `Exchange`, which sets the real route once it has read the request.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from falconq_cluster.gateway.http.routing import Request, Route, Router, Wrapped
 
 
 class Exchange(WrappedRequest):
-    """One request to an endpoint."""
+    """One request in another protocol, such as SQS."""
 
     __slots__ = ("signer",)
     is_signed = True
@@ -23,7 +23,10 @@ class Exchange(WrappedRequest):
     def __init__(self, inner: Request) -> None:
         super().__init__(inner)
         self.signer = b""
-        """The digest of the caller's token. A relay passes it on, because relaying may invalidate the signature."""
+        """The digest of the token that signed the request.
+
+        It is sent along when the request is relayed to another shard, because relaying may invalidate the signature.
+        """
 
     @abstractmethod
     def asked_wait_ms(self) -> int | None:
@@ -41,7 +44,7 @@ class Endpoint(Protocol):
 
 
 def with_port_advice(error: FalconQError, headers: Mapping[str, str], query: str) -> FalconQError:
-    """Adds the right address to the routing error of a request that an AWS client has sent to the native port."""
+    """Adds the advice to use `sqs_address` to a routing error, if an AWS client has called the native API's port."""
     is_signed = headers.get("Authorization", "").startswith("AWS4-") or "X-Amz-Algorithm=" in query
     if not (is_signed or "X-Amz-Target" in headers or "Action=" in query):
         return error

@@ -1,7 +1,7 @@
 """Load gate: a limit on the heavy work in one loop iteration.
 
 Rules:
-- Batches and large reads enter in order of arrival.
+- Batch publishes and large reads pass the gate in order of arrival. Each holds units according to its size.
 - Work inside the gate runs in steps of at most a few milliseconds.
 - Finished work frees its units only in the next loop iteration, so the gate's size, not the number of clients, limits
   how long the loop is blocked.
@@ -19,13 +19,13 @@ from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 
 READ_UNIT = 250
-"""This many messages or other rows are read and encoded in about 1 ms."""
+"""Reading this many messages or other rows costs one unit of the gate, because it takes about 1 ms."""
 BODY_UNIT = 262_144
-"""This many bytes of one message are validated and packed in about 1 ms."""
+"""Validating and packing this many bytes of one message costs one unit of the gate, because it takes about 1 ms."""
 
 
 class LoadGate:
-    """Admits a fixed number of units at once; each is about 1 ms of a loop iteration."""
+    """A weighted semaphore that limits heavy work. A unit usually stands for about 1 ms of work on the event loop."""
 
     def __init__(self, clock: Clock, *, units: int) -> None:
         self._clock = clock

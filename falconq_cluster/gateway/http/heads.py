@@ -1,4 +1,4 @@
-"""Parses the heads of ordinary requests, at a cost that does not depend on their header values.
+"""Parses the heads (request line and headers) of ordinary requests, at a cost that is independent of header values.
 
 Header values change with every request (request ids, trace ids, idempotency keys), but request lines and lists of
 header names repeat. So a head is split with a few string operations, and the checks of its request line and of its
@@ -30,7 +30,10 @@ HEADERS_MAX = 100
 """A request with more headers is refused. Apache and Envoy have the same limit."""
 CACHED_MAX = 4096
 CACHED_CHARS_MAX = 2048
-"""A longer request line or list of names is left to aiohttp, so each cache holds about 16 MiB at most."""
+"""The longest request line, or list of header names, that is cached. Requests with longer ones are left to aiohttp.
+
+This keeps each of the two caches below about 16 MiB.
+"""
 RECENT_MAX = 128
 """This many whole heads are cached. They take at most 4 MiB, plus their parsed forms."""
 LENGTH_DIGITS_MAX = 9
@@ -47,7 +50,7 @@ _LEFT_TO_AIOHTTP = frozenset(
 _SINGLE = SINGLETON_HEADERS | {"connection"}
 _OF_BROWSERS = frozenset(("origin", "sec-fetch-site"))
 _PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate", "use-reserve"))
-"""These headers leave a request plain (`Head.is_plain`), because the lane's fast publish can handle them."""
+"""The fast path for publishes handles these headers itself, so a request with them still has `Head.is_plain`."""
 
 
 @dataclass(slots=True)
@@ -62,7 +65,10 @@ class Head:
     headers: CIMultiDict[str]
     body_bytes: int
     is_plain: bool
-    """Whether it has no query and no header that asks for a check or an option. Unknown headers do not count."""
+    """Whether the request is simple enough for the fast path of publishes.
+
+    It then has no query, and no header that the gateway would act on, apart from those in `_PLAIN`.
+    """
     raw: bytes = b""
     """The head as it arrived."""
 
@@ -80,7 +86,7 @@ class Heads:
         self._line_bytes_max = line_bytes_max
         self._target = lru_cache(CACHED_MAX)(self._find_target)
         self._are_plain: dict[tuple[str, str], bool | None] = {}
-        """The results of `_check_names`, by operation id and names."""
+        """Caches the results of `_check_names`, by the operation's id and the request's list of header names."""
         self.read = lru_cache(RECENT_MAX)(self._parse)
 
     def _parse(self, data: bytes) -> Head | None:
@@ -129,7 +135,7 @@ class Heads:
 
 
 def _check_names(operation: HttpOperation, listed: str) -> bool | None:
-    """Returns whether headers with these names are plain, or None if the request is left to aiohttp.
+    """Returns whether these header names allow `Head.is_plain`, or None if aiohttp must parse the request.
 
     In `listed`, each name is followed by a colon and a line break.
     """

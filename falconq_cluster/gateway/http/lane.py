@@ -2,7 +2,8 @@
 
 Rules:
 - It uses the same handlers and checks as aiohttp. A differential test verifies that both respond with the same bytes.
-- Other routes, slow bodies and heads that `Heads` does not accept are passed to aiohttp, byte for byte.
+- A request is passed to aiohttp, byte for byte, if it is for another route, if its body arrives slowly, or if the
+  lane's parser (`Heads`) does not accept it.
 - A connection serves one request at a time. Bytes that arrive meanwhile wait.
 - While the work budget is spent, a request waits as bytes, as if its socket had not been read yet.
 """
@@ -22,10 +23,13 @@ from falconq_cluster.gateway.http.request_budget import UNCOUNTED_BYTES
 from falconq_cluster.gateway.http.routing import Request
 
 BODY_WAIT_SECONDS = 1.0
-"""A body that takes longer to get its turn and to arrive is left to aiohttp, which enforces the request timeout."""
+"""The lane waits this long for a whole body, including any time in which reading is paused for lack of memory.
+
+It then passes the request to aiohttp, which enforces the request timeout.
+"""
 LARGE_READ_BYTES = 65_536
 LATER_BYTES_MAX = 65_536
-"""If a client pipelines more than this, it is not read until the current response has been written."""
+"""If a client pipelines more bytes than this, its socket is not read until the current response has been written."""
 
 
 class Work(Protocol):
@@ -104,15 +108,15 @@ class LaneConnection(BudgetedConnection):
         self._lane = lane
         self._state = _IDLE
         self._data: list[bytes] = []
-        """The reads of the request whose body is still arriving."""
+        """The chunks received so far of a request whose body is still arriving."""
         self._missing = 0
-        """The bytes of that body which have not arrived."""
+        """The number of bytes that the arriving body still lacks."""
         self._later = bytearray()
         self._work: Work | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def use_for_endpoint(self, lane: Lane) -> None:
-        """Makes this a connection to the endpoint's address, whose lane has other routes."""
+        """Assigns the connection to another protocol, such as SQS, whose lane has other routes."""
         self.source, self._lane = Source.ENDPOINT, lane
 
     def data_received(self, data: bytes) -> None:
@@ -123,7 +127,7 @@ class LaneConnection(BudgetedConnection):
         began_ns = work.now_ns()
         self._received(data)
         work.spend(began_ns)
-        # The loop would go on reading for as long as this socket has bytes.
+        # Pause once the work budget is spent. Otherwise the loop would keep reading while this socket has bytes.
         if work.is_spent and self.transport is not None and self.transport.is_reading():
             self.transport.pause_reading()
             work.defer("bodies", self.take_turn)
@@ -178,7 +182,7 @@ class LaneConnection(BudgetedConnection):
         elif len(data) < size:
             self._await_body(data, size)
         elif self._tls_bytes > self._kept_bytes and not self.may_stay_open():
-            self._leave(data)  # The lane's responses keep the connection open.
+            self._leave(data)  # The connection must close after the response, which is left to aiohttp.
         else:
             self._state = _SERVING
             if len(data) > size:
@@ -224,7 +228,7 @@ class LaneConnection(BudgetedConnection):
         return super()._parsed_bytes(size) if self._state >= _State.LENT else 0
 
     def refuse(self, data: bytes = b"") -> None:
-        """Leaves the response to aiohttp, unless the lane is serving an earlier request."""
+        """Drops the arriving request. aiohttp sends the refusal, unless the lane is serving an earlier request."""
         if self._state <= _State.BODY:
             data, self._state = self._end_body() or data, _State.LEFT
             self.take_turn()

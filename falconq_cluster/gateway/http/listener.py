@@ -28,8 +28,11 @@ HANDSHAKES_MAX = 1024
 HANDSHAKE_SECONDS = 10.0
 SHUTDOWN_SECONDS = 2.0
 UNSENT_BYTES_MAX = 65_536
-"""The limit on a socket's unsent bytes in the kernel. By default the kernel holds up to 4 MB for each client that
-does not read. No budget of ours counts that memory, but a container's memory limit does."""
+"""The limit on a socket's unsent bytes in the kernel.
+
+By default the kernel holds up to 4 MB for each client that does not read. None of the node's own limits counts that
+memory, but a container's memory limit does.
+"""
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 """Builds of Python for old Linux systems, such as those of conda-forge, lack the name of this option."""
 
@@ -37,8 +40,8 @@ _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 class ClientListener:
     """Accepts connections until it is closed.
 
-    It replaces asyncio's servers: uvloop's accepts one connection per loop iteration, which takes seconds beside busy
-    clients.
+    It replaces asyncio's servers: uvloop's server accepts only one connection per loop iteration, so new clients would
+    wait for seconds while the loop is busy.
     """
 
     def __init__(

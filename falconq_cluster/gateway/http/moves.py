@@ -1,6 +1,7 @@
-"""The rule for moving messages between topics, on every port: a move must not widen a token's roles.
+"""Checks that moving messages between topics gives a token no access beyond its roles, in any protocol.
 
-It covers naming a dead-letter topic or queue, redrives, and SQS move tasks. Each function raises `forbidden`.
+For example, a token must not move messages from a topic that it may not consume into one that it may. The checks apply
+to setting a topic's dead-letter topic or queue, to redrives, and to SQS move tasks. Each function raises `forbidden`.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ from falconq_cluster.gateway.http.access import forbidden
 
 
 def check_may_move(caller: Caller, source: str, destination: str, *, is_shared: bool = False) -> None:
-    """Checks a move to a destination of the caller's choice.
+    """Checks that the caller may move messages from `source` to a `destination` that the caller has chosen.
 
-    `is_shared` means that one end is a dead-letter topic. Other topics may share it, and their roles cover it, so a
-    role for any topic counts as reaching it.
+    `is_shared` means that one of the two is a dead-letter topic. Other topics may share it, and their roles give access
+    to it. So a caller that has a role for any topic is treated as having access to it.
     """
     if not caller.may(Role.MANAGE, source):
         raise forbidden(caller, Role.MANAGE, source)
@@ -25,7 +26,7 @@ def check_may_move(caller: Caller, source: str, destination: str, *, is_shared: 
 
 
 def check_may_return(caller: Caller, dead_letters: str, origin: str) -> None:
-    """Checks a move of dead letters back to their origin.
+    """Checks that the caller may move dead letters back to the topic `origin`, from which they came.
 
     It needs no check of the role `consume`, because the origin's consumers have had these messages before.
     """

@@ -16,12 +16,12 @@ log = structlog.get_logger(__name__)
 
 PERIOD_MS = 200
 PAUSE_MS_MIN = 2000
-"""A busy machine causes shorter pauses, which must not close connections even if requests have a short timeout."""
+"""The shortest pause that closes connections, however short the request timeout is. Mere load causes shorter ones."""
 NS_PER_MS = 1_000_000
 
 
 class PauseGuard:
-    """Notices a long pause by its timer or by the first request after it, whichever the loop runs first."""
+    """Detects that the process was paused for long, either when its timer fires or when the next request arrives."""
 
     def __init__(self, clock: Clock, request_timeout_ms: int, drop_connections: Callable[[], int]) -> None:
         self._clock, self._drop_connections = clock, drop_connections

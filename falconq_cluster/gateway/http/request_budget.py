@@ -2,7 +2,7 @@
 
 A request counts from its first byte to its response. The budget acts in three steps as it fills:
 
-1. Bodies of a known size take turns. One that does not fit beside the others is not read for a moment.
+1. Large bodies of a known size take turns: one that does not fit beside those being read waits before it is read.
 2. Requests that have been arriving for a long time are refused, so that stalled clients can't keep others out.
 3. The request that needs more room is refused. Large ones are refused first, which leaves room for acknowledgements.
 """
@@ -17,7 +17,7 @@ UNCOUNTED_BYTES = 4096
 SMALL_BYTES = 65_536
 """Only requests up to this size may use the last eighth of the budget."""
 SLOW_MS = 1000
-"""A request that has been arriving for this long gives way to others."""
+"""When memory runs short, a request that has been arriving for this long is refused to make room for others."""
 
 
 class Holder(Protocol):
@@ -25,17 +25,17 @@ class Holder(Protocol):
 
     @property
     def has_whole_request(self) -> bool:
-        """Whether a whole request is in progress, so that a refusal would free nothing."""
+        """Whether the current request has arrived in full. Refusing it would then free no memory."""
 
     def refuse(self) -> None:
         """Drops the request that is arriving, and reports the bytes that it still holds to `RequestBudget.hold`."""
 
     def take_turn(self) -> None:
-        """Goes on reading the body for which `RequestBudget.expect` had no room."""
+        """Resumes reading a body that had to wait because `RequestBudget.expect` returned False."""
 
 
 class RequestBudget:
-    """Counts what each connection holds. It decides, and the connections act."""
+    """Counts the request bytes that each connection holds, and tells connections when to wait or to refuse."""
 
     def __init__(self, bytes_max: int, now_ms: Callable[[], int]) -> None:
         self.bytes_max = bytes_max
@@ -43,12 +43,15 @@ class RequestBudget:
         self._now_ms = now_ms
         self._held: dict[Holder, int] = {}
         self._arriving: dict[Holder, int] = {}
-        """When each request began to count, oldest first. Some of them may be complete by now."""
+        """When each connection's request began to count toward the budget, oldest first.
+
+        Some of these requests may have arrived in full by now.
+        """
         self._expected: dict[Holder, int] = {}
-        """The announced sizes of the requests that have got their turn."""
+        """The announced size of each request that `expect` has allowed to be read."""
         self._expected_bytes = 0
         self._waiting: dict[Holder, int] = {}
-        """The announced sizes of the requests that wait for their turn, oldest first."""
+        """The announced size of each request whose body may not be read yet for lack of room, oldest first."""
         self._kept_bytes = 0
         """The part of `held_bytes` that stays with its connections between requests."""
 
@@ -92,9 +95,12 @@ class RequestBudget:
         self.end_turn(holder)
 
     def end_turn(self, holder: Holder) -> None:
-        """Ends the request's turn, and lets waiting requests be read. The bytes that it holds still count."""
+        """Frees the room that `expect` reserved for the request, and lets waiting requests be read.
+
+        The bytes that the connection has already received still count.
+        """
         if self._waiting.pop(holder, None) is not None:
-            self._arriving.pop(holder, None)  # The time that it has waited is not its client's fault.
+            self._arriving.pop(holder, None)  # Its wait for room must not make the client count as slow.
         self._expected_bytes -= self._expected.pop(holder, 0)
         while self._waiting:
             first, size = next(iter(self._waiting.items()))
@@ -113,10 +119,10 @@ class RequestBudget:
         return True
 
     def _fits(self, size: int) -> bool:
-        """Returns whether a request of this size can take its turn now.
+        """Returns whether room can be reserved now for reading a request of this size.
 
-        Turns use at most half of the budget, unless there is only one. The other half is for the first bytes of waiting
-        requests, and for all other requests.
+        Reservations use at most half of the budget, unless there is only one. The other half is for the first bytes of
+        waiting requests, and for all other requests.
         """
         return not self._expected or self._expected_bytes + size <= self.bytes_max // 2
 

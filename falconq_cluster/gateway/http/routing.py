@@ -1,7 +1,7 @@
 """The route table, and the request that handlers get.
 
 Rules:
-- A route's pattern is its name in documents and metrics, and each of its methods is described.
+- A route's path pattern is its name in documents and metrics. Each of its methods has an `HttpOperation`.
 - Path segments are decoded once, after the split, so an encoded slash never changes the route.
 - A known path with another method gets 405 with `Allow`. An unknown path gets 404.
 """
@@ -59,13 +59,16 @@ class Request(ABC):
         "wait",
     )
     is_signed: ClassVar[bool] = False
-    """Whether `identify` finds its operation, topic and caller, as for SQS. Otherwise its path and token give them."""
+    """Whether the request uses a protocol with signatures, such as SQS.
+
+    If so, `identify` finds its operation, topic and caller. Otherwise they follow from its path and bearer token.
+    """
     has_whole_body: ClassVar[bool] = False
     """Whether requests of this class are created only after their whole body has arrived."""
     parameters: Query
     """The parsed query, which `handle` sets."""
 
-    def __init__(  # Keywords cost time on the hot path.
+    def __init__(  # The arguments are positional, because keyword arguments are slower.
         self,
         connection: ClientConnection,
         method: str,
@@ -86,7 +89,7 @@ class Request(ABC):
         self.query = query
         """The raw query string."""
         self.all_headers = headers
-        """Handlers use `header` instead, which admits only those that the operation declares."""
+        """All headers of the request. Handlers use `header` instead, which allows only the declared ones."""
         self.hop = hop = connection.hop
         """What the relaying node has sent along with the request, or None if the request was not relayed."""
         self.wait = connection.wait
@@ -96,7 +99,10 @@ class Request(ABC):
         self.caller = ANYONE
         self.is_authorized = False
         self.span: str | None = None
-        """The `traceparent` chosen for its span before a relay. It is "" if untraced, and None if undecided."""
+        """The `traceparent` of this request's span, which is chosen early if the request is relayed to another shard.
+
+        It is "" if the request is not traced, and None while that is undecided.
+        """
 
     @property
     @abstractmethod
@@ -112,7 +118,7 @@ class Request(ABC):
         """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
 
     def handle(self, handler: Handler | None = None) -> Awaitable[Response]:
-        """Validates the path, the query and the conditions. Then starts the route's handler, or the given one."""
+        """Validates the path, the query and conditional headers. Then starts the route's handler, or the given one."""
         if not self.is_signed:
             for name, value in self.variables.items():
                 if name in _NAMES:
@@ -160,7 +166,7 @@ class Request(ABC):
         return native
 
     def pause_ms(self, _error: FalconQError) -> int:
-        """Returns how long to hold back the response to an error, for a client that would ask again at once."""
+        """Returns how long to delay the response to this error, to slow down a client that would retry at once."""
         return 0
 
     def message_id(self, native_id: str, _headers: bytes | None = None) -> str:
@@ -169,7 +175,7 @@ class Request(ABC):
 
 
 class WrappedRequest(Request):
-    """Another view of a request, with the same bytes."""
+    """A request that takes its path, headers and body from another one. Subclasses change how it is interpreted."""
 
     __slots__ = ("_inner",)
 
@@ -211,7 +217,7 @@ class Route:
     describes: HttpOperation | Mapping[str, HttpOperation]
     """The operation of each method, or one operation for all methods. HEAD uses that of GET."""
     body_bytes_max: int = 0
-    """0 means the node's general limit."""
+    """The limit on the size of this route's bodies. 0 means the node's general limit."""
     operations: dict[str, HttpOperation] = field(init=False, compare=False)
     """The operation of each of its methods."""
 

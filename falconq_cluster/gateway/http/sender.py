@@ -1,9 +1,9 @@
 """Writes responses, and limits the bytes that clients leave unread (`unread_bytes_max`).
 
 Rules:
-- A response counts until the operating system has taken its last byte, which it does only shortly before it can send
-  that byte (`listener.py`).
-- A client that stalls is disconnected. While the budget is nearly full, that happens ten times sooner.
+- A response counts toward that limit until the kernel has accepted its last byte. The kernel buffers only a little for
+  each socket (`listener.py`).
+- A client that stalls is disconnected. While the limit is nearly reached, that happens ten times sooner.
 """
 
 from __future__ import annotations
@@ -19,14 +19,19 @@ from falconq_cluster.gateway.http.connections import ClientConnection
 from falconq_cluster.tls import RECORD_BYTES
 
 LEAST_BYTES = 65_536
-"""A client that reads fewer bytes than this within the stall time counts as stalled."""
+"""A client counts as stalled if it reads fewer bytes than this within the sender's `stall_ms`."""
 CHECKS_PER_STALL, CHECKS_WHEN_FULL = 20, 2
-"""A client is disconnected after this many checks without progress: normally, and while the budget is nearly full.
+"""A client is disconnected after this many checks in a row find that it has read too little.
+
+The second number applies while unread responses nearly fill `unread_bytes_max`.
 
 One check is not enough, because the node itself may have been too busy to write since the previous one.
 """
 STREAM_COPIES, STREAM_SOURCE_BYTES = 3, 393_216
-"""These estimate a blocked stream's memory: its source holds copies of the current part, and a relay reads ahead."""
+"""A stream whose client does not read is estimated to hold this many copies of its current part, plus these bytes.
+
+The code that produces the stream keeps the copies, and a stream relayed from another shard is read ahead.
+"""
 
 
 class Sender:
@@ -87,7 +92,7 @@ class Sender:
             finally:
                 unwritten.clear()
                 if not writing.cancel() and not writing.cancelled():
-                    writing.exception()  # Otherwise the loop would report it as lost.
+                    writing.exception()  # Otherwise asyncio would log that the exception was never retrieved.
 
 
 def _transport_of(connection: ClientConnection) -> asyncio.Transport:
@@ -100,7 +105,8 @@ def _transport_of(connection: ClientConnection) -> asyncio.Transport:
 def _begin(connection: ClientConnection, parts: tuple[bytes, ...]) -> deque[memoryview]:
     """Writes what the connection takes now, and returns the rest. Raises: ConnectionError.
 
-    The TLS layer would encrypt a whole response at once, into a buffer that never shrinks. So it gets single records.
+    The TLS layer would encrypt a whole response at once, into a buffer that never shrinks. So with TLS a large response
+    is written one TLS record at a time.
     """
     transport = _transport_of(connection)
     if not connection.has_tls or len(parts[-1]) <= RECORD_BYTES:

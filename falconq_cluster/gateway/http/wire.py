@@ -31,7 +31,7 @@ WITHOUT_BODY = (204, 304)
 """Responses with these statuses have neither a body nor a Content-Length (RFC 9110, section 8.6)."""
 BODY_REFUSED = (408, 413)
 PART_BYTES_MIN = 4096
-"""Smaller reads of a body are merged, because each part costs memory that the request budget does not see."""
+"""Chunks of a body are merged up to this size, because each has a memory overhead that the request budget misses."""
 PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
@@ -169,7 +169,8 @@ class WireResponse(web.StreamResponse):
         self._response = response
         self._status = response.status
         self._wire_head = head
-        # The rest of such a body may never be sent, and the next request would then be read in its place.
+        # After `Expect` or a refused body, the client may never send the rest of the body. Close the connection then,
+        # or the next request would be read as that rest.
         lacks_body = not request.content.is_eof() and ("Expect" in request.headers or response.status in BODY_REFUSED)
         self._closes = closes or lacks_body or not request.keep_alive
 
@@ -215,7 +216,7 @@ class WireStream(WireResponse):
         super().__init__(request, response, head, sender, closes=True)
         self._work = work
         self._held = held
-        """This context is active while the response is sent."""
+        """This context manager counts the request as in progress while the stream is sent."""
 
     async def write_eof(self, data: bytes = b"") -> None:  # noqa: ARG002 (aiohttp's signature)
         assert self._response.stream is not None
@@ -226,7 +227,8 @@ class WireStream(WireResponse):
     async def _write_parts(self, parts: AsyncIterator[bytes]) -> None:
         """Writes the head, then each part as it arrives; ends when the client disconnects or stalls."""
         response = self._response
-        # The last chunk lets a client tell a complete download from one that was cut. Events delimit themselves.
+        # With chunked encoding, a client can tell a complete download from one that was cut. Event streams don't need
+        # it, because each event marks its own end.
         is_chunked = response.content_type != EVENT_STREAM and self._wire_request.version >= HttpVersion11
         coding = "Transfer-Encoding: chunked\r\n" if is_chunked else ""
         # Without X-Accel-Buffering, nginx holds a stream back until its buffer is full.

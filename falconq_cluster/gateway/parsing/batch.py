@@ -21,9 +21,13 @@ from falconq_cluster.gateway.parsing.publish import PublishBody, read_options, s
 from falconq_cluster.machine.format.records import pack_bare, pack_record
 
 AT_ONCE_BYTES_MAX = 1024 * 1024
-"""A body of this size is decoded in about 4 ms."""
+"""The largest body that is decoded in a single step, which takes about 4 ms."""
 AT_ONCE_CHECKS_MAX, AT_ONCE_HEADERS_BYTES_MAX = 1_000, 131_072
-"""This many distinct headers, or runs of messages with the same options, are validated in about 4 ms."""
+"""Limits for validating a batch in a single step, which takes about 4 ms.
+
+The first limits the distinct `headers` objects plus the runs of consecutive messages with equal options. The second
+limits the bytes of those headers.
+"""
 MESSAGES_PER_ITERATION, BYTES_PER_ITERATION = 100, 65_536
 """`read_in_steps` yields to the loop after this many messages or bytes (about 1 ms), so that heartbeats go on."""
 
@@ -56,12 +60,13 @@ def read_at_once(batch: PublishBatch, body: bytes, *, is_lines: bool, count_max:
 
 
 def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max: int) -> bool:
-    messages = cast("list[bytes]", [each.message for each in bodies])  # These views can be joined like bytes.
+    messages = cast("list[bytes]", [each.message for each in bodies])  # `msgspec.Raw` can be joined like bytes.
     priorities, keys = [each.priority for each in bodies], [each.partition_key for each in bodies]
     headers = [bytes(each.headers) if each.headers else None for each in bodies]
     given = list(filter(None, headers))
     texts = b"".join(messages + given)
-    # The decoder accepts repeated fields. They show as quotes in the body that no decoded field accounts for.
+    # msgspec accepts repeated fields, but we refuse them. To detect them, count the quotes in the body and subtract
+    # those that the decoded fields explain. Any surplus may be a repeated field.
     key_count = len(keys) - keys.count(None)
     string_count = len(bodies) + _string_count(priorities) + 2 * key_count + len(given)
     surplus = body.count(b'"') - texts.count(b'"') - _STRING_QUOTES * string_count
@@ -78,7 +83,8 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
         return False
     all_options: dict[int, Options] = {}
     for run in runs:
-        # The run shares one validation, which must see a partition key if any of its messages has one.
+        # Messages with equal options are validated once. Pick one with a partition key if there is any, because a key
+        # conflicts with the option `partitionID`.
         sample = next(compress(run, keys[run.start : run.stop]), run.start)
         if (options := read_options(bodies[sample], batch)) is not None:
             all_options |= dict.fromkeys(run, options)

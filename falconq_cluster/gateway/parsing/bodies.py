@@ -1,7 +1,7 @@
 """Validation of JSON bodies that decode into a struct.
 
 - Unknown and repeated fields are refused by name, at any depth.
-- Bodies with parts that are kept byte for byte have their own readers.
+- Other modules read the bodies of publishes, whose messages must be kept byte for byte.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
         raise too_deep(depth_max) from error
     if depth_exceeds(text.encode(), depth_max):
         raise too_deep(depth_max)
-    # Fast path: if each colon belongs to another top-level field, no name is repeated.
+    # Fast path: if the text has only as many colons as distinct top-level fields, no name can be repeated.
     if text.count(":") != len(_decode_fields(text)):
         refuse_repeats(text)
     return body

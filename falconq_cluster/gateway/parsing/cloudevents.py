@@ -48,7 +48,7 @@ DELAY_ATTRIBUTE = replace(
 )
 KEEP_ATTRIBUTE = replace(KEEP, name="falconqkeepoutcomems", text="How long the outcome is kept, in ms; default 0.")
 TTL_ATTRIBUTE = replace(TTL, name="falconqttlms", text="Time to live of the event, in ms; default: no limit.")
-"""CloudEvents integers have 32 bits (section 2.4.1), too few for a year in ms, so digit strings are accepted too."""
+"""These attributes also accept digit strings, because a year in ms exceeds CloudEvents' 32-bit integers (2.4.1)."""
 DATA, DATA_BASE64, DATA_TYPE = "data", "data_base64", "datacontenttype"
 _TEXT = {"type": "string", "minLength": 1, "maxLength": 256}
 _TYPES = ("string", "integer", "boolean", "null")
@@ -99,13 +99,13 @@ EXAMPLE = {"specversion": SPECVERSION, "id": "17", "source": "/till/4", "type": 
 UNTIMED = Timing()
 
 _NAME = re.compile(r"[a-z0-9]{1,100}", re.ASCII)
-"""CloudEvents recommends at most 20 characters and allows more."""
+"""The allowed form of an attribute's name. CloudEvents recommends at most 20 characters, but allows more."""
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d(\.\d+)?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*+"')
 _ESCAPED = re.compile(r"\\(.)")
 _DIGEST_BYTES = 16
 _KEY_PREFIX = "ce "
-"""The space keeps these keys apart from every `Idempotency-Key`."""
+"""The prefix of events' idempotency keys. An `Idempotency-Key` header can't contain a space, so the two never clash."""
 
 _event_decoder: msgspec.json.Decoder[dict[str, msgspec.Raw]] = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _value_decoder: msgspec.json.Decoder[str | bool | int | None] = msgspec.json.Decoder(str | bool | int | None)
@@ -163,7 +163,7 @@ def read_binary(
     """Adds an event in binary mode to the batch. Raises: bad_request."""
     content_type = attributes.get(DATA_TYPE, "")
     message, encoding = body or b"null", None
-    # Without a type, JSON is JSON: the official SDKs send it so by default, and read it so.
+    # Without a content type, a body that is valid JSON is treated as JSON, as the CloudEvents SDKs do by default.
     if body and (is_json(content_type) if content_type else _is_json_text(body)):
         _check_json(body, depth_max)
     elif body:
@@ -219,7 +219,7 @@ def _is_json_text(body: bytes) -> bool:
 
 
 def error_of_event(error: FalconQError, key: str | None) -> FalconQError:
-    """Rewords an error that names the key of an event, which the client has never seen, in terms of source and id."""
+    """Rewords a `key_reused` error to speak of the event's source and id, because clients never see the derived key."""
     if error.code.code != "key_reused" or key is None or not key.startswith(_KEY_PREFIX):
         return error
     text = error.message.replace(f"idempotency key {key!r} was", "source and id of the event were")

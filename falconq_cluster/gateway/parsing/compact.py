@@ -19,7 +19,7 @@ from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, sto
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY
 
 RECORDS_PER_ITERATION, BYTES_PER_ITERATION = 1_000, 262_144
-"""One loop iteration validates this much: in about 1 ms, or 4 ms if all records have headers."""
+"""One loop iteration validates at most this many records and bytes. That takes about 1 ms, or 4 ms with headers."""
 
 _json = msgspec.json.Decoder(msgspec.Raw).decode
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -54,7 +54,7 @@ async def _is_too_deep(texts: bytes, depth_max: int) -> bool:
 
 
 class _Records:
-    """The records of a body, as far as they are read."""
+    """Reads the records of a body step by step, and collects those read so far."""
 
     def __init__(self, body: bytes) -> None:
         self._body = body

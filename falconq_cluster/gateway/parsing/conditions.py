@@ -27,7 +27,10 @@ _ETAG = re.compile(r'"([1-9a-f][0-9a-f]{0,15})"')
 
 
 def read_condition(if_match: str | None, if_none_match: str | None, *, may_create: bool) -> int:
-    """Returns the required version, or one of `*_VERSION`. Raises: bad_request, precondition_failed."""
+    """Returns the version that the resource must have, or `ANY_VERSION`, `EXISTING_VERSION` or `MISSING_VERSION`.
+
+    Raises: bad_request, precondition_failed.
+    """
     if if_none_match is not None:
         if not may_create or if_none_match.strip() != "*" or if_match is not None:
             text = "header 'If-None-Match' must be '*', and is allowed only in a PUT without If-Match"

@@ -69,11 +69,11 @@ def _show_rate(rate: Rate) -> RateBody | None:
 
 
 class _Later(NamedTuple):
-    """A field of `LaterConsumerSettings`, which declares its name and its range."""
+    """How one field of `LaterConsumerSettings` appears in JSON. That class declares the field's JSON name and range."""
 
     field: str
     kind: Any
-    """Its type in a body and in a response."""
+    """The field's type in requests and responses."""
     text: str
     read: Callable[[Any], Any] = _unchanged
     show: Callable[[Any], Any] = _unchanged
@@ -170,12 +170,15 @@ def read_later_settings(body: ConsumerBody) -> LaterConsumerSettings:
 
 
 def shown_later_settings(settings: LaterConsumerSettings) -> dict[str, Any]:
-    """Returns the fields of `LaterAnswer`."""
+    """Converts the settings to their values in a response, by the field names of `LaterAnswer`."""
     return {each.field: each.show(getattr(settings, each.field)) for each in _LATER}
 
 
 def _given(value: int | msgspec.UnsetType | None, of_topic: int) -> int | None:
-    """Returns None for an omitted setting, which stays unchanged, and `of_topic` for null, which means the topic's."""
+    """Returns None if the setting is omitted, and so stays unchanged.
+
+    For null, which means "use the topic's setting", it returns `of_topic`.
+    """
     if value is msgspec.UNSET:
         return None
     return of_topic if value is None else value

@@ -1,8 +1,8 @@
-"""Large JSON bodies in bounded steps: nesting depth, and splitting into messages.
+"""Checks the nesting depth of JSON bodies and splits them into messages, in steps that keep the loop responsive.
 
 Rules:
 - The depth is exact for valid JSON, whatever its strings contain; for invalid JSON it may be wrong either way.
-- The depth check scans one slice per loop iteration, at C speed, so no body blocks the loop longer than one of 64 KiB.
+- The depth check scans 64 KiB per loop iteration, at C speed, so a larger body blocks the loop no longer.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from falconq_cluster.errors import FalconQError
 
 _ARRAY_START, _OBJECT_START = b"[{"
 SLICE_BYTES = 65_536
-"""Bytes scanned in one loop iteration: 1 ms if all are brackets, far less for usual bodies."""
+"""The bytes scanned in one loop iteration. That takes 1 ms if all are brackets, and far less for usual bodies."""
 
 _COLLAPSES = 4
-"""How often innermost bracket pairs are removed before the remaining steps are counted one by one."""
+"""How many times all `[]` pairs are removed for a quick estimate of the depth, before brackets are counted singly."""
 _PLAIN = bytes.maketrans(b"{}", b"[]")
 _NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'"[]{}')
 _STEPS = bytes.maketrans(b"[]", b"\x01\xff")
-"""Brackets as signed bytes: +1 and -1."""
+"""Translates `[` to +1 and `]` to -1, as signed bytes, so that their running sum is the depth."""
 
 
 class _Depth:
-    """Scanner state between two slices."""
+    """Tracks the nesting depth of a JSON text that is scanned slice by slice."""
 
     def __init__(self, depth_max: int) -> None:
         self._depth_max = depth_max
@@ -50,7 +50,7 @@ class _Depth:
         collapsed = brackets
         for _ in range(_COLLAPSES):
             collapsed = collapsed.replace(b"[]", b"")
-        # Each removal of innermost pairs lowers the peak by at most one.
+        # Each round of removing `[]` pairs lowered the greatest depth by at most one, so this sum is an upper bound.
         if start + _peak(collapsed) + _COLLAPSES <= self._depth_max:
             return False
         return start + _peak(brackets) > self._depth_max
@@ -93,13 +93,16 @@ def _peak(brackets: bytes) -> int:
 
 
 PIECE_BYTES = 131_072
-"""Bytes decoded in one loop iteration: 1 ms if all values are small, far less for usual bodies."""
+"""The bytes decoded in one loop iteration. That takes 1 ms if all values are small, and far less for usual bodies."""
 
 _BETWEEN_OBJECTS = re.compile(rb"\}[ \t\r\n]*(,)")
 _COMMA = re.compile(rb"(,)")
 _BYTE = re.compile(r"\(byte (\d+)\)")
 _FOLLOWING = b"[0,"
-"""This prefix opens the array for each piece after the first. Its dummy element keeps a trailing comma an error."""
+"""A large array is decoded in pieces, and each piece after the first gets this prefix to make it an array again.
+
+The dummy element ensures that a comma before the final `]` is still an error.
+"""
 
 _array_decoder: msgspec.json.Decoder[list[msgspec.Raw]] = msgspec.json.Decoder(list[msgspec.Raw])
 
@@ -107,9 +110,9 @@ _array_decoder: msgspec.json.Decoder[list[msgspec.Raw]] = msgspec.json.Decoder(l
 async def split_array(body: bytes, count_max: int) -> list[bytes]:
     """The elements of a JSON array, at most the first `count_max + 1`. Raises: bad_request.
 
-    A piece is cut at a comma that seems to separate two elements. The cut is right if the piece, closed there, is a
-    valid array, because only the text before the comma decides whether it is inside a value. Otherwise the comma was
-    inside a message, and a larger piece is tried.
+    The array is decoded in pieces, each of which ends at a comma that seems to separate two elements. If the piece with
+    a `]` appended is a valid array, the comma does separate elements. Otherwise it was inside a message, and a larger
+    piece is tried.
     """
     parts: list[bytes] = []
     start, size, opening = 0, PIECE_BYTES, b""

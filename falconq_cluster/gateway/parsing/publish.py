@@ -36,14 +36,14 @@ SEQUENCE_MAX = 2**53 - 1
 """The largest integer that every JSON reader keeps exact (RFC 8259 section 6)."""
 IDEMPOTENCY_KEY_CHARS_MAX = 256
 _COUNTED_BYTES = 4096
-"""Up to this body size, counting each field name is faster than parsing from name to name."""
+"""Up to this body size, repeated fields are ruled out by counting each field name, which is faster than parsing."""
 _MESSAGE_BYTES, _PRIORITY_BYTES, _KEY_BYTES, _HEADERS_BYTES, _DELAY_BYTES, _TTL_BYTES = map(
     len, ('{"message":}', ',"priority":0', ',"partitionKey":""', ',"headers":', ',"delayMs":0', ',"ttlMs":1')
 )
 """The fewest bytes that each of these fields adds to a body. No field of a publish is shorter than `ttlMs`."""
 _KEEP_BYTES = len(',"keepOutcomeMs":0')
 _PAIR_QUOTES = 4
-"""Quotes around one header's name and value."""
+"""The number of quote characters around one header's name and value."""
 
 _FIELD_OF_ERROR = re.compile(r"`\$\.(\w+)")
 _UNKNOWN_FIELD = re.compile(r"unknown field `(.*)`$", re.DOTALL)
@@ -312,7 +312,7 @@ def _not_utf8(error: UnicodeDecodeError) -> FalconQError:
 
 
 def _not_json(data: bytes, error: msgspec.DecodeError) -> FalconQError:
-    """Reports invalid UTF-8 as such: msgspec words that error differently from 0.23 on."""
+    """Returns the error for an undecodable body. UTF-8 is checked here, as msgspec's wording varies by version."""
     try:
         data.decode()
     except UnicodeDecodeError as wrong:
@@ -338,7 +338,8 @@ def _explain(error: str) -> FalconQError:
 
 def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     """Raises: bad_request if a field of the body is repeated; repeats inside the message are allowed."""
-    # Fast path: the common fields account for so much of the body's length that no further field fits.
+    # Fast path: subtract the least size of each decoded field from the body's length. If the rest is too short for any
+    # field, none is repeated.
     priority, key = body.priority, body.partition_key
     spare = len(data) - len(body.message) - _MESSAGE_BYTES
     if priority is not None:
@@ -352,7 +353,7 @@ def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     if spare - _DELAY_BYTES * (body.delay_ms is not None) - _TTL_BYTES * (body.ttl_ms is not None) < _TTL_BYTES:
         return
     if len(data) <= _COUNTED_BYTES and max(map(data.count, _FIELD_TOKENS)) <= 1 and b"\\u" not in data:
-        return  # A repeated field would be counted twice, unless it was written with escapes.
+        return  # No field name occurs twice, and there is no Unicode escape that could hide one.
     raw = (("message", body.message), ("headers", body.headers), ("producer", body.producer))
     name = repeated_name(data, {name: bytes(value) for name, value in raw if bytes(value)})
     if name is not None:
@@ -362,8 +363,9 @@ def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
 def repeated_name(data: bytes, values: Mapping[str, bytes]) -> str | None:
     """Returns the first repeated name in a valid JSON object, or None.
 
-    `values` has the last value, byte for byte, of each name whose value may be an object or array, so that these are
-    skipped without parsing. A value that differs from it is not the last one of its name.
+    `values` gives the raw bytes that the decoder kept for each name whose value may be an object or array, so that such
+    values can be skipped without parsing. The decoder keeps a name's last value, so finding a different one means that
+    the name is repeated.
     """
     names: set[str] = set()
     position = data.index(b"{") + 1
@@ -379,7 +381,7 @@ def repeated_name(data: bytes, values: Mapping[str, bytes]) -> str | None:
             return name
         after = _AFTER_VALUE.match(data, position + len(value))
         if after is None:
-            return name  # The last value is only the prefix of a longer number here.
+            return name  # This value only begins like the decoded one, as 12 begins like 1, so the name recurs.
         position = after.end()
     return None
 
@@ -419,7 +421,7 @@ TRACEPARENT = Text(
 )
 TRACESTATE = Text(name="tracestate", text="Vendor data of the trace context, which is delivered with `traceparent`.")
 TRACESTATE_CHARS_MAX = 512
-"""W3C Trace Context (3.3.1.5) asks that at least this much is passed on."""
+"""A longer `tracestate` is shortened. W3C Trace Context (3.3.1.5) asks that at least this many characters pass."""
 
 _TRACEPARENT = re.compile(
     # Only versions after 00 may have further fields.

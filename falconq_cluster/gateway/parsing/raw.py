@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # `Client.apply` uses this module where aiohttp is not instal
     from falconq_cluster.gateway.http.routing import Request
 
 PRIORITY_DIGITS_MAX = 5
-"""Digits of the largest level number that a JSON body accepts."""
+"""The number of digits in the largest priority number that a JSON body accepts."""
 
 DELAY = Number(name="FalconQ-Delay-Ms", text="`delayMs` of a raw body or an event, in ms.", least=0, most=DELAY_MS_MAX)
 TTL = Number(name="FalconQ-Ttl-Ms", text="`ttlMs` of a raw body or an event, in ms.", least=1, most=DELAY_MS_MAX)
@@ -40,7 +40,7 @@ _encoder = msgspec.json.Encoder()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """The durations and times in the request's headers; None without the header."""
+    """The durations and times that a request's headers give. An absent duration is None, and an absent time is 0."""
 
     delay_ms: int | None = None
     ttl_ms: int | None = None
@@ -111,7 +111,7 @@ def _starts_like_json(body: bytes) -> bool:
 
 
 def level_of_text(value: str | None) -> str | int | None:
-    """Returns the text as a level's number if it is one, and otherwise as its name."""
+    """Reads a priority from text: digits become the priority's number, and any other text is its name."""
     if value is not None and value.isascii() and value.isdigit() and len(value) <= PRIORITY_DIGITS_MAX:
         return int(value)
     return value

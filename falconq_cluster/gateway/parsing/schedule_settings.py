@@ -83,7 +83,8 @@ def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
     headers = msgspec.json.decode(stored_headers(msgspec.json.encode(body.headers or {})))
     if SCHEDULED_AT in headers:
         raise bad_field("headers", f"each run sets the header '{SCHEDULED_AT}'; remove it")
-    # `read_body` encodes the message anew if another field is a number such as 60000.0.
+    # Take the message from the original bytes, because `read_body` re-encodes it if an integer field is written like
+    # 60000.0.
     message = bytes(_read_fields(utf8_body(data))["message"])
     placement = body.priority, body.partition_key, body.partition
     return ScheduleSettings(

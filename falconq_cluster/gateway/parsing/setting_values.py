@@ -60,7 +60,7 @@ class Member:
     text: str
     is_always_shown: bool = True
     alias: str = ""
-    """A deprecated second name that requests may use inside a record."""
+    """A deprecated second name for the member. Requests may use it in objects that `record` defines."""
 
     @property
     def schema(self) -> Schema:

@@ -27,7 +27,7 @@ WORKER_INFO = Text(
 
 
 def read_worker(header: str | None) -> WorkerInfo | None:
-    """Returns None without the header. Unknown parts are ignored, so that later clients can add some.
+    """Parses the `Worker-Info` header, or returns None without one. Unknown parts are ignored, for newer clients.
 
     Raises: bad_request.
     """

@@ -1,4 +1,4 @@
-"""Lists of topics over all shards. If a shard is missing, the response is its error, and never a shorter list."""
+"""Merges the lists of topics from all shards. If a shard fails, the response is its error, never a shorter list."""
 
 from __future__ import annotations
 
@@ -59,9 +59,10 @@ class Lists:
 
         async def list_of(shard: Shard) -> Response:
             part = Variant(request, query=f"{start}{SHARD.name}={shard.name}")
-            response = await paced(self._work, request.kind, self._sending.send(shard, part))  # It has its own task.
+            # This runs in a task of its own, so it needs its own `paced` to count toward the work budget.
+            response = await paced(self._work, request.kind, self._sending.send(shard, part))
             budget.check()
-            held.enter_context(budget.holding(len(response.body)))  # It is held until all shards respond.
+            held.enter_context(budget.holding(len(response.body)))  # It stays in memory until all respond.
             return response
 
         with ExitStack() as held:
@@ -86,7 +87,8 @@ async def queue_names(local: LocalShard, peers: Peers, prefix: str, after: str) 
         return None
     local.check_available()
     call = GetQueues(prefix=prefix, after=after, position=local.position)
-    # Only shard 0 is sure to know every home. Its position shows whether this node may leave other shards out.
+    # Ask only shard 0 and the shards that may have the prefix, by this node's copy of the directory. Shard 0 owns the
+    # directory, so its reply shows whether that copy is stale. If it is, ask the other shards too.
     shards = {peers.first(), *shards_with_prefixes(local.directory, [topic_of(prefix)])}
     results = await _ask_for_queues(peers, [each for each in peers.serving() if each in shards], call)
     if any(result.position > call.position for result in results):

@@ -48,7 +48,7 @@ class ShardConnection(LaneConnection):
     __slots__ = ("_buffer", "_call", "_counted_bytes", "_handshake", "_lanes", "_nonce", "_shards")
 
     def __init__(self, server: BoundedServer, lanes: tuple[Lane, Lane], shards: Shards, **kwargs: Any) -> None:
-        """The second lane is that of the SQS endpoint."""
+        """`lanes` has the lane for the native API, and then the one for SQS."""
         super().__init__(server, lanes[0], **kwargs)
         self._lanes = lanes
         self.source, self.hop = Source.SHARD, Hop()
@@ -58,7 +58,7 @@ class ShardConnection(LaneConnection):
         self._counted_bytes = 0
         """The bytes of the incomplete frame that count toward the request budget."""
         self._handshake: asyncio.TimerHandle | None = None
-        """The handshake's timeout. It is None once the dialler has authenticated."""
+        """The handshake's timeout. It is None once the connecting node has authenticated."""
         self._call: asyncio.Task[None] | None = None
 
     @property
@@ -73,7 +73,7 @@ class ShardConnection(LaneConnection):
 
     def data_received(self, data: bytes) -> None:
         if not data:
-            super().data_received(data)  # This is how aiohttp resumes its parser.
+            super().data_received(data)  # aiohttp passes empty data to resume its parser.
             return
         if self._handshake is None and (self.is_refused or len(self._buffer) + len(data) > UNCOUNTED_BYTES):
             self._request_bytes += len(data)
@@ -173,11 +173,11 @@ class ShardConnection(LaneConnection):
             self.transport.write(data)
 
     def eof_received(self) -> bool:  # type: ignore[override]  # As in the base class.
-        """A dialler closes only when its client is gone or has timed out, so the work is cancelled at once."""
+        """Closes at once and cancels the work. The other node closes only if its client is gone or has timed out."""
         return False
 
     def _process_keepalive(self) -> None:
-        """Does nothing, because only the dialler closes idle connections.
+        """Does nothing, because only the node that opened them closes idle connections.
 
         If this side closed one, a request that was just sent would have an unknown outcome.
         """

@@ -1,10 +1,12 @@
 """A pull from topics in several shards.
 
-All shards are first watched, which leases nothing. Messages are then leased from one topic after another, each within
-the limits that remain, so a pull never leases more than it may return. A failing shard blocks no other: its error is
-the response only if the others have no message by the end of the wait. A shard that is known to be failing is skipped.
+Each shard is first sent a `Watch`, which asks whether it has messages and leases nothing. Messages are then leased from
+one topic after another, each within the limits that remain, so a pull never leases more than it may return. A failing
+shard blocks no other: its error is the response only if the others have no message by the end of the wait. A shard that
+is known to be failing is skipped.
 
-A watch does not show leased messages. So a retry with a `Pull-Id` first asks all shards for its earlier leases.
+A `Watch` does not report messages that are already leased. So a retry with a `Pull-Id` first asks all shards for the
+leases of its earlier try.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ from falconq_cluster.shards.transport.peers import Peers
 LOOK_MS = 2000
 """The timeout for a shard to report whether it has messages now."""
 ORDER_MS = 250
-"""Once one shard has messages, the others get this long to report theirs, which may come earlier in the order."""
+"""Once one shard reports messages, the others get this long to report too, because their topics may be listed first."""
 
 Consumer = tuple[str, str]
 
@@ -74,7 +76,7 @@ class ShardedPull:
         self._request = request
         self._worker = read_worker(request.header(WORKER_INFO.name))
         self._words: dict[Consumer, str] = {}
-        """How the request names each consumer, in the order in which messages are taken."""
+        """The request's name for each (topic, consumer), such as `orders/audit`, in the order of pulling."""
         self._homes: dict[Consumer, Shard] = {}
         self._reasons: dict[Consumer, str] = {}
         self._failed: set[int] = set()
@@ -182,7 +184,7 @@ class ShardedPull:
         return list(groups.values())
 
     async def _find_first_try(self, pull_id: str, count: int) -> dict[Consumer, int]:
-        """Returns how many messages of each consumer an earlier try holds."""
+        """Returns, for each consumer, how many messages an earlier request with this `Pull-Id` has leased."""
         watches = (Watch(consumers=tuple(group), wait_ms=0, pull_id=pull_id, count=count) for group in self._groups())
         results = await asyncio.gather(*map(self._call, watches))
         return {
@@ -211,7 +213,7 @@ class ShardedPull:
         return found
 
     async def _watch_shard(self, consumers: Sequence[Consumer], wait_ms: int, found: set[Consumer]) -> bool:
-        """Adds to `found`, and returns whether the shard responded."""
+        """Adds those consumers of one shard that may have messages to `found`. Returns whether the shard responded."""
         seen = await self._call(Watch(consumers=tuple(consumers), wait_ms=wait_ms))
         if seen is None:
             return False
@@ -236,8 +238,9 @@ class ShardedPull:
         """Leases from the topics in turn, as long as there is room in the response.
 
         `found` maps a consumer to the number of leases that an earlier try holds, or to None for a new pull. Such
-        leases have fitted into one response before, so their size is not checked again.
-        Each topic gets its own request, because one topic's messages would hide another topic's unknown outcome.
+        leases have fitted into one response before, so their size is not checked again. Each topic gets its own
+        request. In a shared one, a topic's messages would make the response a success even if the outcome for another
+        topic were unknown.
         """
         deliveries: list[msgspec.Raw] = []
         budget = PullBudget(body.count, body.bytes_max, node_bytes_max=self._local.pull_bytes_max)
@@ -259,7 +262,7 @@ class ShardedPull:
                 continue
             if _status_of(taken) == HTTPStatus.GATEWAY_TIMEOUT:
                 self._failure = taken
-                break  # That topic may have leased up to the remaining limit.
+                break  # The outcome is unknown, so this request may have leased all that the pull's limits allow.
             if _status_of(taken) == HTTPStatus.SERVICE_UNAVAILABLE:
                 unavailable.add(shard.number)
             self._fail(shard, taken)

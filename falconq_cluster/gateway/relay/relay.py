@@ -1,10 +1,13 @@
 """Routes each request to its shard: this node serves it, or relays it to the home.
 
 Rules:
-- The relaying node routes by its own copy of the directory, which may be stale. A shard that is not the home does
-  nothing and returns its position. The relaying node waits until its copy has that position, and routes again.
-- A relayed request is never relayed further, and is refused unless the directory names the group that relayed it.
-- Both nodes check the token. The relaying node counts connections and requests; the home counts the rest, and audits.
+- The relaying node routes by its own copy of the directory, which may be stale. A shard that is not the topic's home
+  does nothing, and returns the position (the version) of its own copy. The relaying node waits until its copy has that
+  position, and routes again.
+- A relayed request is never relayed further, and is refused unless the directory lists the Raft group of the relaying
+  node.
+- Both nodes check the token. The relaying node applies its quotas on connections and requests. The home shard applies
+  the other quotas, and writes the audit log.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class Relay:
     def __init__(
         self, shards: Shards, access: Access, limits: GatewayLimits, span_of: Callable[[Request], str]
     ) -> None:
-        """`span_of` names the span that a request will get on this node, if it is traced."""
+        """`span_of` returns the `traceparent` of a request's span on this node, or "" if the request is not traced."""
         self._local = local = shards.local
         self._peers = peers = shards.peers
         self._health = shards.health
@@ -60,9 +63,9 @@ class Relay:
         self._sending = Sending(local, peers, limits)
         self._lists = Lists(local, peers, self._sending, shards.work)
         self._routes: dict[str, Pool | bool] = {}
-        """The results of `route_of`, until the directory changes."""
+        """Caches the results of `route_of` by topic. It is cleared when the directory changes."""
         self._on_record = {""}
-        """The cluster ids from which requests are accepted. Release 0.2.0 names none."""
+        """The cluster ids of the shards that may relay requests here. "" is for release 0.2.0, which sends none."""
         local.on_change = self._directory_changed
 
     def _directory_changed(self) -> None:
@@ -94,7 +97,7 @@ class Relay:
     def begin(
         self, pool: Pool, request: Request, data: bytes, done: Callable[[Relayed | FalconQError | None], None]
     ) -> PendingRequest | None:
-        """Relays the bytes of a publish without a task, as `Pool.begin` does."""
+        """Relays a publish without starting an asyncio task. Returns None if the pool has no idle connection for it."""
         local, client, timeout_ms = self._local, request.connection.address, self._limits.request_timeout_ms
         hop = Hop(client, timeout_ms, local.position, traceparent=self._span_of(request), origin=local.cluster_id)
         return pool.begin(hop, data, done)
@@ -108,7 +111,7 @@ class Relay:
                 raise FalconQError("not_ready", f"this member of {local.name} is behind the directory; retry")
             local.check_available()
         elif not request.operation.changes:
-            return  # A shard's status and its backups are needed most while something is wrong.
+            return  # Skip the check for reads of a shard's status or backup, which are needed most in a failure.
         if hop.origin not in self._on_record:
             text = f"{local.name} takes no requests from the cluster {hop.origin}, which its directory does not name"
             raise FalconQError("shard_unavailable", f"{text}; 'falconq shard list' at {local.name} shows the shards")
@@ -160,7 +163,7 @@ class Relay:
             self._span_of(request)
             response = await self._sending.send(shard, request)
             if scope is Scope.DIRECTORY and isinstance(response, Relayed):
-                # The client's next request to this node must find the change.
+                # Wait until this node's directory has the change, so that the client's next request sees it.
                 await local.reach(response.position, local.clock.monotonic_ms() + COPY_WAIT_MS)
             return response
         if scope is Scope.ALL and local.has_shards and self._named_shard(request) is None:
@@ -209,12 +212,14 @@ class Relay:
                 local.check_home(topic)
                 return await self._access.handle(request)
             if error.code.code == FAMILY_MOVING and topic and local.directory.moves_briefly(topic):
-                # The fence was set after the request arrived. If the family moves, the request follows it.
+                # The family began to move after the request arrived. Wait for the move to end. If the home has changed,
+                # `check_home` raises, and the request is routed again.
                 until_ms = local.clock.monotonic_ms() + COPY_WAIT_MS
                 await local.until_or_cut_off(lambda: not local.directory.moves_briefly(topic), until_ms)
                 local.check_home(topic)
             if topic and error.code.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND):
-                local.check_home(topic)  # The handler may have caught up with a leader that has placed the topic.
+                # While the handler waited for the leader, this node may have learned that the topic has another home.
+                local.check_home(topic)
             raise
         if topic and not request.operation.changes and response.stream is None:
             local.check_home(topic)  # The family may have moved away while the read waited for the leader.
@@ -227,7 +232,8 @@ class Relay:
         """Makes sure that this shard is the topic's home. Raises: FalconQError."""
         local, topic = self._local, request.topic
         if request.operation.creates_topic and self._needs_home(topic):
-            # The machine would place the family as well, but a batch would then get one refusal for each message.
+            # Give the family a home first. The state machine would do that too, but if it chose another shard, each
+            # message of a batch would get its own refusal.
             await self._placer.place(topic, "", request.deadline_ms)
         if local.directory.moving:
             until_ms = min(request.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
@@ -235,7 +241,7 @@ class Relay:
         local.check_home(topic)
 
     def _needs_home(self, topic: str) -> bool:
-        """Whether this is shard 0, and a publish would create the topic and place its family."""
+        """Whether this is shard 0, and a publish would create the topic and have to choose a home for its family."""
         return self._local.auto_create and self._placer.is_due(topic)
 
     async def _join(self, refusal: FalconQError, deadline_ms: int) -> None:

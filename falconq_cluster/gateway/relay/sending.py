@@ -19,7 +19,7 @@ from falconq_cluster.shards.transport.peers import Peers
 from falconq_cluster.shards.transport.wire import Relayed
 
 POSITION = "position"
-"""The field of a `wrong_shard` error that gives the directory position to reach before a retry."""
+"""The field of a `wrong_shard` error that says which version of the directory this node needs before it retries."""
 _OF_ONE_HOP = frozenset(
     (b"connection", b"content-length", b"expect", b"keep-alive", b"te", b"trailer", b"transfer-encoding", b"upgrade")
 )
@@ -44,7 +44,7 @@ class _Wait(msgspec.Struct, rename="camel"):
 
 
 class Sending:
-    """Sends the requests of authorised callers."""
+    """Sends a request that is already authorised to a given shard, or handles it here if that is this node's shard."""
 
     def __init__(self, local: LocalShard, peers: Peers, limits: GatewayLimits) -> None:
         self._local = local
@@ -90,7 +90,7 @@ def _asked_wait_ms(request: Request, body: bytes) -> int | None:
                 return int(Query(request.query, request.operation.parameters).text(parameter) or 0)
         return msgspec.json.decode(utf8_body(body), type=_Wait).wait_ms if body else 0
     except (FalconQError, ValueError, RecursionError):
-        return 0  # The home refuses the request at once.
+        return 0  # The request is invalid, so its home shard will refuse it without waiting.
 
 
 def _encoded(request: Request, body: bytes) -> bytes:
@@ -106,5 +106,5 @@ def _encoded(request: Request, body: bytes) -> bytes:
 
 
 def moved_position_of(response: Response, local: LocalShard) -> int:
-    """Returns the position at which the response's shard last saw a shard change or a family move."""
+    """Returns the directory's version at the last shard change or family move that the responding node knows of."""
     return response.moved_position if isinstance(response, Relayed) else local.directory.moved_position

@@ -27,7 +27,7 @@ REPLAYED = {"Idempotency-Replayed": "true"}
 
 _encoder = msgspec.json.Encoder()
 _NUMBER = msgspec.Raw(b"\0")
-"""This marks a number's place in a template. JSON has no zero byte of its own."""
+"""The placeholder for a number in a JSON template. It is a zero byte, which valid JSON never contains."""
 
 
 def encode(response: object) -> bytes:
@@ -61,7 +61,10 @@ def created_response(published: Published) -> Response:
 
 
 def result_texts(result: PublishResult) -> Iterator[Iterable[tuple[int, bytes]]]:
-    """Yields, for each range and each error of a batch, the indexes of its messages with their JSON objects."""
+    """Yields a batch's results as groups of (message's index in the batch, JSON result).
+
+    There is one group for each range of messages that were stored together, and one for each error.
+    """
     for stored in result.ranges:
         yield zip(stored.indexes, _range_texts(stored), strict=False)
     for index, error in result.errors.items():
@@ -69,7 +72,7 @@ def result_texts(result: PublishResult) -> Iterator[Iterable[tuple[int, bytes]]]
 
 
 def _range_texts(stored: PublishedRange) -> Iterable[bytes]:
-    """Fills a template, because the results of a range differ only in their offsets and ids."""
+    """Returns the JSON result of each message in the range. They share a template, as only offsets and ids differ."""
     first = _published(stored.first)
     if len(stored.indexes) == 1:
         return [_encoder.encode(first)]
@@ -91,7 +94,7 @@ def encode_ranges(ranges: Sequence[PublishedRange]) -> bytes:
 
 
 def join_results(texts: Mapping[int, bytes]) -> bytes:
-    """Joins all of `result_texts` into a `BatchResultsAnswer`."""
+    """Joins the JSON results of all messages, given by their index in the batch, into a `BatchResultsAnswer`."""
     return b'{"results":[%b]}\n' % b",".join(map(texts.__getitem__, range(len(texts))))
 
 
@@ -116,7 +119,7 @@ def encode_problem(error: FalconQError) -> bytes:
     """The error as application/problem+json, with the basic API's `message` and `details` as extra members."""
     try:
         return encode(_problem(error))
-    except UnicodeEncodeError:  # It quotes a header, which may have any bytes.
+    except UnicodeEncodeError:  # The error quotes a request header that is not valid UTF-8.
         details = {name: _readable(value) if isinstance(value, str) else value for name, value in error.details.items()}
         return encode(_problem(FalconQError(error.code.code, _readable(error.message), details=details)))
 

@@ -1,7 +1,8 @@
 """Encodes delivered messages from their stored bytes, as JSON or in the compact form (docs/reference/formats.md).
 
-This is the only JSON encoder of consume, pull, event streams, peek and replay. It fills a template for each slice, so
-a message costs no objects. `MessageAnswer` and its subclasses describe the output, and a test keeps the two equal.
+This is the only JSON encoder of consume, pull, event streams, peek and replay. It fills one template for each slice (a
+run of consecutive stored messages), so no struct is built for a message. `MessageAnswer` and its subclasses describe
+the output, and a test keeps the two equal.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _MESSAGE = (
     b'{"id":"%d.%%d","message":%%b,"priority":%b,"level":%d,"offset":%%d,"partitionID":%d,"timestamp":"%b",'
     b'"headers":%%b,"deliveryCount":%d%b}'
 )
-"""The template is filled twice: with what a slice has in common, and then for each message."""
+"""The JSON of one message. It is filled twice: with what consecutive messages share, then with each one's values."""
 _LEASE = b',"lease":{"id":"%d.%%d.%%b","expiresAt":"%b"}'
 _KEPT = b',"keepsOutcome":true'
 _PROGRESS = b',"progress":'
@@ -92,7 +93,7 @@ def _template(
 
 
 def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
-    """Returns two columns: the body of each record, and its headers followed by its key."""
+    """Returns two lists with one item for each record: its body, and the JSON of its headers followed by its key."""
     messages: list[bytes] = []
     metadata: list[bytes] = []
     unpack, size, position, end = LENGTHS.unpack_from, LENGTHS.size, 0, len(records)
@@ -122,7 +123,7 @@ def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
 
 
 def encode_compact(slices: Iterable[DeliveredSlice]) -> bytes:
-    """Returns one group for each slice: a header, the name of the level, and the records as they are stored."""
+    """Encodes the compact form. Each slice becomes a binary header, its priority's name, and its records as stored."""
     parts: list[bytes] = []
     for each in slices:
         stored, priority = each.stored, each.priority.encode()

@@ -1,9 +1,10 @@
 """Renders `Deliveries` as a response, in the form that the request's `Accept` header prefers.
 
 - NDJSON has one message on each line, in the same form as in the JSON response.
-- A message that was published as a CloudEvent becomes the same event again. Any other becomes an event of its topic.
-- A raw response is one message as its publisher sent it. A publisher's text reaches an HTTP header only percent-encoded
-  and under a prefix, so that no message can forge a header of the connection.
+- A message that was published as a CloudEvent becomes the same event again. Any other becomes an event whose source is
+  its topic.
+- A raw response is one message as its publisher sent it. The message's headers become HTTP headers only percent-encoded
+  and with a prefix, so that no publisher can forge a real HTTP header.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ _VISIBLE = string.punctuation.replace("%", "").replace('"', "")
 _WEIGHT = re.compile(r";\s*q\s*=\s*([0-9]\.?[0-9]{0,3}|\.[0-9]{1,3})", re.IGNORECASE)
 _NO_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
 _OWN = ("traceparent", "tracestate")
-"""Message headers that keep their names."""
+"""These message headers keep their names, without a prefix, in raw responses and in CloudEvents."""
 _NOT_OF_PUBLISHERS = (
     "data",
     "falconqlease",
@@ -74,7 +75,7 @@ _NOT_OF_PUBLISHERS = (
     "falconqprogress",
     "falconqjobid",
 )
-"""Members of an event that no message header sets."""
+"""A publisher's `ce-` headers can't set these members of a delivered CloudEvent. Only the node sets them."""
 
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
 
@@ -182,7 +183,10 @@ def _raw(message: Message) -> tuple[bytes, str]:
 
 
 def _binary(message: Message, headers: Mapping[str, str]) -> bytes | None:
-    """Decodes a message in base64, or returns None. Any publisher can set the header, so it may be wrong."""
+    """Decodes a message whose header `encoding` says base64, and otherwise returns None.
+
+    It also returns None if the message is not valid base64, because any publisher can set that header.
+    """
     if headers.get("encoding") != "base64":
         return None
     try:

@@ -139,7 +139,8 @@ def job_fields(
 def duration_ms(state: JobState) -> int | None:
     """Returns how long the successful delivery took, or None if the job is not `acked` or the times are unknown.
 
-    Other endings may come long after the last delivery: a job can be given up while it waits for a retry.
+    For any other status, the job may have ended long after its last delivery. For example, a job can be given up while
+    it waits for a retry.
     """
     return (
         max(state.ended_ms - state.started_ms, 0)

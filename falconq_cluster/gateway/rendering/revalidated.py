@@ -13,7 +13,7 @@ from falconq_cluster.gateway.http.routing import Request
 
 IF_NONE_MATCH = Text(name="If-None-Match", text="Known `ETag`; the response is 304 if it is still current.")
 REVALIDATE = {"Cache-Control": "no-cache"}
-"""Caches store the response but revalidate it on each use, because a new version changes it."""
+"""Caches store the response but revalidate it on each use, because a new release may change it."""
 
 
 class Tagged(msgspec.Struct, frozen=True):

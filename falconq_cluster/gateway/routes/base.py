@@ -80,11 +80,14 @@ class Routes(ABC):
         """Waits until up to `count` rows may be read. The block builds the response. Raises: as `_wait_to_read`."""
         await self._wait_to_read(request)
         async with self._gate.passed(units_of_read(count), deadline_ms=request.deadline_ms):
-            self._service.responses.check()  # The reads that went before this one may have used up the budget.
+            self._service.responses.check()  # While this read waited, others may have filled `unread_bytes_max`.
             yield
 
     def _check_page(self, page: Sized) -> None:
-        """Refuses an empty page on an unfit node, whose data may be out of date. Raises: not_ready, no_leader."""
+        """Refuses to return an empty page while this node can't serve clients, because its data may be stale.
+
+        Raises: not_ready, no_leader.
+        """
         if not page and (refusal := self._service.refusal()) is not None:
             raise refusal
 

@@ -1,4 +1,6 @@
-"""Basic API: peek, topics and partitions. Its other routes are in publish.py and consuming/pull.py.
+"""The read routes of the basic API, which has no `/v1` prefix: peek, topics and partitions.
+
+Its other routes are in publish.py and consuming/pull.py.
 
 Rules:
 - These routes are frozen: they may only gain fields.

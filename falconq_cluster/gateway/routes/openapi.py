@@ -40,7 +40,7 @@ TEXT = (
     "means that the outcome is unknown."
 )
 MENTIONED = (Problem, ProducerBody, PublishAnswer)
-"""Structs that only other schemas refer to."""
+"""These structs are added to the document explicitly, because hand-written schemas refer to them by name."""
 ALSO_HEAD = "x-also-head"
 """Marks a GET whose path also accepts HEAD. A separate operation would add a method to every generated client."""
 ROLE = "x-role"
@@ -63,7 +63,7 @@ PROPERTY_COUNTS: Mapping[str, Mapping[str, int]] = {
     "MessageChangeBody": {"minProperties": 1},
     "PlaceBody": {"minProperties": 1, "maxProperties": 1},
 }
-"""How many optional fields a request must have, which a struct can't express."""
+"""For these request bodies, how many of their optional fields must be given. A struct can't express that."""
 
 
 def document(routes: Sequence[Route]) -> dict[str, object]:
@@ -169,7 +169,8 @@ def _parameter(parameter: Parameter, location: str) -> dict[str, object]:
 
 
 def _alias(parameter: Parameter) -> dict[str, object]:
-    # A generated client would send a default together with the other name, which is refused.
+    # The alias has no default. A generated client would send it along with the main name, and both together are
+    # refused.
     schema = {key: value for key, value in parameter.schema().items() if key != "default"}
     text = f"Another name for `{parameter.name}`; give only one of them."
     own = {"name": parameter.alias, "description": text, "schema": schema, "deprecated": True}
@@ -199,7 +200,7 @@ def _responses(operation: HttpOperation) -> dict[str, object]:
 
 
 def _response(replies: Sequence[HttpReply], codes: Sequence[str]) -> dict[str, object]:
-    """Describes one status; its replies differ in content type."""
+    """Describes the responses with one HTTP status: its replies, one for each content type, and its error codes."""
     sentences = [reply.text for reply in replies]
     sentences += [f"`{code}`: {ERROR_CODES[code].title}." for code in codes]
     names = [*HEADERS_OF_ALL, *(name for reply in replies for name in reply.headers)]

@@ -78,7 +78,7 @@ from falconq_cluster.machine.state.names import is_name
 PRIORITY = "FalconQ-Priority"
 KEY = "FalconQ-Key"
 RAW_HEADERS = (PRIORITY, KEY, DELAY.name, TTL.name, DUE.name, EXPIRES.name, KEEP.name)
-"""A JSON body has fields in place of these headers."""
+"""These headers carry the options of a raw body. A JSON body has fields for them instead."""
 CONTENT_TYPE_CHARS_MAX = 256
 USE_RESERVE = Parameter(
     name="Use-Reserve",
@@ -274,7 +274,7 @@ _KEY, _TRACEPARENT, _TRACESTATE, _USE_RESERVE = (
 
 
 class LanePublishes:
-    """Starts the JSON publishes of the lane with a callback, which saves a task and a future for each."""
+    """Starts the single JSON publishes that the lane has parsed. A callback saves each an asyncio task and a future."""
 
     def __init__(self, service: Broker, *, json_depth_max: int) -> None:
         self._service = service
@@ -283,7 +283,10 @@ class LanePublishes:
     def begin(
         self, request: Request, data: bytes, done: Callable[[PublishResult | FalconQError], None]
     ) -> Begun | None:
-        """Returns None if the request is unusual. Raises: FalconQError if it is refused, and nothing was done."""
+        """Starts the publish, or returns None if its body is large or not JSON, or its topic's name is invalid.
+
+        Raises: FalconQError if the publish is refused, in which case nothing was done.
+        """
         topic, headers = request.topic, request.all_headers
         if len(data) > SLICE_BYTES or not _is_json_publish(topic, headers.get(CONTENT_TYPE)):
             return None
@@ -310,7 +313,7 @@ def _is_json_publish(topic: str, content_type: str | None) -> bool:
 
 
 def traced_batch(request: Request) -> PublishBatch:
-    """Returns an empty batch with the request's topic, trace context and claim to the reserve. Raises: bad_request."""
+    """Returns an empty batch with the request's topic, trace context and `Use-Reserve` header. Raises: bad_request."""
     batch = PublishBatch(
         request.topic,
         traceparent=read_traceparent(request.headers(TRACEPARENT.name)),
@@ -324,8 +327,8 @@ def traced_batch(request: Request) -> PublishBatch:
 def _read_reserve(batch: PublishBatch, values: Sequence[str], request: Request) -> None:
     """Applies the `Use-Reserve` header to the batch.
 
-    A wait for room is shown on the consumer that the header names. So that name is used only if the token may consume
-    from its topic.
+    If the publish is refused for lack of room, the consumer that the header names is reported as waiting for room. So
+    that name is used only if the token may consume from the consumer's topic.
     """
     topic, _, consumer = values[0].partition("/")
     if len(values) > 1 or not (values[0] == "true" or (is_name(topic) and is_name(consumer))):

@@ -6,8 +6,8 @@ of one partition and priority are appended in their order. An `Idempotency-Key` 
 messages.
 
 Batches queue before they are parsed. One that has queued for `publish_wait_ms_max` is refused with 429, so overload
-neither lengthens the wait of the others nor spends CPU time on batches that are refused. The same limit applies to
-the waits of an admitted batch for the load gate and for the batches in flight.
+neither lengthens the wait of the others nor spends CPU time on batches that are refused. The same time limit applies to
+a batch's two later waits: for CPU time to parse it (the load gate), and for earlier batches to leave the broker.
 """
 
 from __future__ import annotations
@@ -71,24 +71,30 @@ from falconq_cluster.gateway.routes.publish import (
 
 BATCH_MESSAGES_MAX = 10_000
 ATOMIC_MESSAGES_MAX = 1_000
-"""An atomic batch becomes one operation in one loop iteration, which takes 5 ms at this size."""
+"""The most messages in an atomic batch. Making one operation of this many takes 5 ms of a single loop iteration."""
 KEY_CHARS_MAX = IDEMPOTENCY_KEY_CHARS_MAX - 6
-"""The key of a batch leaves room for an index up to ` 9999`, and one spare character."""
+"""The longest idempotency key of a batch. It leaves room for a message's suffix, up to ` 9999`, and one more."""
 ATOMIC_KEY_SUFFIX = " all"
 
 ADMITTED_BYTES = 4 * 1024 * 1024
 """The limit on the total body size of the batches in progress. One batch counts as at most half of this limit."""
 IN_FLIGHT_UNITS = 1_000
-"""The batches at the broker have at most this many units together; a larger batch passes alone. Applying them can take
-10 ms in one loop iteration, which is the longest that a single publish waits behind them."""
+"""The limit on the total cost of the batches that the broker handles at once. A unit is the cost of one publish.
+
+A batch that costs more than this runs alone. Applying this much can take 10 ms in one loop iteration, which is the
+longest that a single publish waits behind batches.
+"""
 MESSAGES_PER_UNIT, KEYED_MESSAGES_PER_UNIT = 10, 3
-"""This many batched messages cost one unit, as a single publish or a message with options does."""
+"""This many messages of a batch cost one of the `IN_FLIGHT_UNITS`. A message with options costs a whole unit more.
+
+The second number applies to a batch that has an idempotency key and is not atomic.
+"""
 BYTES_PER_UNIT = 131_072
 """This much of a body is decoded in about 1 ms, which is one unit of the load gate."""
 RANGES_PER_ITERATION = 200
-"""The results of this many short ranges are encoded in 0.5 ms."""
+"""Encoding a batch's response yields to the loop after this many ranges of messages. Short ones take 0.5 ms in all."""
 ENCODE_MS = 60_000
-"""Extra time to wait for the load gate, so that a batch that was stored gets its response even after its deadline."""
+"""How long past its deadline a request may wait to encode its response, so that a stored batch still gets one."""
 
 PREFER = Text(
     name="Prefer",

@@ -1,7 +1,7 @@
 """The routes that manage schedules: /v1/topics/{topic}/schedules and below, and /v1/cluster/schedules.
 
-A request that makes a schedule publish needs the role `publish` as well as `manage`. Its message is shown only
-to a token with the role `consume`, or to the one that has just sent it.
+Setting, resuming or running a schedule causes publishes, so it needs the role `publish` as well as `manage`. A
+schedule's message is shown only to a token with the role `consume`, or to the one that has just sent it.
 """
 
 from __future__ import annotations
@@ -338,7 +338,7 @@ def _condition(request: Request) -> int:
 
 
 def _account_of(caller: Caller) -> ScheduleAccount | None:
-    """Returns None while access control is off."""
+    """Returns the owner and the quotas that a schedule's runs count toward, or None while access control is off."""
     if caller.usage is None:
         return None
     quotas = None if caller.quotas is None else OwnerQuotas(caller.quotas, caller.topics(Role.PUBLISH))

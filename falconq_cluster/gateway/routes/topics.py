@@ -1,7 +1,8 @@
 """Topic routes: /v1/topics, /v1/topics/{topic} and its purge.
 
 - An ETag names one version of a topic's settings forever, even after the topic is deleted and created again.
-- A condition is checked where the change is applied, so only one of two clients that saw the same version succeeds.
+- The state machine checks `If-Match` when it applies a change of settings, so only one of two clients that saw the same
+  version succeeds.
 - Unknown settings are refused.
 """
 
@@ -303,7 +304,8 @@ class TopicRoutes(Routes):
         if later.quotas is not None and not await self._changes(request, topic, later.quotas):
             later = replace(later, quotas=None)
         if given.retention is OF_WORK_QUEUE:
-            await self._service.confirm_read(request.deadline_ms)  # A limit that was just set must not be lost.
+            # The new retention is derived from the current one, so first catch up with any limit that was just set.
+            await self._service.confirm_read(request.deadline_ms)
         before = self._service.topic_before(topic)
         if given.retention is OF_WORK_QUEUE:
             given = replace(given, retention=of_work_queue(before.retention))
@@ -321,8 +323,8 @@ class TopicRoutes(Routes):
     async def _may_name(self, request: Request, topic: str, name: str) -> bool:
         """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.
 
-        Both directions are checked, because a redrive moves messages back. Returns False if the caller lacks a role but
-        the dead letters already go there.
+        Both directions are checked, because a redrive moves messages back. If the caller lacks a role but the dead
+        letters already go to `name`, this returns False instead of raising.
         """
         if name == topic + DEAD_SUFFIX:
             return True

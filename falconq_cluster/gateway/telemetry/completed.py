@@ -33,7 +33,7 @@ class CompletedRequest(msgspec.Struct, frozen=True):
     entry: EntryTimes | None
     """The log entry that carried the request (for a batch, the last one). It is None for reads and refusals."""
     settled_entry: EntryTimes | None = None
-    """The log entry that carried its settlement, while its times are known."""
+    """The times of the log entry that settled the request's leases, or None if there is none or it is forgotten."""
 
     @property
     def started_ns(self) -> int:
@@ -46,7 +46,7 @@ class CompletedRequest(msgspec.Struct, frozen=True):
 
     @property
     def may_have_waited(self) -> bool:
-        """Whether it may have waited for messages. This is false for a 5xx response, so all of its time counts."""
+        """Whether it may have been a long poll. This is false for a 5xx response, so `took_ns` counts all its time."""
         request, operation = self.request, self.request.operation
         is_plain_read = not operation.changes and not request.is_signed and "waitMs" not in request.query
         return operation.may_wait and not is_plain_read and self.response.status < HTTPStatus.INTERNAL_SERVER_ERROR

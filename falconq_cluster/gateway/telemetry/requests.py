@@ -33,7 +33,7 @@ TIMED_EVERY_NS = 100_000_000
 FAST, GENERAL = "fast", "general"
 """The values of the label `lane`: the lane parsed the request, or aiohttp did."""
 RELAYED = "relayed"
-"""The `lane` of a request that another node has relayed. Only the relaying node exports metrics for it."""
+"""The label `lane` of a request that another node has relayed. Only the relaying node exports metrics for it."""
 
 _TRACEPARENT = istr(TRACEPARENT.name)
 _Key = tuple[str, str, int, str]
@@ -45,7 +45,7 @@ class RequestTracing(Protocol):
     """Traces requests. `tracing.Tracing` implements it."""
 
     rests_until_ns: int
-    """No request is sampled before this time. Requests that name a trace are still traced."""
+    """Sampling has reached its limit per second until this time. Requests with a `traceparent` are still traced."""
 
     def begin(self, request: Request) -> str:
         """Decides now whether a request is traced. Returns the `traceparent` that its span will have, or ""."""
@@ -79,10 +79,13 @@ class Recorder:
         self._counted: dict[_Key, _Counted] = {}
         self._next_timed_ns = 0
         self._quiet_until_ns = 0
-        """No publish is timed or sampled before this time."""
+        """Until this time, no publish has its stages timed or is sampled for a trace, so `record` can return early."""
 
     def span_of(self, request: Request) -> str:
-        """Names the span of a request that is about to be relayed, so that the home's span can be its child."""
+        """Returns the `traceparent` of the request's span, or "" if it is not traced.
+
+        It is chosen before the request is relayed, so that the span in the home shard can be its child.
+        """
         if request.span is None:
             request.span = "" if self._tracing is None else self._tracing.begin(request)
         return request.span
@@ -155,7 +158,8 @@ class Recorder:
     def _entry_of(self, request: Request, response: Response) -> EntryTimes | None:
         """Returns the log entry that carried the request.
 
-        A retry may report the entry of the first request, and an empty pull may report any entry. Neither counts.
+        A retry's response may have the log index of the first try, and an empty pull's may have any index. In both
+        cases this returns None.
         """
         taken = taken_of(response.about)
         is_empty = taken is not None and not any(each.slices for each in taken)

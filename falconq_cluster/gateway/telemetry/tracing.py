@@ -1,8 +1,9 @@
 """OpenTelemetry traces of requests. Spans are created when a request is complete, and sent to a collector.
 
 Rules:
-- A request with a `traceparent` is traced if that trace is recorded. Other requests are sampled.
-- A message of a recorded trace gets a span for each delivery and settlement, even if that request is not traced.
+- A request with a `traceparent` is traced if that header has the `sampled` flag. Of the others, a random share is.
+- A message whose own `traceparent` has that flag gets a span for each delivery and settlement, even if the pull or
+  acknowledgement is not traced.
 - A log entry that carried several requests has its own span, which links to the traced ones.
 - Attributes follow the semantic conventions for messaging and HTTP. All others begin with `falconq.`.
 """
@@ -54,13 +55,19 @@ from falconq_cluster.gateway.telemetry.completed import CompletedRequest, taken_
 SYSTEM = "falconq"
 SEND_TIMEOUT_S = 5.0
 ENTRY_OPEN_MS = 100
-"""How long a log entry's span stays open for links. The entry's requests complete within a few loop iterations."""
+"""How long a log entry's span stays open, so that links to the spans of its requests can be added.
+
+Those requests complete within a few loop iterations.
+"""
 DELIVERIES_MAX = 100
 """The limit on traced messages in one response. Each costs about 20 µs."""
 LEASES_MAX = 10_000
-"""The limit on traced deliveries that wait for their settlement."""
+"""The spans of at most this many deliveries are remembered, so that their settlements can become child spans."""
 CLOCK_STEP_NS = 2_000_000
-"""A smaller change of the offset between the two clocks is ignored, because the wall clock is read in whole ms."""
+"""The offset from the monotonic to the wall clock is updated only if it has changed by more than this.
+
+Smaller changes are noise, because the wall clock is read in whole ms.
+"""
 SETTLEMENTS = {
     ActionKind.ACK: "ack",
     ActionKind.NACK: "nack",
@@ -105,7 +112,7 @@ class Tracing:
         named = OTELResourceDetector().detect().attributes.get("service.name", SYSTEM)
         resource = Resource.create({"service.name": named, **own})
         self._ids, self._scheme = _Ids(), "https" if has_tls else "http"
-        # Sampling is decided before a span is created.
+        # The provider records every span, because this class decides on sampling before it creates one.
         self._provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False, id_generator=self._ids)
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("falconq_cluster", __version__)
@@ -118,7 +125,7 @@ class Tracing:
         self._entries: dict[int, Span] = {}
         """Spans of log entries that may get further links, by index."""
         self._leased: dict[str, SpanContext] = {}
-        """Deliveries of recorded traces by lease id."""
+        """The span of each traced delivery that is not settled yet, by lease id."""
 
     def stop(self, within_s: float) -> None:
         """Exports the remaining spans, and blocks for at most `within_s`."""
@@ -355,14 +362,21 @@ def _actions_of(response: Response) -> Iterator[tuple[tuple[str, str], Sequence[
 
 
 def _settled_ns(completed: CompletedRequest) -> int:
-    """Returns when the settlement ended, or the request's start if a long poll has outlasted that record."""
+    """Returns the time at which the request's settlement ended.
+
+    In a long poll, that is when the settlement's log entry was applied, or the request's start if the entry's times are
+    no longer known.
+    """
     if not completed.may_have_waited:
         return completed.ended_ns
     return max(completed.started_ns, 0 if completed.settled_entry is None else completed.settled_entry.applied_ns)
 
 
 def _leases_in(actions: Sequence[LeaseAction]) -> Iterator[tuple[ActionKind, str]]:
-    """Yields the action and id of each single lease. An id for a range leaves out leases that are also named singly."""
+    """Yields (kind of action, lease id) for each single lease.
+
+    An id that stands for a range of leases is expanded, without the leases that `actions` also names singly.
+    """
     named = {action.lease_id for action in actions}
     for action in actions:
         if "-" not in action.lease_id:

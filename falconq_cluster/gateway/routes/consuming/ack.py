@@ -289,7 +289,7 @@ class AckRoutes(Routes):
 
 
 def _progress(body: ProgressBody) -> LeaseAction:
-    """Returns the action for a progress report. Its JSON is minified, because event streams are split into lines."""
+    """Returns the action for a progress report. Its JSON is minified, as event streams split it at line breaks."""
     return LeaseAction(
         kind=ActionKind.PROGRESS, lease_id=body.id, progress=msgspec.json.format(body.progress, indent=-1)
     )
@@ -305,7 +305,8 @@ def _completion(body: CompleteBody, caller: Caller, topic: str, left_out: Callab
         raise bad_field("resultError", "fields 'result' and 'resultError' exclude each other; send one of them")
     if result and caller.usage is not None:
         try:
-            if caller.may(Role.PUBLISH, topic):  # A token's stored bytes are those of the topics that it publishes to.
+            # The quota on stored bytes covers only topics that the token may publish to.
+            if caller.may(Role.PUBLISH, topic):
                 caller.usage.check_stored(len(result))
             caller.usage.take(0, len(result))
         except FalconQError:
@@ -336,7 +337,7 @@ def _actions(body: AckBody) -> list[LeaseAction]:
         ),
         *(LeaseAction(kind=ActionKind.EXTEND, lease_id=extend.id, ms=extend.lease_ms) for extend in body.extend),
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=name) for name in body.release),
-        # The delay is at least 1 ms. With 0, the job would be redelivered before all others, again and again.
+        # A postponement lasts at least 1 ms. With 0, the job would be redelivered before all others, again and again.
         *(
             LeaseAction(
                 kind=_POSTPONEMENTS[each.pause], lease_id=each.id, ms=max(each.delay_ms, 1), reason=each.reason or ""

@@ -364,7 +364,7 @@ class ConsumerRoutes(Routes):
 
 def _response(request: Request, info: ConsumerInfo) -> Response:
     shown = shown_consumer(info)
-    if not request.caller.may(Role.CONSUME, request.topic):  # Workers' errors often quote messages.
+    if not request.caller.may(Role.CONSUME, request.topic):  # Hide errors and reasons, which often quote messages.
         shown = replace(shown, errors=[], pause=shown.pause and replace(shown.pause, reason=None))
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}
     return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)

@@ -1,8 +1,9 @@
 """Event streams: /v1/topics/{topic}/consumers/{consumer}/events, as Server-Sent Events (WHATWG HTML, section 9.2).
 
 An event's id names its delivery, and a client sends it as `Last-Event-ID` to resume through any node. The last event is
-`goodbye`, with a reason. If the stream was replaced, `goodbye` repeats the last id, so that the node recognizes the
-client if it reconnects. No blank line follows a comment or `retry`, because some libraries would report an empty event.
+`goodbye`, with a reason. If a newer stream of the consumer has replaced this one, `goodbye` repeats the last id, so
+that the node can turn the client away if it reconnects. No blank line follows a comment or `retry`, because some
+libraries would report an empty event.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ from falconq_cluster.gateway.routes.base import Routes
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 RETRY = b"retry: 1000\n"
-"""Clients reconnect after a second, because an election takes about half a second."""
+"""Tells clients to reconnect after a second, which leaves time for a leader election of about half a second."""
 RETRY_OF_AUTO = b"retry: 100\n"
-"""A stream with `ack=auto` ends often, and its client should be back soon."""
+"""The shorter reconnection delay for `ack=auto`. Such a stream ends often, because reconnecting acknowledges."""
 HEARTBEAT = b": heartbeat\n"
 RESUMING = b": connect again with the last id, which acknowledges the events up to it\n"
 UNAVAILABLE = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
@@ -182,7 +183,10 @@ def _goodbye(end: StreamEnd) -> bytes:
 
 
 def _full(full: StreamFull) -> bytes:
-    """Reports a full stream: each time as a comment for people who use curl, and once as an event for programs."""
+    """Reports that delivery waits because `maxInFlight` messages are leased.
+
+    Every report has a comment, for people who use curl. Only the first also has an event, for programs.
+    """
     text = (
         f"{full.leased_count} messages are leased and maxInFlight is {full.in_flight_max}: acknowledge some to continue"
     )

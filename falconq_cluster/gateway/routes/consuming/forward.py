@@ -28,7 +28,7 @@ from falconq_cluster.gateway.routes.consuming.ack import LEASES_MAX, LeaseId
 from falconq_cluster.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
 
 MESSAGES_MAX = 400
-"""This equals the limit on leases. A log entry of this size is applied in 5 ms."""
+"""The most messages that one forward may publish, which equals its limit on leases. Applying that many takes 5 ms."""
 
 
 Message = Annotated[msgspec.Raw, describe("", **reference(PublishBody))]

@@ -66,7 +66,7 @@ from falconq_cluster.gateway.routes.consuming.ack import (
 
 BYTES_MAX = 2**31 - 1
 TOPICS_MAX = 100
-"""Each topic has its own wait, so a pull from 100 topics costs as much as 100 pulls."""
+"""The most topics that one pull may name. Each has its own long poll, so such a pull costs as much as 100 pulls."""
 NO_STORE = {"Cache-Control": "no-store"}
 
 BytesMax = Annotated[
@@ -392,7 +392,7 @@ class PullRoutes(Routes):
         # the ack, which frees part of that quota.
         settling = None if acks is None else self._service.settle(acks)
         if settling is not None and request.caller.has_in_flight_quota:
-            with suppress(FalconQError):  # `_settlement` reports it.
+            with suppress(FalconQError):  # `_settlement` below reports the error.
                 await settling
         pull = replace(
             pull,

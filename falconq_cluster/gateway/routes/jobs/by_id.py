@@ -60,7 +60,7 @@ from falconq_cluster.machine.views.message_states import DeliveryState, MessageS
 
 CANCELLED = "message cancelled"
 STATES = list(dict.fromkeys((*get_args(MessageState), *ORDER)))
-"""A job whose message is gone has its status in place of a delivery state."""
+"""The values of the field `state`. They include the job statuses, which it shows once a job's message is gone."""
 
 _ID = re.compile(MESSAGE_ID_PATTERN, re.ASCII)
 
@@ -238,7 +238,10 @@ _FOR_PUBLISHER = (
 
 
 def _for_publisher(message: JobLookup) -> JobLookup:
-    """Keeps only what a token without the role `consume` may see, because it could guess another publisher's ids."""
+    """Keeps only what a token without the role `consume` may see.
+
+    Ids can be guessed, so the message may be that of another publisher.
+    """
     shown = JobLookup(job=for_publisher(message.job), **{name: getattr(message, name) for name in _FOR_PUBLISHER})
     if (pause := (wait := shown.delivery.wait).pause) is None:
         return shown
@@ -460,7 +463,8 @@ class SingleMessageRoutes(Routes):
         )
         usage = request.caller.usage
         if usage is not None:
-            usage.check(1)  # The message is stored again; its size is known only afterwards.
+            # A change stores the message again, so check the quotas now. The size is charged below, once it is known.
+            usage.check(1)
         changed = await self._service.change_message(asked)
         if usage is not None:
             usage.take(0, len(changed.message))

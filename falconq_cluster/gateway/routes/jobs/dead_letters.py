@@ -300,7 +300,8 @@ class DeadLetterRoutes(Routes):
                 request.caller, replace(asked, topic=info.dead_letter_queue, count_max=count_max)
             )
         except FalconQError as error:
-            # Raising would hide that the dead-letter topic was redriven. The next redrive reports the refusal.
+            # The dead-letter topic was already redriven, and an error would hide that. So ignore the SQS queue's
+            # refusal. The next redrive reports it.
             is_refusal = error.code.status < HTTPStatus.INTERNAL_SERVER_ERROR or error.code.code == "operation_unknown"
             if (info.count or asked.count_max == 0) and is_refusal:
                 return 0, None
@@ -350,7 +351,10 @@ class DeadLetterRoutes(Routes):
             raise forbidden(request.caller, Role.MANAGE, named)
 
     async def _check_may_redrive(self, request: Request, topic: str) -> None:
-        """Raises: forbidden if the caller could have published the dead letters, but may not publish to the topic."""
+        """Keeps a caller from using a redrive to publish to a topic for which it lacks the role `publish`.
+
+        Raises: forbidden if the caller may publish to the dead-letter topic, but not to `topic`.
+        """
         if request.caller.topics(Role.PUBLISH) and not request.caller.may(Role.PUBLISH, topic):
             check_may_return(request.caller, dead_letter_topic(topic, (await self._service.topic(topic)).config), topic)
 

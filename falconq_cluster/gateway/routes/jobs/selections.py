@@ -23,7 +23,10 @@ from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.machine.views.job_lists import JobFilter
 
 PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})(q)?|q")
-"""A page token is `offset-partition`. The suffix `q` means the SQS dead-letter queue, and `q` alone is its start."""
+"""The form of `after` in a list of dead letters: `offset-partition`.
+
+The suffix `q` marks a position in the SQS dead-letter queue, and `q` alone means the start of that queue.
+"""
 
 KEY = Text(name="key", text="Show only messages with exactly this partition key.")
 ERROR = Text(
@@ -90,7 +93,10 @@ def action_response(result: ActionResult) -> Response:
 
 
 def read_page_token(value: str | None) -> tuple[tuple[int, int], bool]:
-    """Returns `after` and `is_in_queue` of the request. Raises: bad_request."""
+    """Parses a page token into (offset, partition), and whether that is in the SQS dead-letter queue.
+
+    Raises: bad_request.
+    """
     if value is None or value == "q":
         return (0, -1), value is not None
     found = PAGE_TOKEN.fullmatch(value)

@@ -53,10 +53,10 @@ T = TypeVar("T")
 S = TypeVar("S", bound=Series)
 
 STEP_ROWS = 500
-"""Rows that one loop iteration reads: about a millisecond."""
+"""One loop iteration reads this many topics or consumers, which takes about a millisecond."""
 CACHED_MAX = 64
 POINT_MS_MIN = 2500
-"""The rates of a shorter interval are too noisy to show."""
+"""An interval of the history that is shorter than this is not shown, because its rates are too noisy."""
 
 _MEAN = f"per second, over the last {RATE_WINDOW_MS // 1000} s."
 PublishRate = Annotated[float, describe(f"Messages published {_MEAN}")]
@@ -307,7 +307,7 @@ Build = Callable[[Activity, Caller, Query], Awaitable[object]]
 
 
 class ActivityRoutes(Routes):
-    """Serves the samples of one node."""
+    """Serves the counts and rates of topics and consumers from this node's latest sample."""
 
     def __init__(self, backend: Backend) -> None:
         super().__init__(backend)
@@ -353,7 +353,7 @@ class ActivityRoutes(Routes):
     async def _consumer(self, row: ConsumerActivity, caller: Caller) -> ConsumerActivityRow:
         oldest_age_ms = None
         if row.backlog:
-            await asyncio.sleep(0)  # The age is read from the store, once for each partition and priority.
+            await asyncio.sleep(0)  # Let other work run, as the age takes a store read for each partition and priority.
             with suppress(FalconQError):  # The consumer was deleted after the sample.
                 info = await self._service.consumer(*row.name)
                 times = (*info.view.oldest_ms, info.oldest_returned_ms)
@@ -362,7 +362,7 @@ class ActivityRoutes(Routes):
         oldest_job = None
         if row.oldest_job is not None:
             await asyncio.sleep(0)
-            if (position := row.oldest_job) is not None:  # The next sample may have come.
+            if (position := row.oldest_job) is not None:  # A new sample may have changed the row meanwhile.
                 oldest_job = RunningJobAnswer(self._service.jobs.id_at(row.name[0], *position), row.running_ms)
         return ConsumerActivityRow(
             topic=row.name[0],
@@ -432,7 +432,10 @@ def _attention(topic: TopicActivity, caller: Caller) -> Sequence[TopicAttention]
 
 
 def _shown_wait(wait: RoomWait | None, caller: Caller) -> RoomWaitAnswer | None:
-    """Converts a wait for room, and hides its target topic and its refusal from a caller who may not see them."""
+    """Returns the JSON form of a write that waits because a limit is reached.
+
+    The target topic and the refusal's text are hidden from a caller who may not see them.
+    """
     if wait is None:
         return None
     sees_topic = caller.sees(wait.target)

@@ -236,7 +236,7 @@ class ClusterRoutes(Routes):
         super().__init__(backend)
         self._metrics, self._advice_to_probes = metrics, backend.advice_to_probes
         self._scrapes: SharedReads[bytes] = SharedReads()
-        """Concurrent scrapes share one read, because two at a time would mix up their consumer metrics."""
+        """Concurrent scrapes share one result, because two running at once would mix up the metrics of consumers."""
 
     def routes(self) -> list[Route]:
         return [
@@ -348,7 +348,8 @@ class BackupRoutes(Routes):
             )
         index, parts = self._node.backup()
         stream = self._written(parts)
-        # A started generator runs its `finally` when it is closed, even if the client reads nothing.
+        # Start the generator now. Only a started one runs its `finally` when closed, which must happen even if the
+        # client reads nothing.
         await anext(stream)
         return Response(
             b"", content_type=BACKUP_TYPE, index=index, headers={"Cache-Control": "no-store"}, stream=stream

@@ -76,7 +76,7 @@ ABORT = _change(
 
 
 class MoveRoutes(Routes):
-    """Handles the routes. Their requests have been relayed to shard 0."""
+    """Handles the routes that list, begin and abort moves. Their requests have already been relayed to shard 0."""
 
     def __init__(self, backend: Backend, shards: Shards) -> None:
         super().__init__(backend)

@@ -1,7 +1,7 @@
 """Builds the overview: members, events, and a page of topics with their consumers.
 
-Its parts are the responses of other routes, and need the same roles. Each topic is read once for all watchers, in
-a loop iteration of its own.
+Its parts have the same form as the responses of other routes, and need the same roles. Each topic is read in a loop
+iteration of its own, and the result is shared by all clients that stream the overview.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ EVENTS_SHOWN = 20
 TOPICS_SHOWN = 50
 CONSUMERS_SHOWN = 10
 CONSUMERS_SHOWN_OF_ONE = 100
-"""This limit applies when only one topic is requested."""
+"""The most consumers that the overview shows when the request names a single topic."""
 
 
 class EventAnswer(msgspec.Struct, frozen=True):
@@ -79,9 +79,9 @@ class Overviews:
         self._clock = clock
         self._edition = (0, 0)
         self._topics: dict[tuple[str, int], msgspec.Raw] = {}
-        """Maps (topic, maximum number of consumers) to its JSON in the current edition."""
+        """Caches each topic's JSON by (topic, maximum number of consumers), until the value of `edition` changes."""
         self._reading = asyncio.Lock()
-        """All streams wake together, and without the lock their work would add up in one loop iteration."""
+        """Lets one request read at a time. All streams wake together, so their work would add up in one iteration."""
 
     def edition(self) -> tuple[int, int]:
         """Returns a value that changes when there is something new to show."""
@@ -124,7 +124,7 @@ class Overviews:
         return encode({"cluster": self._node.status(), "events": events, "topics": topics, "next": following})
 
     async def _read_topic(self, info: TopicInfo, consumers_max: int) -> msgspec.Raw | None:
-        """Returns None if the topic was deleted meanwhile."""
+        """Builds and caches the JSON of one topic for the overview. Returns None if the topic was deleted meanwhile."""
         await asyncio.sleep(0)
         try:
             partitions = self._service.partitions(info.topic)

@@ -317,7 +317,7 @@ FAMILY = {
 
 
 class ShardRoutes(Routes):
-    """Handles the routes. Changes have been relayed to shard 0 before they get here."""
+    """Handles the routes of shards and families. Changes other than an adoption have been relayed to shard 0."""
 
     def __init__(self, backend: Backend, shards: Shards) -> None:
         super().__init__(backend)
@@ -411,7 +411,7 @@ class ShardRoutes(Routes):
         return Response(encode(FamilyAnswer(family, name, home is not None, None if target is None else target.name)))
 
     async def _read(self, request: Request, shape: type[T]) -> T:
-        """Reads the body of a change, and confirms its token."""
+        """Reads the body of a changing request, and confirms with the leader that the caller's token is not revoked."""
         body = await self._read_body(request, shape)
         await self._confirm_token(request)
         return body
@@ -438,7 +438,7 @@ class ShardRoutes(Routes):
 
     async def _all(self, request: Request) -> ShardsAnswer:
         local = self._local
-        local.check_state()  # A list with only this shard would make a backup leave out the others.
+        local.check_state()  # Fail rather than list only this shard, which would make a backup leave out the others.
         shards = sorted(local.directory.shards.values(), key=lambda shard: shard.name) or [self._own()]
         statuses = await self._statuses(shards)
         first = statuses.get(FIRST)
@@ -485,7 +485,10 @@ def move_answers(request: Request, moves: list[Progress]) -> list[MoveAnswer]:
 
 
 def read_families(names: list[str], family_dots: int) -> list[str]:
-    """Returns the families in order, and notes them for the audit log. Raises: bad_request for a topic's name."""
+    """Returns the sorted names of the families, and notes them for the audit log.
+
+    Raises: bad_request if a name is that of a topic within a family, not of the family itself.
+    """
     for name in names:
         if (family := family_of(read_name(name, "families"), family_dots)) != name:
             raise bad_field("families", f"{name!r} is a topic of the family {family!r}; name that")

@@ -1,7 +1,8 @@
 """The routes that manage access tokens: /v1/tokens and those below it.
 
 A token's secret is generated here, unless the request brings one, and is shown only in the response to its creation.
-The first tokens are created with the node's `admin_token`, because without one access control could lock everybody out.
+Creating the first token requires the node's `admin_token`. Otherwise that token would turn access control on, and could
+lock everybody out.
 """
 
 from __future__ import annotations
@@ -226,7 +227,7 @@ class TokenRoutes(Routes):
     def __init__(
         self, backend: Backend, tokens: TokenService, key_secret: str, is_known: Callable[[bytes], bool]
     ) -> None:
-        """Key pairs are derived from `key_secret`. It is empty if the node has no SQS endpoint.
+        """The tokens' AWS key pairs are derived from `key_secret`, which is empty if the node has no SQS endpoint.
 
         `is_known` tells whether a digest is that of a token, including the admin token.
         """
@@ -335,10 +336,10 @@ class TokenRoutes(Routes):
         await self._confirm_token(request)
         if name.startswith(PREFIX) and name not in self._tokens.tokens():
             raise FalconQError("token_not_found", "this looks like a token's secret: revoke a token by its name")
-        if name in self._tokens.tokens():  # Any other name may be a secret that was sent by mistake.
+        if name in self._tokens.tokens():  # Log only known names, as any other may be a secret sent by mistake.
             acts_on(token_name=name)
         index = await self._tokens.revoke_token(name, deadline_ms=request.deadline_ms)
-        acts_on(token_name=name)  # The token existed, even if this node did not know it above.
+        acts_on(token_name=name)  # The revocation succeeded, so this is a token's name and safe to log.
         return Response(encode(TokenRevokedAnswer(REVOKED, name)), index=index)
 
 

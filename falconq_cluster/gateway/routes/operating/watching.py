@@ -1,8 +1,8 @@
 """Routes that show the cluster's events and its overview, as JSON or as Server-Sent Events.
 
-The number of streams is bounded, and all wake together. A token gets another stream only while it holds fewer slots
-than are free, so one token can take at most half of them. A stream ends when the node stops. A stream with a token also
-ends after a minute, so that the token is checked again.
+The number of streams is bounded, and all wake together. A token may open another stream only while it has fewer streams
+than the limit still leaves free, so one token can take at most half of them. A stream ends when the node stops. A
+stream with a token also ends after a minute, so that the token is checked again.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from falconq_cluster.gateway.routes.operating.overview import (
 )
 
 LOOK_MS = 250
-"""A new event reaches a stream within this time; a burst of events costs one write."""
+"""How often a stream checks for new events. All events within this time are sent in one write."""
 TOKEN_CHECK_MS = 60_000
 
 ACCEPT = Text(name="Accept", text=f"`{EVENT_STREAM}` for a stream.")
@@ -121,7 +121,7 @@ class WatchRoutes(Routes):
     async def overview(self, request: Request) -> Response:
         query = request.parameters
         after, topic = query.name(AFTER) or "", query.name(TOPIC)
-        self._overviews.forget()  # A client that has just changed something must see it.
+        self._overviews.forget()  # Clear the cache, so that a client sees the change that it has just made.
         read = partial(self._overviews.read, request.caller, after=after, topic=topic)
         if not _wants_stream(request):
             return Response(await read(deadline_ms=request.deadline_ms))
@@ -131,7 +131,7 @@ class WatchRoutes(Routes):
             try:
                 return b"data: %b\n" % await read(deadline_ms=self._clock.monotonic_ms() + timeout_ms)
             except FalconQError:
-                return HEARTBEAT  # The next edition has all that this one would have shown.
+                return HEARTBEAT  # Skipping this overview loses nothing, because the next one is complete.
 
         return await self._stream(request, next_overview)
 
@@ -145,7 +145,8 @@ class WatchRoutes(Routes):
             text = f"{token.whose} has {self._streams[token]} of this node's {self._streams_max} streams (watchers_max)"
             raise FalconQError("overloaded", f"{text}, and the rest is for others; request JSON, or use another node")
         stream = self._parts(next_part, token)
-        # A started generator runs its `finally` when it is closed, even if the client reads nothing.
+        # Start the generator now. Only a started one runs its `finally` when closed, which must happen even if the
+        # client reads nothing.
         await anext(stream)
         return Response(b"", content_type=EVENT_STREAM, headers={"Cache-Control": "no-store"}, stream=stream)
 
@@ -164,7 +165,7 @@ class WatchRoutes(Routes):
                     yield await next_part()
                 await asyncio.sleep((LOOK_MS - now_ms() % LOOK_MS + 1) / 1000)
         finally:
-            self._streams -= Counter([token])  # This also forgets a token that has none left.
+            self._streams -= Counter([token])  # Subtracting a Counter also removes a token whose count reaches 0.
 
 
 def _wants_stream(request: Request) -> bool:
