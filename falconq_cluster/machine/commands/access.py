@@ -48,9 +48,9 @@ class SetToken(CreateLimitedToken, frozen=True, kw_only=True, tag=63):
 
     since: ClassVar[int] = REVOKED_SECRETS_VERSION
     may_replace: bool
-    """A token with this name is replaced. If its secret is another one, that is revoked."""
+    """Whether an existing token with this name is replaced. If that token has another secret, its secret is revoked."""
     may_reinstate: bool
-    """The secret may be a revoked one."""
+    """Whether the token may have a secret that was revoked before."""
 
 
 class RevokeToken(Operation, frozen=True, tag=61):

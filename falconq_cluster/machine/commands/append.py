@@ -11,19 +11,24 @@ from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refuse
 from falconq_cluster.machine.versions import APPEND_EACH_VERSION, JOBS_VERSION, UNIQUE_JOBS_VERSION
 
 DEDUPE_KEYS_MAX = 4
-"""The keys that one deduplicated append writes beside its messages: its own row, the row that it replaces, and two keys
-for dropping an expired generation."""
+"""One deduplicated append writes at most this many keys to the store, beside its messages.
+
+They are its own dedupe row, the row that it replaces, and two keys for dropping a group of expired dedupe rows.
+"""
 DROPPED_MAX = 4
-"""An append with many keys drops at most this many expired generations of idempotency keys to make room."""
+"""To make room, an append with an idempotency key for each message drops at most this many groups of expired keys."""
 KEYED_COUNT_MAX = 256
-"""The most messages in one append with many keys. Each message writes its key to the store."""
+"""The most messages in an append that has an idempotency key for each message, since each key is a row to write."""
 UNIQUE_KEY_CHARS_MAX = 256
 _UNIQUE_KEYS = 24
-"""A replacement writes the keys of an edit, the row of its key, two timers, and the pages of a kept outcome."""
+"""An `AppendUnique` writes at most this many more keys to the store than a plain append.
+
+Replacing a job writes most: the keys of an edit, the `UniqueRow`, two timers, and the rows of a kept outcome.
+"""
 _DEDUPE_BYTES = 128
 """The bytes that are remembered for a deduplicated append, in addition to its name."""
 _PART_BYTES = 64
-"""The bytes that a part takes in addition to its records."""
+"""The bytes that a `Part` takes in addition to its records."""
 _EXPECTED_BYTES = 16
 
 
@@ -31,7 +36,7 @@ class DedupeId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What makes an append happen at most once within the topic's dedupe window."""
 
     name: str
-    """The idempotency key, or the id of the producer; the two are kept apart."""
+    """The idempotency key, or the id of the producer. A key and an id with the same text do not collide."""
     sequence: int = 0
     """0 with an idempotency key; the sequence of a producer counts from 1."""
     digest: bytes = b""
@@ -51,8 +56,10 @@ class Append(TopicRequest, frozen=True, tag=1):
     may_create: bool
     """Create a missing topic with the defaults; otherwise refuse with `topic_not_found`."""
     routed_by: int = 0
-    """Number of partitions among which the origin chose; if the topic has another number, the append is refused as
-    `partitions_changed`. 0: the client chose."""
+    """The number of partitions that the origin assumed when it chose `partition`, or 0 if the client chose.
+
+    If the topic has another number by now, the append is refused as `partitions_changed`.
+    """
 
     @property
     def creates_topic(self) -> bool:
@@ -62,7 +69,7 @@ class Append(TopicRequest, frozen=True, tag=1):
         return len(self.records) + len(self.topic) + 48
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """The record batch; and once per partition its row, and perhaps the topic."""
+        """Counts the record batch. The partition's row and the topic's count once for all appends to that partition."""
         del partitions
         return KeysWritten(1, 2, (self.topic, self.partition))
 
@@ -85,12 +92,12 @@ class AppendDeduped(Append, frozen=True, kw_only=True, tag=7):
 
 
 def key_in_batch(key: str, position: int) -> str:
-    """The idempotency key of the message at this position of a batch with a key. No other key has a space."""
+    """Derives one message's idempotency key from the key of its batch. No other key has a space, so none collides."""
     return f"{key} {position}"
 
 
 class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
-    """Append messages of a batch with a key: each by itself, and at most once."""
+    """Append messages of a batch that has one idempotency key. Each message is checked for a repeat by itself."""
 
     since: ClassVar[int] = 2
     key: str
@@ -104,23 +111,26 @@ class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
         return len(self.records) + len(self.topic) + 48 + self.count * (len(self.key) + _DEDUPE_BYTES)
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """A record batch and a key for each message at most, and two for each generation that is dropped."""
+        """Counts a record batch and an idempotency key for each message.
+
+        Each group of expired idempotency keys that is dropped adds two keys.
+        """
         del partitions
         return KeysWritten(2 * self.count + 2 * DROPPED_MAX, 3, (self.topic, self.partition))
 
 
 class AppendEach(Append, frozen=True, kw_only=True, tag=80):
-    """Append messages that have unrelated idempotency keys: each by itself, and at most once."""
+    """Append messages that each have their own idempotency key. Each message is checked for a repeat by itself."""
 
     since: ClassVar[int] = APPEND_EACH_VERSION
     keys: list[str]
     """The keys are distinct."""
     digests: list[bytes]
-    """See `DedupeId.digest`."""
+    """For each message, the digest that a repeat must match (see `DedupeId.digest`)."""
     sizes: list[int]
     """The size of each record, in bytes."""
     timing: tuple[int, int, int, int]
-    """The last four fields of `Part` apply to all messages."""
+    """The `delay_ms`, `ttl_ms`, `due_ms` and `expires_ms` of all messages, as in `Part`."""
 
     def size_bytes(self) -> int:
         return len(self.records) + len(self.topic) + 80 + sum(map(len, self.keys)) + self.count * _DEDUPE_BYTES
@@ -145,7 +155,7 @@ class AppendEachKept(AppendEach, frozen=True, kw_only=True, tag=151):
 
 
 def _page_keys(count: int) -> int:
-    """Returns how many pages of ids and offsets this many successive messages touch at most."""
+    """Returns how many rows this many successive kept jobs touch at most. Each row covers 64 ids or 64 offsets."""
     return 2 * ((count + 126) // 64)
 
 
@@ -161,7 +171,7 @@ class Appended(msgspec.Struct, frozen=True, tag=True):
     """Message i has the id "<log index>.<first_id + i>"."""
     timestamp_ms: int
     due_ms: int = 0
-    """Log time at which delayed messages enter their level, with -1 as their base_offset; else 0."""
+    """The log time at which delayed messages become due, or 0 without a delay. Their `base_offset` is -1."""
 
 
 class Duplicate(msgspec.Struct, frozen=True, tag=True):
@@ -175,7 +185,7 @@ class Duplicate(msgspec.Struct, frozen=True, tag=True):
 
 
 class AppendedKeyed(msgspec.Struct, frozen=True, tag=True):
-    """Each message is appended, or has a result of its own."""
+    """The result of an append with an idempotency key for each message, of which only some may have been stored."""
 
     appended: Appended | None
     """The result for the newly stored messages, in their order, or None if there are none."""
@@ -184,7 +194,7 @@ class AppendedKeyed(msgspec.Struct, frozen=True, tag=True):
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What becomes one record batch."""
+    """Messages for one partition and priority level, which are stored as one record batch."""
 
     partition: int
     level: int
@@ -192,11 +202,11 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
     records: bytes
     """`count` records, as in `Append`."""
     delay_ms: int = 0
-    """The time from the command's log time until the messages enter their level."""
+    """The time from the command's log time until the messages are due."""
     ttl_ms: int = 0
-    """The time from entering their level until the messages expire, or 0 if they never do."""
+    """The time from when the messages are due until they expire, or 0 if they never do."""
     due_ms: int = 0
-    """Log time at which they enter their level, instead of `delay_ms`; 0 or a past time: at once."""
+    """The log time at which they are due, instead of `delay_ms`. With 0 or a past time they are due at once."""
     expires_ms: int = 0
     """Log time at which they expire, instead of `ttl_ms`; 0 never."""
 
@@ -225,7 +235,7 @@ class AppendMany(TopicRequest, frozen=True, tag=30):
         return size + len(self.topic) + 64 + len(self.expected) * _EXPECTED_BYTES + named
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """A record batch and perhaps a partition for each part, and the topic."""
+        """Counts a record batch and a partition's row for each part, the topic, and the keys for deduplication."""
         del partitions
         return KeysWritten(2 * len(self.parts) + 2 + DEDUPE_KEYS_MAX)
 
@@ -284,11 +294,14 @@ class BatchPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """-1 while its messages are delayed."""
     count: int
     due_ms: int = 0
-    """Log time at which they enter their level; 0 if they were not delayed."""
+    """The log time at which its messages become due, or 0 if they were not delayed."""
 
 
 class ReleaseDelayed(Operation, frozen=True, tag=31):
-    """Move messages that are due by log time into their levels, within P12's bounds. Alone in its command."""
+    """Append the delayed messages that are due to their partitions, as many as one log entry may (P12).
+
+    It is the only operation in its command.
+    """
 
 
 class AppendedMany(msgspec.Struct, frozen=True, tag=True):

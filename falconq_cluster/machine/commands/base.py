@@ -4,7 +4,7 @@ Rules:
 - A released operation is frozen. An older member would silently drop a field that was added to it, and apply the
   entry differently. To change one, add an operation with a new tag and `since`. A tag is never reused. Only the
   settings in machine/later_settings.py can grow.
-- An operation that clients ask for says how much it weighs and how many keys it may write (P12).
+- An operation that clients ask for declares its size in bytes and how many keys it may write to the store (P12).
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
     since: ClassVar[int] = FIRST_VERSION
     """The first cluster version that has the operation; until then it is refused (machine/versions.py)."""
     adds_messages: ClassVar[bool] = False
-    """Refused while the disks are nearly full."""
+    """Whether the operation stores messages. If so, it is refused while the disks are nearly full."""
     travels_alone: ClassVar[bool] = False
-    """It may write a row for each partition, so it shares its command with no other operation."""
+    """Whether it needs a command of its own, for example because it may write a row for each partition."""
     is_of_worker: ClassVar[bool] = False
-    """Workers send many such operations, each for few messages, so one may wait a moment to share a command."""
+    """Whether it may wait a moment to share a command with others. Workers send many small operations of this kind."""
     keys_max: ClassVar[int]
     """How many keys a client's operation writes at most. If that varies, the operation overrides `keys_written`."""
 
@@ -41,7 +41,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
 
     @property
     def needed_version(self) -> int:
-        """The first cluster version that has the operation with all that it carries."""
+        """The first cluster version that knows both the operation and all the settings that it carries."""
         return self.since
 
 
@@ -75,7 +75,7 @@ class TopicRequest(Operation, frozen=True):
 
     @property
     def reach(self) -> PullReach | None:
-        """None unless it is a pull."""
+        """The cursors that the operation may move if it is a pull, and otherwise None."""
         return None
 
 

@@ -20,7 +20,7 @@ from falconq_cluster.machine.versions import RESERVE_VERSION
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Limits by their names in `MachineLimits`; 0 takes the machine's own."""
+    """Overrides for the fields of `MachineLimits` with the same names. 0 keeps the machine's default."""
 
     topics_max: int = 0
     partitions_per_topic_max: int = 0
@@ -48,8 +48,11 @@ CEILINGS = Capacity(
     attempts_per_consumer_max=300_000,
     attempts_max=1_000_000,
 )
-"""The highest values a node may set. One command may visit every topic, partition, consumer and in-flight message of a
-consumer, and must stay under 5 ms (P12); the other ceilings bound memory and start-up time."""
+"""The highest values that a node may set.
+
+One command may visit every topic, partition or consumer, or all in-flight messages of a consumer, and must stay under 5
+ms (P12). The other ceilings bound memory and start-up time.
+"""
 
 
 class WithinCapacity(Operation, frozen=True, tag=50):
@@ -61,14 +64,20 @@ class WithinCapacity(Operation, frozen=True, tag=50):
 
 
 class UseReserve(Operation, frozen=True, tag=191):
-    """Treat the operations after this one in its command as accepted work, or again as new work (machine/room.py)."""
+    """Say whether the following operations of this command may exceed limits by using the reserve (machine/room.py).
+
+    They may if accepted jobs need them in order to end, and not if they bring new work.
+    """
 
     since: ClassVar[int] = RESERVE_VERSION
     percent: int
-    """The size of each limit's reserve, or 0 for new work."""
+    """The size of the reserve as a percentage of each limit, or 0 if the operations may not use it."""
     source: str = ""
     is_circular: bool = False
-    """Both are as in a `Claim`."""
+    """`source` is the topic whose jobs need these writes.
+
+    `is_circular` says whether the written topic is `source` itself, or waits for room in it (see `room.Claim`).
+    """
 
 
 def capacity_of(limits: dict[str, int], own: MachineLimits) -> Capacity:

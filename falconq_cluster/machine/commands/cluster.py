@@ -17,18 +17,21 @@ MEMBERS_CHANGE_SINCE = 3
 
 
 class OpenOrigin(Operation, frozen=True, tag=3):
-    """A node begins a new epoch: the index of this entry (P9). Repeats of one nonce change nothing."""
+    """Begin a node's new session, whose number (its epoch) is this entry's index (P9). A repeat changes nothing."""
 
     node: str
     nonce: bytes
 
 
 class Tick(Operation, frozen=True, tag=4):
-    """Carries only the stamp of its entry, so that log time and elapsed time are stored."""
+    """Does nothing itself. Its entry carries the leader's log time and elapsed time, which are thereby stored."""
 
 
 class SetClockBack(Operation, frozen=True, tag=150):
-    """From this entry on, log time is `offset_ms` below the entries' stamps. An offset never falls (P11)."""
+    """Set log time back. From this entry on, it is the leader's timestamp minus `offset_ms`.
+
+    That offset can only grow (P11).
+    """
 
     keys_max: ClassVar[int] = 1
     since: ClassVar[int] = CLOCK_STEPS_VERSION
@@ -42,7 +45,10 @@ class SetClockBack(Operation, frozen=True, tag=150):
 
 
 class RaiseIds(Operation, frozen=True, tag=170):
-    """From the next entry on, ids and numbers have an index above this one. They never fall (P14)."""
+    """Make all later message ids, and the numbers of later topics and consumers, use an index above `id_index`.
+
+    This can only raise them (P14).
+    """
 
     keys_max: ClassVar[int] = 1
     since: ClassVar[int] = RAISED_IDS_VERSION
@@ -60,20 +66,23 @@ class Form(Operation, frozen=True, tag=5):
 
     cluster_id: str
     members: dict[str, str]
-    """member -> disk id; "" leaves the member vacant until a SetDisk."""
+    """The id of each member's disk. With "", the member has no disk until a `SetDisk`."""
     origin: str = ""
     """The backup that the data came from, if any."""
 
 
 class SetDisk(Operation, frozen=True, tag=6):
-    """From now on this disk counts for the member (P4). Unknown members and replaced disks are ignored."""
+    """Make this the member's disk, whose votes and copies count (P4).
+
+    Unknown members and replaced disks are ignored.
+    """
 
     node: str
     disk_id: str
 
 
 class AddMember(Operation, frozen=True, tag=70):
-    """Ask for a new member: the node is a learner until it has the log. A repeat may change its address."""
+    """Ask for a new member, which does not vote until it has the whole log. A repeat may change its address."""
 
     keys_max: ClassVar[int] = 1
     since: ClassVar[int] = MEMBERS_CHANGE_SINCE
@@ -105,7 +114,7 @@ MemberOperation = AddMember | RemoveMember
 
 
 class CountMember(Operation, frozen=True, tag=72):
-    """The learner is a member with this disk, from this entry on."""
+    """Make a node that was catching up (a learner) a voting member with this disk, from this entry on."""
 
     since: ClassVar[int] = MEMBERS_CHANGE_SINCE
     node: str
@@ -120,6 +129,6 @@ class DropMember(Operation, frozen=True, tag=73):
 
 
 class RaiseVersion(Operation, frozen=True, tag=8):
-    """All members can read this version, which is the next one (P18)."""
+    """Raise the cluster version by one, to `version`, now that all members can read its formats (P18)."""
 
     version: int

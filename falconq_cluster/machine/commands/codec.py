@@ -1,11 +1,12 @@
 """Commands and log entries as bytes, and the closed list of all operations and results.
 
 Rules:
-- An entry is `ENTRY_KIND`, a version, two stamps, and a command, whose header is readable without its operations.
+- An entry is `ENTRY_KIND`, a version, the log time, the elapsed time, and a command. The command's header is readable
+  without its operations.
 - A leader appends only operations that it can decode: `Unsupported` replaces the others, so that the sequence of their
   origin has no gap and its client gets an answer (P9, P18).
 - An unknown operation in the log changes nothing and never ends a process.
-- Bytes that older nodes would write differently need a version command first (P18).
+- Bytes that older nodes would write differently need a `RaiseVersion` first (P18).
 """
 
 from __future__ import annotations
@@ -173,7 +174,7 @@ class Command(msgspec.Struct, frozen=True):
     """Operations of one origin, applied together; each succeeds or is refused alone."""
 
     origin: str
-    """Empty for a command without a sequence, which holds a `NodeOperation`."""
+    """The node that proposed the command. It is empty if the command is not numbered, and holds a `NodeOperation`."""
     epoch: int
     sequence: int
     operations: list[AnyOperation]
@@ -223,7 +224,7 @@ def read_header(data: bytes) -> Header:
 
 
 def decode_command(data: bytes) -> Command:
-    """The whole command. Raises: CommandError, for an operation that is not known here as well."""
+    """Decodes the whole command. Raises: CommandError, also if this release does not know one of its operations."""
     header, position = split_command(data)
     try:
         operations = _all_decoder.decode(memoryview(data)[position:])
@@ -271,13 +272,13 @@ _ERRORS = (msgspec.MsgspecError, ValueError, RecursionError)
 
 
 def read_command(data: bytes) -> Command:
-    """The command, with Unsupported in place of unknown operations. Raises: CommandError (the header)."""
+    """Decodes the command, with `Unsupported` for unknown operations. Raises: CommandError, for a bad header."""
     header, position = split_command(data)
     return Command(header.origin, header.epoch, header.sequence, _read(memoryview(data)[position:]))
 
 
 def appendable(command: bytes, header: Header) -> bytes:
-    """The command as a leader appends it: unchanged if all its operations are known and it has this header."""
+    """Returns what a leader appends: the command with this header, and `Unsupported` for unknown operations."""
     try:
         found, position = split_command(command)
         operations = memoryview(command)[position:]

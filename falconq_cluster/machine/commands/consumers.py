@@ -95,12 +95,15 @@ class SetConsumer(TopicRequest, frozen=True, tag=22):
     consumer: str
     given: ConsumerSettings
     offsets: tuple[int, ...] = ()
-    """First offset by partition for a start at a time, looked up by the proposing node."""
+    """If the consumer starts at a time, this has its first offset in each partition, as the proposing node found it."""
     is_change: bool = False
-    """The consumer must exist."""
+    """Whether the consumer must exist already."""
 
     def later_settings(self) -> LaterConsumerSettings:
-        """Returns the later settings that it names. The older operations have them as fields with the same names."""
+        """Returns the settings from after cluster version 1 that this operation sets.
+
+        The subclasses before `ConfigureConsumer` have them as fields with the same names.
+        """
         fields = msgspec.structs.asdict(self)
         return LaterConsumerSettings(**{name: fields.get(name) for name in LaterConsumerSettings.__struct_fields__})
 
@@ -123,7 +126,7 @@ class SetBatchingConsumer(SetConsumer, frozen=True, kw_only=True, tag=46):
 
 
 class SetRatedConsumer(SetConsumer, frozen=True, kw_only=True, tag=121):
-    """A `SetConsumer` with the settings that came later. None keeps a setting's value."""
+    """A `SetConsumer` that also sets `messages_per_key` and the delivery rates. None keeps a setting's value."""
 
     since: ClassVar[int] = RATES_VERSION
     messages_per_key: int | None = None
@@ -132,7 +135,10 @@ class SetRatedConsumer(SetConsumer, frozen=True, kw_only=True, tag=121):
 
 
 class ConfigureConsumer(SetConsumer, frozen=True, kw_only=True, tag=190):
-    """A `SetConsumer` with any later settings. It replaces the two operations above, and needs no successor."""
+    """A `SetConsumer` that can carry any setting from after cluster version 1, including future ones.
+
+    It replaces `SetBatchingConsumer` and `SetRatedConsumer`.
+    """
 
     since: ClassVar[int] = LATER_SETTINGS_VERSION
     later: LaterConsumerSettings
@@ -164,7 +170,7 @@ class Seek(TopicRequest, frozen=True, tag=24):
     consumer: str
     to: Start
     offsets: tuple[int, ...] = ()
-    """As in SetConsumer."""
+    """For a seek to a time, this has the new offset in each partition, as the proposing node found it."""
 
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.consumer) + 160 + len(self.offsets) * LEASE_BYTES
@@ -210,10 +216,10 @@ class Redrive(TopicRequest, frozen=True, tag=26):
     """Move dead letters of a topic back, in as many commands as it takes (P12)."""
 
     keys_max: ClassVar[int] = 2 * _MOVED_MAX + _PARTITIONS_MAX + 1
-    """It writes a record batch and a partition for each message, the partitions that they leave, and the topic."""
+    """It writes a record batch and a partition's row for each message, the dead letters' partitions, and the topic."""
     adds_messages: ClassVar[bool] = True
     count_max: int
-    """0 for all that exist when the operation is applied; NOTHING to end the redrive that is in progress."""
+    """The most dead letters to move. 0 moves all that exist now, and `NOTHING` ends the redrive that is in progress."""
     rate: int = 0
     """Messages a second at most; 0 for no limit."""
 
@@ -228,12 +234,15 @@ class RedriveToFailed(Redrive, frozen=True, tag=158):
 
 
 class Expire(Operation, frozen=True, tag=27):
-    """Do the due work of these consumers, and continue these redrives, within P12's bounds."""
+    """Do the upkeep that is due for these consumers, such as making dead letters, and continue these redrives.
+
+    It does only as much as one log entry may (P12).
+    """
 
     consumers: list[tuple[str, str]]
     """(topic, consumer)."""
     redrives: list[str]
-    """Dead-letter topics."""
+    """The dead-letter topics whose redrives are to be continued."""
 
 
 def with_consumer_settings(config: ConsumerConfig, given: ConsumerSettings) -> ConsumerConfig:
@@ -269,7 +278,7 @@ class ConsumerSet(msgspec.Struct, frozen=True, tag=True):
 
 
 class Redriven(msgspec.Struct, frozen=True, tag=True):
-    """Dead letters move back: some by this entry, the rest soon."""
+    """A redrive of `count` dead letters has begun. This log entry moves some of them, and later entries the rest."""
 
     topic: str
     dead_letter_topic: str

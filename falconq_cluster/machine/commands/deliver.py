@@ -33,9 +33,12 @@ SQS_CONSUMER = "sqs"
 ZERO_LEASE = -1
 """A lease of this length ends at once. Only the consumer of an SQS queue can have one."""
 PAUSE_KEYS = 6
-"""A key's pause writes its row, two timers, its entry and its neighbours in a ring."""
+"""Pausing a partition key writes at most this many keys to the store.
+
+They are its usage row, two timers, the row of its queues, and those of its neighbours in the order of turns.
+"""
 JOBS_MAX = 100
-"""One operation retries, gives up or cancels this many messages."""
+"""One operation retries, gives up or cancels at most this many messages."""
 TAG_BYTES = 5
 """This many bytes at the end of a pull's nonce identify its worker (broker/api/workers.py)."""
 _WORKER_BYTES = 400
@@ -68,7 +71,7 @@ class Pull(TopicRequest, frozen=True, tag=2):
 
     @property
     def reach(self) -> PullReach:
-        """Allows one partition for each delivered message, and as many in which only expired ones were skipped."""
+        """The pull may move cursors in one partition for each message, and in as many more to skip expired messages."""
         return PullReach(self.consumer, 1 if self.partition >= 0 else 2 * self.count_max, may_use_keys=False)
 
     def size_bytes(self) -> int:
@@ -76,7 +79,10 @@ class Pull(TopicRequest, frozen=True, tag=2):
         return len(self.topic) + len(self.consumer) + len(self.attempt) + len(self.worker) + 64 + remembered
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """Counts the consumer, the new attempt and the old one. Cursors and expired attempts count once a command."""
+        """Counts the consumer's row, and the rows that remember this pull and the one that it replaces.
+
+        The cursors and the expired attempts count only once for all of the consumer's pulls in a command.
+        """
         own = 3 if self.attempt else 1
         return KeysWritten(own, partitions + ATTEMPTS_FORGOTTEN_MAX, (self.topic, self.consumer))
 
@@ -93,7 +99,7 @@ class LeasePull(TopicRequest, frozen=True, tag=20):
     level_min: int
     """Only messages of this level or a more urgent one."""
     nonce: bytes
-    """16 random bytes of the origin; settling needs them (P14)."""
+    """16 random bytes that the origin has chosen. A worker must present them to settle the leases (P14)."""
     in_flight_max: int
     """Messages of the consumer that may be leased at a time; 0 takes the topic's setting."""
     auto_commit: bool = False
@@ -102,7 +108,10 @@ class LeasePull(TopicRequest, frozen=True, tag=20):
     """With a stream, `nonce` is the stream's and its deliveries are numbered."""
     attempt: str = ""
     worker: str = ""
-    """Both are as in `Pull`, and need `auto_commit`. The consumer of an SQS queue also takes an attempt without it."""
+    """`attempt` and `worker` let a repeated pull return the same messages, as in `Pull`.
+
+    Both need `auto_commit`, except that the consumer of an SQS queue may have an `attempt` without it.
+    """
 
     @property
     def reach(self) -> PullReach:
@@ -113,9 +122,12 @@ class LeasePull(TopicRequest, frozen=True, tag=20):
         return len(self.topic) + len(self.consumer) + 96 + named
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """Counts the consumer, and each message's lease and the run that it leaves. Cursors count once a command."""
+        """Counts the consumer's row, and for each message its lease and the shared row (lease run) that it may leave.
+
+        The cursors count only once for all of the consumer's pulls in a command.
+        """
         own = 1 + 2 * min(self.count_max, _LEASES_MAX)
-        # No name of a consumer begins with a slash, so a Pull of the same consumer counts apart.
+        # The slash keeps this group apart from that of any `Pull`, because no consumer's name begins with one.
         group = (self.topic, f"/{self.consumer}")
         shared = partitions + (6 * DEAD_PER_ENTRY_MAX if self.consumer == SQS_CONSUMER else 0)
         if self.attempt:
@@ -136,7 +148,10 @@ class LeasePullExisting(LeasePull, frozen=True, tag=37):
 
 
 class WorkerPull(LeasePull, frozen=True, tag=192):
-    """A `LeasePull` of a worker that runs a job alone if it is suspected of a crash, so a lost lease uses up no try."""
+    """A `LeasePull` of a worker that runs a job alone if the job is suspected of crashing its process.
+
+    Such a worker finds the guilty job, so a lease that merely expires uses up none of a job's tries.
+    """
 
     since: ClassVar[int] = CRASHES_VERSION
     may_create: bool = True
@@ -169,7 +184,7 @@ class LeaseEach(TopicRequest, frozen=True, tag=38):
 
 
 class WorkerEach(LeaseEach, frozen=True, tag=193):
-    """A `LeaseEach` for `WorkerPull`s."""
+    """A `LeaseEach` that does the work of several `WorkerPull`s."""
 
     since: ClassVar[int] = CRASHES_VERSION
 
@@ -197,14 +212,20 @@ class SettleKind(IntEnum):
     PROGRESS = 6
     """The lease goes on, and the job has this progress. Only a `SettleJobs` has such items."""
     ALONE = 7
-    """The lease goes on, and its worker runs no other job meanwhile. This and the next two need a `SettleCrashes`."""
+    """The lease goes on, and its worker runs no other job meanwhile.
+
+    Only a `SettleCrashes` has items of the kinds ALONE, CRASH and STOPPING.
+    """
     CRASH = 8
     """The worker's process has ended during the job."""
     STOPPING = 9
     """The lease goes on, and no longer counts as running alone, because its worker was asked to stop."""
     PAUSE_KEY = 10
     PAUSE_CONSUMER = 11
-    """These two postpone a job, and pause its key or its consumer for as long. They need a `SettleCrashes`."""
+    """PAUSE_KEY and PAUSE_CONSUMER postpone a job, and pause its key or its consumer for the same time.
+
+    Only a `SettleCrashes` has such items.
+    """
 
 
 class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -235,10 +256,11 @@ class Settle(TopicRequest, frozen=True, tag=21):
         return len(self.topic) + len(self.consumer) + 64 + len(self.items) * LEASE_BYTES + reasons
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """Counts the consumer, and for each item its lease and either its run or the cursors of a trimmed message.
+        """Counts the consumer's row, and two keys for each item.
 
-        Each dead message adds a record batch, its partition and a mark. If there are any, both topics and a consumer
-        are added once.
+        One is the item's lease. The other is the row that it shared with other leases, or the cursors if its message
+        was trimmed. Each item that may become a dead letter adds a record batch, a partition's row and a
+        `DEAD_LETTERED` key. If there is such an item, both topics and a consumer are added once.
         """
         del partitions
         dead_count = sum(item.kind in (SettleKind.NACK, SettleKind.REJECT, SettleKind.CRASH) for item in self.items)
@@ -281,7 +303,7 @@ class SettleJobs(SettleWithDetails, frozen=True, tag=181):
 
 
 class SettleCrashes(SettleJobs, frozen=True, tag=194):
-    """A `SettleJobs` that may have the kinds from ALONE on. The detail of a CRASH is a traceback."""
+    """A `SettleJobs` whose items may also be ALONE, CRASH, STOPPING or pauses. The detail of a CRASH is a traceback."""
 
     since: ClassVar[int] = CRASHES_VERSION
 
@@ -291,7 +313,7 @@ class SettleCrashes(SettleJobs, frozen=True, tag=194):
 
 
 class RetryJobs(TopicRequest, frozen=True, tag=154):
-    """Retry messages now that wait for their redelivery. Each succeeds or fails alone, as in a `Settle`."""
+    """End the wait of messages that are to be retried later. Each succeeds or fails alone, as in a `Settle`."""
 
     since: ClassVar[int] = JOBS_VERSION
     topic_number: int
@@ -304,7 +326,7 @@ class RetryJobs(TopicRequest, frozen=True, tag=154):
         return len(self.topic) + len(self.consumer) + 64 + len(self.positions) * LEASE_BYTES
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """A stored retry has four keys, and its due key changes. A dead letter has fewer."""
+        """Counts the rewriting of each message's stored retry, which has up to four keys. A dead letter needs fewer."""
         del partitions
         return KeysWritten(9 * len(self.positions) + 4)
 
@@ -314,21 +336,21 @@ class GiveUpJobs(RetryJobs, frozen=True, tag=155):
 
     reason: str = ""
     spares_running: bool = False
-    """The jobs were selected while they waited, so one that a worker has started since is left to that worker."""
+    """Whether a job is left alone if a worker is running it. This is for jobs that were selected while they waited."""
 
     def size_bytes(self) -> int:
         return RetryJobs.size_bytes(self) + len(self.reason) * len(self.positions)
 
 
 class CancelJobs(RetryJobs, frozen=True, tag=182):
-    """Cancel messages for one consumer. A leased one keeps its lease, and ends with it."""
+    """Cancel messages for one consumer. A leased message keeps its lease, and its job ends when the lease does."""
 
     since: ClassVar[int] = JOB_FACTS_VERSION
     spares_running: bool = False
-    """This is as in `GiveUpJobs`."""
+    """Whether a job is left alone if a worker is running it. This is for jobs that were selected while they waited."""
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """Dropping the consumer's key queues changes its cursors in each partition."""
+        """Adds a key for each partition, because dropping the consumer's per-key queues rewrites all its cursors."""
         return KeysWritten(RetryJobs.keys_written(self, partitions).own + partitions)
 
 
@@ -346,7 +368,7 @@ class LeaseRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AckRanges(TopicRequest, frozen=True, tag=33):
-    """Acknowledge leases of one consumer; the short form of `one_by_one`, with the same result."""
+    """Acknowledge leases of one consumer. It has the effect of the `Settle` from `one_by_one`, but is smaller."""
 
     since: ClassVar[int] = LEASE_RUNS_VERSION
     consumer: str
@@ -369,13 +391,13 @@ class AckRanges(TopicRequest, frozen=True, tag=33):
         return len(self.topic) + len(self.consumer) + 64 + self.count * LEASE_BYTES
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """A lease or run for each message, cursors for each range with trimmed ones, and the consumer."""
+        """Counts a lease for each message, the cursors for each range in case it was trimmed, and the consumer."""
         del partitions
         return KeysWritten(self.count + len(self.ranges) + 1)
 
 
 class AckAndAppend(TopicRequest, frozen=True, tag=32):
-    """Acknowledge messages and append what came of them, or change nothing. The result is that of the append."""
+    """Forward: acknowledge messages and append new ones, or change nothing. The result is that of the append."""
 
     adds_messages: ClassVar[bool] = True
     consumer: str
@@ -425,7 +447,7 @@ class Range(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Pulled(msgspec.Struct, frozen=True, tag=True):
-    """Ranges in delivery order; empty when nothing was there."""
+    """The result of a `Pull`. The ranges are in delivery order, and there are none if no message was available."""
 
     topic: str
     consumer: str
@@ -434,7 +456,7 @@ class Pulled(msgspec.Struct, frozen=True, tag=True):
     start_offsets: dict[int, int]
     """partition -> lowest offset that had not been delivered before this pull."""
     is_cut_short: bool = False
-    """This is as in `Leased`."""
+    """Whether it is empty only because the log entry reached its limit of work. A repeat may get further."""
 
 
 class LeasedRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -451,7 +473,10 @@ class LeasedRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Leased(msgspec.Struct, frozen=True, tag=True):
-    """Ranges in delivery order; empty when nothing was there or enough is in flight."""
+    """The result of a `LeasePull`, with the ranges in delivery order.
+
+    There are none if no message was available, or if the limit on messages in flight is reached.
+    """
 
     topic: str
     consumer: str
@@ -464,7 +489,10 @@ class Leased(msgspec.Struct, frozen=True, tag=True):
     expired_count: int = 0
     """The number of messages whose previous lease had expired."""
     is_cut_short: bool = False
-    """Whether it is empty because the entry's budget for skipping or sorting ran out. A repeat may get further."""
+    """Whether it is empty only because the log entry reached its limit for skipping messages or sorting them by key.
+
+    A repeat may get further.
+    """
 
 
 class LeasedEach(msgspec.Struct, frozen=True, tag=True):
@@ -489,16 +517,19 @@ class OpenStream(TopicRequest, frozen=True, tag=29):
     """Open an event stream, or resume one after the last delivery that its client has seen (P20)."""
 
     keys_max: ClassVar[int] = 1 + _LEASES_MAX
-    """The consumer, and leases of earlier streams."""
+    """It writes the consumer's row, and the leases of earlier streams that it settles."""
     consumer: str
     nonce: bytes
-    """16 random bytes of the origin."""
+    """16 bytes that the origin has chosen to identify the stream."""
     stream: StreamKind
     acked_number: int = 0
     """The number of the last delivery that the client has seen, or 0 for none."""
     acked_nonce: bytes = b""
-    """For SHARED, the nonce of the stream that made that delivery. For ALONE, that stream's lineage, which is the first
-    bytes of its nonce; if empty, the latest stream is resumed."""
+    """Identifies the stream that made the delivery `acked_number`.
+
+    For SHARED it is that stream's nonce. For ALONE it is only the nonce's first bytes, which a resumed stream inherits,
+    and an empty value resumes the latest stream.
+    """
 
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.consumer) + 96 + _LEASES_MAX * LEASE_BYTES

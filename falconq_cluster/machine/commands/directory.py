@@ -48,7 +48,7 @@ class ShardState(IntEnum):
     LEAVING = 3
     """The shard refuses all requests, so that it can be found empty and removed."""
     LOST = 4
-    """The shard was missing when a restored shard 0 adopted the others."""
+    """The shard was missing when shard 0 was restored from a backup and took the other shards back into the cluster."""
     REMOVED = 5
 
 
@@ -94,9 +94,12 @@ class Home(_Entry, frozen=True, tag=3):
     family: str
     shard: int
     moving_to: int = NOWHERE
-    """While this names a shard, the family is fenced: no shard accepts its requests."""
+    """The shard to which the family is being moved, or NOWHERE.
+
+    During the move the family is *fenced*: no shard accepts its requests.
+    """
     move_id: int = 0
-    """The position of the fence under which the family last moved, or 0 if it never did."""
+    """Identifies the family's last move by the position of the entry that set `moving_to`, or is 0 without a move."""
     seeds: tuple[TopicSeed, ...] | None = None
     """The topics that the shard creates when the family arrives. Only releases before 0.4.0 write them."""
 
@@ -119,13 +122,16 @@ class MoveState(IntEnum):
     """The move is complete, or was aborted."""
     FAILED = 3
     UNDONE = 4
-    """The home was restored from before the move. Another shard keeps its copy, which may be the last one."""
+    """The family's home was restored to a state from before the move.
+
+    Another shard keeps its copy of the family, because that may be the only one left.
+    """
     UNCHECKED = 5
-    """A restored shard keeps its copy until the home responds, and is seen to have the family."""
+    """A restored shard keeps its old copy of the family until the family's home confirms that it has the family."""
 
 
 class Move(_Entry, frozen=True, tag=5):
-    """The last move of a family that was asked for. Shards before cluster version 10 get no such entries."""
+    """The last requested move of a family. Shards before cluster version 10 get no such entries."""
 
     family: str
     target: int
@@ -151,13 +157,19 @@ class CopyState(msgspec.Struct, frozen=True, array_like=True):
     shard: str = ""
     number: int = NOWHERE
     cluster_id: str = ""
-    """The id that the group had when its copy was last complete. Restored data has another id, and does not serve."""
+    """The group's cluster id when its copy was last complete.
+
+    A group that was restored from a backup has a new id, and serves no requests while the two differ.
+    """
     source_id: str = ""
     """The cluster id of the shard 0 that `position` refers to."""
     position: int = 0
     """The copy has every entry up to this position."""
     seen: int = 0
-    """The highest position that a source has had. An earlier source would bring revoked tokens back."""
+    """The highest position that shard 0 was ever seen to have.
+
+    A shard 0 with a lower one is out of date, and copying from it could bring revoked tokens back.
+    """
 
 
 class CopiedToken(msgspec.Struct, frozen=True, array_like=True):
@@ -180,7 +192,7 @@ class ShardOperation(Operation, frozen=True):
 
 
 class ChangeDirectory(ShardOperation, frozen=True, tag=100):
-    """Writes all entries in shard 0, or none if one of them has changed since it was read."""
+    """Writes these entries to shard 0's directory, or none of them if one has changed since it was read."""
 
     entries: tuple[Entry, ...]
 
@@ -189,14 +201,14 @@ class ChangeDirectory(ShardOperation, frozen=True, tag=100):
 
 
 class PlaceFamily(ShardOperation, frozen=True, tag=101):
-    """Chooses a home for a topic's family in shard 0, unless it has one."""
+    """Chooses a home for the family of the topic `name`, unless it has one. Shard 0 applies this operation."""
 
     keys_max: ClassVar[int] = 1
     name: str
 
 
 class CopyDirectory(ShardOperation, frozen=True, tag=102):
-    """Adds entries to a group's copy, unless another copy was applied since this one was prepared."""
+    """Adds entries to this shard's copy of the directory, unless that copy has changed since this was prepared."""
 
     state: CopyState
     entries: tuple[Entry, ...]

@@ -16,12 +16,15 @@ from falconq_cluster.machine.versions import (
 )
 
 EDIT_KEYS_MAX = 15
-"""Keys that one edit writes at most (P12): a message leaves its record batch, which is cut into four at most, with the
-positions of their ids and the partition (11), is counted as a tombstone (1), and enters another level (3)."""
+"""Changing or cancelling one message writes at most this many keys to the store (P12).
+
+11 are for cutting its record batch into up to four, with the keys that locate their ids and the partition's row. One
+counts the removed message in its topic, and 3 store the message in its new place.
+"""
 
 
 class ChangeMessage(TopicRequest, frozen=True, tag=42):
-    """Change the level or the due time of a message that was never delivered."""
+    """Change the priority level or the due time of a message that was never delivered."""
 
     keys_max: ClassVar[int] = EDIT_KEYS_MAX
     log_index: int
@@ -29,7 +32,7 @@ class ChangeMessage(TopicRequest, frozen=True, tag=42):
     """The message's id is "<log_index>.<number>"."""
     partition: int = -1
     offset: int = -1
-    """Where the proposing node has it stored; -1 while it is delayed."""
+    """The message's partition and offset as the proposing node found them, or -1 while it is delayed."""
     level: int = -1
     """The new level, or -1 to keep the present one."""
     due_ms: int = -1
@@ -49,7 +52,10 @@ class CancelMessage(TopicRequest, frozen=True, tag=43):
     number: int
     partition: int = -1
     offset: int = -1
-    """All as in ChangeMessage."""
+    """The message has the id "<log_index>.<number>".
+
+    `partition` and `offset` are where the proposing node found it, or -1 while it is delayed.
+    """
 
     def size_bytes(self) -> int:
         return len(self.topic) + 96
@@ -83,12 +89,12 @@ class RedriveFromQueue(RedriveMessage, frozen=True, tag=118):
     since: ClassVar[int] = PARTIAL_MOVES_VERSION
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """Dropping the consumer's key queues changes its cursors in each partition."""
+        """Adds a key for each partition, because dropping the consumer's per-key queues rewrites all its cursors."""
         return KeysWritten(partitions + EDIT_KEYS_MAX)
 
 
 class RedriveInOrder(TopicRequest, frozen=True, tag=184):
-    """Apply single redrives of one topic in order, and stop at the first that the entry has no room for."""
+    """Redrive single dead letters of one topic in order, until the log entry reaches its limit of work."""
 
     since: ClassVar[int] = JOB_FACTS_VERSION
     adds_messages: ClassVar[bool] = True
@@ -108,7 +114,7 @@ class RedrivenInOrder(msgspec.Struct, frozen=True, tag=True):
 
 
 class MessageChanged(msgspec.Struct, frozen=True, tag=True):
-    """The message is as the operation asked."""
+    """The result of an edit, which says where the message is now."""
 
     topic: str
     partition: int
@@ -116,7 +122,7 @@ class MessageChanged(msgspec.Struct, frozen=True, tag=True):
     offset: int
     """-1 while it is delayed."""
     due_ms: int
-    """Log time at which it enters its level; 0 if it is not delayed."""
+    """The log time at which it becomes due, or 0 if it is not delayed."""
 
 
 EditOperation = ChangeMessage | CancelMessage | RedriveMessage | RedriveMessageToFailed | RedriveFromQueue

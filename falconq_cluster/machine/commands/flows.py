@@ -17,7 +17,11 @@ FLOW_STEPS_MAX = 100_000
 ADVANCES_MAX = 50
 """One `AdvanceFlows` has at most this many cancellations, and as many finished tasks."""
 _JOIN_KEYS = 8
-"""A final job adds its task and the page of its flow, and the job before it is kept for longer."""
+"""A forward with a final job writes at most this many more keys to the store.
+
+They are the final job's `FlowTaskRow`, the row with the flow's state, and those that keep the forwarding job for
+longer.
+"""
 
 
 class JobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -25,7 +29,7 @@ class JobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     topic: str
     topic_number: int
-    """This is the `receipt_number` of that topic."""
+    """The topic's `receipt_number`, which tells it from other topics that have had its name, and survives a move."""
     log_index: int
     number: int
 
@@ -39,9 +43,12 @@ class ForwardSteps(ForwardJobs, frozen=True, tag=195):
 
     since: ClassVar[int] = FLOWS_VERSION
     order: tuple[int, ...] = ()
-    """For each message in the order of the request, its place among the new ids. Empty means that they agree."""
+    """For each message in the order of the request, its index among the new ids. Empty means that both orders agree."""
     sources: tuple[int, ...] = ()
-    """For each message in the order of the request, its place in `leases`. Empty means all leases together."""
+    """For each message in the order of the request, the index in `leases` of the job that it came from.
+
+    Empty means that each message came from all those jobs together.
+    """
     final: AppendManyKept | None = None
     """One message, which is due once all steps have ended."""
     is_only_final: bool = False
@@ -77,4 +84,7 @@ class AdvanceFlows(Operation, frozen=True, tag=197):
     since: ClassVar[int] = FLOWS_VERSION
     cancellations: list[CancelJobs | CancelMessage]
     finished: list[tuple[JobRef, int]]
-    """The job of each task whose walk has ended, and the `FlowState.revision` at which that walk began."""
+    """The final or cancelled jobs (see `FlowTaskRow`) whose steps the leader has finished walking through.
+
+    Each comes with the `FlowState.revision` at which that walk began.
+    """

@@ -17,7 +17,7 @@ EXPECTED_MAX = 400
 class _ImportOperation(ShardOperation, frozen=True):
     since: ClassVar[int] = FAMILY_MOVES_VERSION
     travels_alone: ClassVar[bool] = True
-    """It reads the store, which must have all earlier changes."""
+    """It needs a command of its own because it reads the store, which has a command's changes only after its end."""
     families: tuple[str, ...]
 
     def keys_written(self, _partitions: int) -> KeysWritten:
@@ -35,12 +35,12 @@ class ExpectFamilies(_ImportOperation, frozen=True, tag=104):
 
 class _PageOperation(_ImportOperation, frozen=True):
     attempt: bytes
-    """Random bytes that stand for one copy from its first page on."""
+    """Random bytes that identify one attempt to copy the families. All pages (parts) of that copy carry them."""
     sequence: int
-    """The number of earlier pages. A first page ends any other attempt."""
+    """The number of earlier pages of this attempt. A page with 0 ends any other attempt."""
     log_time_ms: int
     elapsed_ms: int
-    """Both are the source's times when it made the page."""
+    """The source shard's log time and elapsed time when it made this page of the copy."""
 
 
 class ImportRows(_PageOperation, frozen=True, tag=105):
@@ -83,19 +83,19 @@ class StagedTopic(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FinishImport(_PageOperation, frozen=True, tag=106):
-    """Turn a complete copy into topics. They stay fenced until the directory names this shard as their home.
+    """Turn a complete copy into topics. They accept no requests until the directory names this shard as their home.
 
-    It loads a bounded number of staged topics, and is repeated until none is left.
+    It loads a bounded number of the copied topics, and is repeated until none is left.
     """
 
     fences: tuple[Home, ...]
-    """The source's entry of each family when it made the last page."""
+    """Each family's entry in the source shard's directory, at the time when the source sent the last rows."""
     paused_ms: tuple[int, ...]
-    """The source's elapsed time at which each family was fenced."""
+    """For each family, the source shard's elapsed time at which it stopped accepting the family's requests."""
     id_index: int
-    """The source's `Machine.id_index`."""
+    """The source shard's `Machine.id_index`, which is the highest index that its message ids can have."""
     topics: tuple[MovedTopic, ...]
-    """A source before cluster version 10 sends all topics here, and stages none."""
+    """A source before cluster version 10 describes all topics here, instead of sending a `StagedTopic` for each."""
 
 
 ImportOperation = ExpectFamilies | ImportRows | FinishImport

@@ -24,9 +24,9 @@ from falconq_cluster.machine.versions import (
 RUNS_MAX = 200
 """The most runs in one `RunDueSchedules`, with up to three keys each (P12)."""
 SPANS_MAX = 4
-"""The number of earlier spans of runs that a schedule remembers."""
+"""A schedule remembers at most this many earlier `Span`s, so that it repeats no run after log time is set back."""
 ANY_SCHEDULE, NO_SCHEDULE = -1, 0
-"""In place of an expected version: the schedule may have any or be missing, or it must be missing."""
+"""Special values of `expected_version`: there is no condition, or the schedule must not exist."""
 
 Span = tuple[LogTimeMs, LogTimeMs]
 """The planned times of the first and the last of some runs that followed each other."""
@@ -66,7 +66,7 @@ class ScheduleRequest(TopicRequest, frozen=True):
 
 
 class SetSchedule(ScheduleRequest, frozen=True, tag=122):
-    """Create or change a schedule. Only another timing changes its next run, and nothing changes its pause."""
+    """Create or change a schedule. Its next run changes only if `timing` does, and a paused schedule stays paused."""
 
     timing: Timing
     options: ScheduleOptions
@@ -120,7 +120,7 @@ class PauseSchedule(ScheduleRequest, frozen=True, tag=124):
     version: int
     """The schedule must have this version."""
     next_ms: int
-    """The log time of the first run after a pause that ends."""
+    """When the schedule is resumed, this is the log time of its next run."""
 
 
 class RunSchedule(ScheduleRequest, frozen=True, tag=125):
@@ -131,7 +131,7 @@ class RunSchedule(ScheduleRequest, frozen=True, tag=125):
     version: int
     part: Part
     routed_by: int
-    """This is as in `AppendMany`."""
+    """The number of partitions that the proposer assumed when it chose the partition of `part` (see `Append`)."""
     key: str = ""
     """With this idempotency key, a repeat within the topic's dedupe window publishes nothing."""
 
@@ -151,7 +151,7 @@ class DueRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     missed_count: int
     """The number of runs before `next_ms` that are left out, because their time has passed."""
     part: Part | None
-    """The message, which has no delay. It is None if the run is missed too, or has a refusal."""
+    """The message, which has no delay. It is None if this run itself is missed, or if `refusal` is set."""
     routed_by: int = 0
     refusal: str = ""
     """The error code if the proposer has refused the message, as when the disks are full."""
@@ -177,7 +177,7 @@ class Rewind(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RewindSchedules(Operation, frozen=True, tag=129):
-    """Move the next run earlier for schedules, also paused ones, that computed it before log time went back."""
+    """After log time was set back, move up the next runs that were computed before. This includes paused schedules."""
 
     since: ClassVar[int] = SCHEDULE_HISTORY_VERSION
     rewinds: list[Rewind]

@@ -47,7 +47,7 @@ class QueueCommand(TopicRequest, frozen=True):
         return len(self.topic) + 256
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """A purge writes most: each partition and its cursors, the consumer, and deletions of keys and delays."""
+        """Counts the keys of a purge, which writes most: all partitions and cursors, the consumer, and deletions."""
         return KeysWritten(2 * partitions + 16)
 
 
@@ -86,7 +86,7 @@ class PurgeQueue(QueueCommand, frozen=True, tag=112):
 
 
 class UseGroups(QueueCommand, frozen=True, tag=116):
-    """Let the message groups of a standard queue take turns. A queue that never sees a group saves that work."""
+    """Let the message groups of a standard queue take turns. This is off until a queue gets a group, to save work."""
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -111,7 +111,7 @@ class SettleReceipts(QueueCommand, frozen=True, tag=113):
         return len(self.topic) + 64 + len(self.receipts) * LEASE_BYTES
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """Counts a lease for each receipt, with its run or the cursors of a trimmed message."""
+        """Counts two keys for each receipt: its lease, and a row shared with other leases or the consumer's cursors."""
         del partitions
         return KeysWritten(2 * len(self.receipts) + 1)
 

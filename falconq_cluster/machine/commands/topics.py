@@ -28,12 +28,15 @@ class SetTopic(TopicRequest, frozen=True, tag=10):
     """Create a topic, or change the settings of one."""
 
     keys_max: ClassVar[int] = 3
-    """The topic, an addition of partitions, and the dead-letter topic."""
+    """It writes the topic's row, the row that records added partitions, and the dead-letter topic's row."""
     travels_alone: ClassVar[bool] = True
     if_version: int
-    """The version that the topic must have, or one of the three constants above; else `precondition_failed`."""
+    """The version that the topic must have, or `ANY_VERSION`, `EXISTING_VERSION` or `MISSING_VERSION`.
+
+    A mismatch is refused as `precondition_failed`.
+    """
     is_change: bool
-    """The topic must exist."""
+    """Whether the topic must exist already."""
     given: TopicSettings
     """Other settings keep their values, or take their defaults in a new topic."""
 
@@ -46,7 +49,10 @@ class SetTopic(TopicRequest, frozen=True, tag=10):
         return self.given.dead_letter_topic or ""
 
     def later_settings(self) -> LaterTopicSettings:
-        """Returns the later settings that it names. The older operations have them as fields with the same names."""
+        """Returns the settings from after cluster version 1 that this operation sets.
+
+        The subclasses before `ConfigureTopic` have them as fields with the same names.
+        """
         fields = msgspec.structs.asdict(self)
         return LaterTopicSettings(**{name: fields.get(name) for name in LaterTopicSettings.__struct_fields__})
 
@@ -85,7 +91,10 @@ class SetTopicWithDefault(SetFairTopic, frozen=True, kw_only=True, tag=188):
 
 
 class ConfigureTopic(SetTopic, frozen=True, kw_only=True, tag=189):
-    """A `SetTopic` with any later settings. It replaces the three operations above, and needs no successor."""
+    """A `SetTopic` that can carry any setting from after cluster version 1, including future ones.
+
+    It replaces `SetLimitedTopic`, `SetFairTopic` and `SetTopicWithDefault`.
+    """
 
     since: ClassVar[int] = LATER_SETTINGS_VERSION
     later: LaterTopicSettings
@@ -105,7 +114,7 @@ class DeleteTopic(TopicRequest, frozen=True, tag=11):
     """Delete a topic; its messages are erased later (P12)."""
 
     keys_max: ClassVar[int] = 2
-    """The topic, and its deletion."""
+    """It deletes the topic's row, and writes a `DeletionRow`, by which the rest is erased later."""
     travels_alone: ClassVar[bool] = True
     deletes_topic: ClassVar[bool] = True
     if_version: int
@@ -115,7 +124,7 @@ class DeleteTopic(TopicRequest, frozen=True, tag=11):
 
 
 class EraseDeleted(Operation, frozen=True, tag=12):
-    """Erase the next keys of deleted topics and consumers, within P12's bounds."""
+    """Erase the next keys of deleted topics and consumers, as many as one log entry may (P12)."""
 
 
 class TopicSet(msgspec.Struct, frozen=True, tag=True):
@@ -138,17 +147,17 @@ class TopicSet(msgspec.Struct, frozen=True, tag=True):
 
 
 class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the progress of a topic's consumers allows to be removed, found by the proposing node."""
+    """What can be removed from a topic because its consumers are done with it, as the proposing node has found."""
 
     topic: str
     number: int
     """The topic's number."""
     index: int
-    """`Machine.id_index` when the scan began: it saw every consumer that had its number by then."""
+    """`Machine.id_index` when the scan began. The scan has seen every consumer that was created up to that index."""
     acked: list[tuple[int, int, int]]
     """(partition, level, offset before which every consumer has settled everything)."""
     erasable: list[tuple[int, int, int]]
-    """(partition, level, base offset before which all is trimmed and no attempt remembers anything)."""
+    """Each is a (partition, level, base offset) below which all batches are trimmed and no repeated pull needs any."""
     held: list[tuple[str, int, int]]
     """(consumer, partition, level) with trimmed messages in flight."""
 
@@ -158,7 +167,10 @@ class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ApplyRetention(Operation, frozen=True, tag=40):
-    """Trim what topics need not retain, and erase what is trimmed, within P12's bounds."""
+    """Remove (trim) the messages that topics need not retain, and erase trimmed ones from the store.
+
+    It does only as much as one log entry may (P12).
+    """
 
     topics: list[str]
     """The topics that may exceed their limits of age or size."""
@@ -167,7 +179,10 @@ class ApplyRetention(Operation, frozen=True, tag=40):
 
 
 class LevelGaps(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The trimmed parts of one level that lie after record batches which attempts still need."""
+    """Ranges of trimmed record batches in one level that can be erased, although earlier batches must stay.
+
+    Those earlier batches stay because a repeated pull may still return their messages.
+    """
 
     topic: str
     topic_number: int
@@ -178,7 +193,7 @@ class LevelGaps(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ApplyRetentionWithGaps(ApplyRetention, frozen=True, kw_only=True, tag=49):
-    """Apply retention, and also erase these gaps."""
+    """An `ApplyRetention` that also erases the trimmed record batches which `levels` names."""
 
     since: ClassVar[int] = ERASURE_GAPS_VERSION
     levels: list[LevelGaps]
@@ -193,21 +208,24 @@ class SettledBatches(msgspec.Struct, frozen=True, array_like=True, gc=False):
     topic: str
     topic_number: int
     index: int
-    """This is as in `RetentionScan`."""
+    """`Machine.id_index` when the scan began. The scan has seen every consumer that was created up to that index."""
     partition: int
     level: int
     batches: list[tuple[bytes, bytes]]
-    """The key of each batch, in ascending order, with a little-endian bit for each of its settled messages. From
-    cluster version 10 on, it also has the gaps that can be joined with a neighbour, without bits."""
+    """The key of each batch, in ascending order, with a little-endian bitmap of its settled messages.
+
+    From cluster version 10 on, the list also has gaps (placeholders for removed messages) that can be joined with a
+    neighbour. Their bitmaps are empty.
+    """
 
 
 class RemoveSettled(Operation, frozen=True, tag=120):
-    """Replace settled messages by gaps, within P12's bounds."""
+    """Replace settled messages by gaps, which are empty record batches, as many as one log entry may (P12)."""
 
     since: ClassVar[int] = SETTLED_GAPS_VERSION
     levels: list[SettledBatches]
     is_last: bool
-    """Whether the proposer knows of no more."""
+    """Whether the proposer knows of no further settled messages to remove."""
 
 
 class FullTopic(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -219,13 +237,19 @@ class FullTopic(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     """This is the version of the topic's settings."""
     appended: tuple[int, int]
-    """The number and the size of all messages that the topic had received when the scan or its search began."""
+    """The number and the size of all messages that the topic had ever received when the scan began.
+
+    If the leader's search for expired messages began earlier, they are from that time.
+    """
     unseen: tuple[int, int]
     """The number and size of the messages in levels that the scan had no time to finish. Any of them may be settled."""
 
 
 class DropOverflow(Operation, frozen=True, tag=130):
-    """Remove the settled messages, then drop the excess over the size limits, counting only what the scan has seen."""
+    """Remove these topics' settled messages, and then drop further messages until the topics fit their size limits.
+
+    Only the messages that the leader's scan has seen count toward those limits.
+    """
 
     since: ClassVar[int] = OVERFLOW_VERSION
     topics: list[FullTopic]
@@ -235,7 +259,7 @@ class Purge(TopicRequest, frozen=True, tag=41):
     """Trim all messages of a topic; they are erased later (P12)."""
 
     keys_max: ClassVar[int] = 2
-    """The partitions are written by a command of their own."""
+    """This leaves out the row of each partition, because the operation is alone in its command and can afford them."""
     travels_alone: ClassVar[bool] = True
 
     def size_bytes(self) -> int:

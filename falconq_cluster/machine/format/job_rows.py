@@ -21,9 +21,9 @@ PAGE_SIZE = 1 << PAGE_BITS
 OUTCOME_BYTES = 64
 """This much counts toward limits for each message whose outcome is kept, and again for each result."""
 HISTORY_BYTES = 160
-"""This much counts for a `DeadRow` and its timer, beside its texts."""
+"""A `DeadRow` and its timer count this many bytes toward limits, plus the length of the row's texts."""
 UNIQUE_BYTES = 96
-"""This much counts for a `UniqueRow` and its timer, beside their keys."""
+"""A `UniqueRow` and its timer count this many bytes toward limits, plus the length of their keys."""
 NO_RESULT = b"\0"
 """A stored result that begins with this byte is a sentence on why there is no result. No JSON begins with it."""
 
@@ -52,9 +52,9 @@ class JobRun(msgspec.Struct, array_like=True, gc=False):
     partition: int
     level: int
     offset: int
-    """This is -1 while they are delayed."""
+    """The offset of the first message, or -1 while the messages are delayed."""
     only_for: int = 0
-    """This is as in `keys.RecordBatch`."""
+    """The `keys.consumer_hash` of the only consumer that receives the messages, or 0 if all do."""
     removal: Removal = Removal.NONE
     removed_ms: LogTimeMs = 0
 
@@ -64,25 +64,31 @@ class JobRun(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def members(self) -> int:
-        """Bit i is set for the i-th id of its page. The run must lie in one page."""
+        """The run's messages as a bitmap, in which bit i is the i-th id of a page of 64 ids.
+
+        The run must lie in one page.
+        """
         return (1 << self.count) - 1 << self.number % PAGE_SIZE
 
 
 class JobsRow(Row, frozen=False):  # type: ignore[misc]
-    """A page of ids. It outlives its messages by the time for which their outcomes are kept."""
+    """The kept jobs among 64 successive ids, which is a *page*. It stays as long as any of their outcomes is kept.
+
+    A set of *members* is a bitmap in which bit i stands for the page's i-th id.
+    """
 
     written_count: ClassVar[int] = 3
     runs: list[JobRun] = msgspec.field(default_factory=list)
     until_ms: ElapsedMsOrZero = 0
     """The outcomes of the removed messages are kept until this time, unless they have an earlier one in `expiries`."""
     dead_count: int = 0
-    """The page also stays as long as any of this many `DeadRow`s of its messages does."""
+    """The number of `DeadRow`s of the page's messages. The page is not deleted while it has any."""
     expiries: tuple[tuple[int, ElapsedMs], ...] = ()
     """Each pair has members that were removed before the rest of the page, and the time until which they are kept."""
     uncounted: int = 0
-    """The members whose keep time is over while their messages stay. They count only as messages from then on."""
+    """The members whose messages are still stored after their outcomes' time is over. They add no `counted_bytes`."""
     forgotten: int = 0
-    """The members that have left `runs`. The ends and tries of some consumers may still name them."""
+    """The members that were deleted from `runs`. A consumer's `EndsRow` or `TriesRow` may still name them."""
 
     @property
     def members(self) -> int:
@@ -115,7 +121,7 @@ class JobsRow(Row, frozen=False):  # type: ignore[misc]
 
 
 class PositionsRow(Row, frozen=True):
-    """A page of offsets, in which a settlement finds the ids of its messages. Removed messages leave it."""
+    """Maps 64 successive offsets to job ids, so that a settlement finds its jobs. Removed messages leave the row."""
 
     runs: list[JobRun] = msgspec.field(default_factory=list)
 
@@ -154,7 +160,7 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What each step stores about its flow."""
 
     first: JobRef
-    """The id of the first job's publish."""
+    """The job that began the flow, by the id that its publish returned."""
     keep_ms: DurationMs
     """The first job's outcome was to be kept for this long, which is also the longest wait of a final job."""
 
@@ -163,7 +169,7 @@ class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What is stored with the first job of a flow, once that has a final job or is cancelled."""
 
     keep_ms: DurationMs = 0
-    """This is `Flow.keep_ms` from the first final job on, and 0 before."""
+    """It is 0 until the flow gets its first final job, and then `Flow.keep_ms`."""
     step_count: int = 0
     """The number of steps that were forwarded since the flow got its first final job."""
     revision: int = 0
@@ -176,27 +182,31 @@ class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     steps: Steps | None
     order: tuple[int, ...]
-    """This is as in `Links`."""
+    """The indexes in `steps` of those that are awaited, in the order of their forward. Empty means all, by id."""
 
 
 class FactsRow(Row, frozen=False):  # type: ignore[misc]
-    """What the messages of one page of ids said about their jobs. It is written by the entry that gave those ids.
+    """Facts about the jobs of one page of 64 ids, such as their keys and flows.
 
-    Each pair has a message's position in the page.
+    The log entry that assigned those ids writes the row. Each tuple begins with a message's position in the page,
+    unless its field says otherwise.
     """
 
     written_count: ClassVar[int] = 4
     published_ms: LogTimeMs = 0
     keys: list[tuple[int, bytes]] = msgspec.field(default_factory=list)
     job_ids: list[tuple[int, str]] = msgspec.field(default_factory=list)
-    """The id of the publish, for a message that a redrive has made."""
+    """For each message that a redrive has made, the id that the job's original publish returned."""
     sources: list[tuple[int, str, str]] = msgspec.field(default_factory=list)
-    """Each has members as in `End`, and the topic and the id of the job that forwarded them."""
+    """Each has a bitmap of positions in the page, and the topic and the id of the job that forwarded those messages."""
     flows: tuple[tuple[int, Flow], ...] = ()
-    """Each has members as in `End`, which are steps of that flow."""
+    """Each has a bitmap of positions in the page, and the flow whose steps those messages are."""
     flow_states: tuple[tuple[int, FlowState], ...] = ()
     awaited: tuple[tuple[int, Awaited], ...] = ()
-    """Each final job has this, so that it finds its steps whatever becomes of the job that named it."""
+    """The steps for which each final job waits.
+
+    They are stored here because the job that forwarded them may be deleted first.
+    """
 
     def source_of(self, number: int) -> tuple[str, str] | None:
         return next(((topic, job) for members, topic, job in self.sources if members >> number % PAGE_SIZE & 1), None)
@@ -229,7 +239,7 @@ class TriesRow(Row, frozen=False):  # type: ignore[misc]
     workers: list[tuple[bytes, WorkerName]] = msgspec.field(default_factory=list)
     """Each pair is a worker's tag and its name. A worker that has settled nothing in this page is missing."""
     noted: int = 0
-    """The members that may have a `NotesRow`."""
+    """A bitmap of the page's messages that may have a `NotesRow`."""
 
     def of(self, number: int) -> Try | None:
         return next((each for each in self.tries if each.members >> number % PAGE_SIZE & 1), None)
@@ -240,7 +250,7 @@ class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     topic: str
     topic_number: int
-    """This is the `receipt_number` of that topic."""
+    """The topic's `receipt_number`, which tells it from other topics that have had its name, and survives a move."""
     log_index: int
     number: int
     count: int
@@ -257,7 +267,7 @@ class Links(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a forward stores beside the ids of its steps: their order, and its final job."""
 
     order: tuple[int, ...] = ()
-    """The places of the job's own steps among the `Steps`, in the order of the forward. Empty means all, by id."""
+    """The indexes in `Steps` of this job's own steps, in the order of the forward. Empty means all, in order of id."""
     final: JobRef | None = None
     is_shared: bool = False
     """Whether the forward acknowledged several jobs, without saying which of them each step came from."""
@@ -284,7 +294,10 @@ class NotesRow(Row, frozen=True):
     progress: bytes = b""
     steps: Steps | None = None
     is_counted: bool = True
-    """It is false once the outcome's keep time is over. Only the steps are left then, and count with the message."""
+    """Whether the row counts toward limits of bytes.
+
+    Once the outcome's time is over, the row keeps only the job's steps, and the size of the message covers it.
+    """
     links: Links = NO_LINKS
 
     @property
@@ -307,9 +320,10 @@ class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class DeadRow(Row, frozen=True):
-    """A message that died for one consumer, and where it went on (machine/operations/dead_letters/history.py).
+    """The history of a message that died for one consumer: why it died, and which dead letter it became.
 
-    A message that was cancelled for one consumer has such a row too, which names no dead letter.
+    A message that was cancelled for one consumer has such a row too, which names no dead letter. See
+    machine/operations/dead_letters/history.py.
     """
 
     written_count: ClassVar[int] = 14
@@ -327,7 +341,7 @@ class DeadRow(Row, frozen=True):
     """This is the `receipt_number` of the dead letter's topic, which a move does not change."""
     letter: Stored
     check_ms: ElapsedMs
-    """The time of its timer, at which it is deleted unless it is still needed."""
+    """The time at which the row is next checked, and deleted unless it is still needed."""
     copy: Stored | None = None
     """The message that a redrive has made of the dead letter."""
     is_lease_expired: bool = False
@@ -343,7 +357,7 @@ class DeadRow(Row, frozen=True):
 
 
 class LevelStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a consumer has skipped in one level, by its start and its seeks."""
+    """The messages of one partition and priority that a consumer has skipped, by where it started and by seeks."""
 
     partition: int
     level: int
@@ -360,7 +374,10 @@ class StartRow(Row, frozen=True):
     levels: tuple[LevelStart, ...]
     """A level in which it has always started at offset 0 is left out."""
     first_starts: tuple[tuple[int, int, int], ...] | None = None
-    """The partition, level and offset of its first start, where that was not 0. Seeks from version 11 on set it."""
+    """The (partition, level, offset) at which the consumer first started, for each level in which it was not at 0.
+
+    It is None until a seek in cluster version 11 or later sets it.
+    """
 
 
 def page_size(_key: bytes, value: bytes) -> int:
@@ -384,16 +401,19 @@ class UniqueRow(Row, frozen=True):
     number: int
     partition: int
     offset: int
-    """The offset from its last publish, or -1 if that was delayed. An edit or its due time may have moved it since."""
+    """The offset that the job's last publish gave it, or -1 if that was delayed.
+
+    The message may be elsewhere by now, because it was edited or has become due.
+    """
     published_ms: LogTimeMs
     first_ms: ElapsedMs
-    """The earliest time at which a publish has made it due."""
+    """The earliest due time that any publish of this job has set."""
     check_ms: ElapsedMsOrZero = 0
-    """The time of its timer."""
+    """The time at which the row is next checked, and deleted unless it is still needed."""
     due_ms: LogTimeMs = 0
-    """When its last publish has made it due, or 0 without a delay. An edit may have changed that since."""
+    """The due time that the job's last publish has set, or 0 without a delay. An edit may have changed it since."""
     earlier: tuple[int, ...] = ()
-    """The id, the position and the due time of the job before it, which may still wait."""
+    """The log index, number, partition, offset and due time of the key's previous job, which may still wait."""
     replacing: tuple[int, ...] = ()
     """The id of the key's last job that a publish with `replace` has made or changed. It supersedes all before it."""
     older_count: int = 0
@@ -417,7 +437,10 @@ def unique_size(key: bytes, _value: bytes) -> int:
 
 
 def result_size(_key: bytes, value: bytes) -> int:
-    """Returns the counted size of a result. A timer has no value, and counts with its page or history instead."""
+    """Returns what a row of `keys.KEPT` counts toward limits.
+
+    Only a result counts. A row without a value is a timer, which is included in the size of the row that it is for.
+    """
     return OUTCOME_BYTES + len(value) if value else 0
 
 

@@ -71,9 +71,9 @@ LEASE_RUN = _table(
     0x32, "lease run", Owner.CONSUMER, "partition:I offset:Q", rows.LeaseRunRow, since=4, room=Room.OVERHEAD
 )
 TAKEN = _table(0x33, "taken messages", Owner.CONSUMER, "partition:I level:B page:Q", since=8, room=Room.OVERHEAD)
-"""The value is a bitmap of messages beyond the cursor."""
+"""The value is a bitmap of the messages beyond the cursor that were delivered out of turn or have expired."""
 KEY_QUEUE = _table(0x34, "key queues", Owner.CONSUMER, "key_hash", rows.KeyRow, since=8, room=Room.OVERHEAD)
-"""Key queues have a number of their own in place of the consumer's, so that they can be erased without it."""
+"""These keys have `KeyIndex.number` in place of the consumer's, so that the queues can be erased by themselves."""
 KEY_PAGE = _table(
     0x35, "page of a key queue", Owner.CONSUMER, "key_hash:8s level:B page:Q", since=8, room=Room.OVERHEAD
 )
@@ -263,7 +263,7 @@ _DUE = TABLES[DUE].layout
 _DELAYED = TABLES[DELAYED].layout
 _ID = struct.Struct(">QQI")
 NUMBER_MAX = (1 << 32) - 2
-"""Highest number of a message within its log index; one below the maximum, so that number + 1 fits a key too."""
+"""The highest number in a message id "<log index>.<number>". It leaves room for number + 1 in a key's 32 bits."""
 INDEX_MAX = OFFSET_MAX = (1 << 64) - 1
 _RETRY = TABLES[RETRY].layout
 _RETRY_EXPIRY = TABLES[RETRY_EXPIRY].layout
@@ -282,16 +282,22 @@ class RecordBatch(NamedTuple):
     size: int
     """Bytes of its packed records."""
     stamp_ms: int
-    """Log time at which it was appended; along a level it falls only where the clock was set back."""
+    """The log time at which it was appended. A later batch has an earlier time only if the clock was set back."""
     expires_ms: int = 0
     """Log time from which it is no longer delivered; 0 for never."""
     log_index: int = 0
     first_id: int = 0
-    """Record i has the id "<log_index>.<first_id + i>". Set only if the records had ids before they entered the level;
-    otherwise both are 0 here, and the ids are in the batch header."""
+    """Record i has the id "<log_index>.<first_id + i>".
+
+    Both fields are set only if the records got their ids before this batch was appended, as delayed messages do.
+    Otherwise both are 0, and the ids are in the batch header.
+    """
     entered_index: int = 0
     entered_id: int = 0
-    """The ids that such a batch would have received on entering the level: they rise along a level."""
+    """If `log_index` is set, these two fields are the id that a new message would have got in this batch's place.
+
+    Unlike the real ids, they rise from batch to batch.
+    """
     only_for: int = 0
     """The `consumer_hash` of the only consumer that receives it, or 0 for all. Only a redrive sets it."""
 
@@ -325,7 +331,7 @@ class RecordBatch(NamedTuple):
 
 
 class Placed(NamedTuple):
-    """Messages of one batch that had their ids before they entered its level, as described by their key."""
+    """A key of `PLACED`, by which messages are found that got their ids before their batch was appended."""
 
     topic: int
     """Number of the topic."""
@@ -335,7 +341,7 @@ class Placed(NamedTuple):
 
 
 class Waiting(NamedTuple):
-    """Delayed messages of one part of one append, as described by their keys."""
+    """Delayed messages that were published together for one partition and priority, as described by their keys."""
 
     due_ms: int
     topic: int
@@ -353,13 +359,13 @@ class KeptKind(IntEnum):
     DEAD_JOB = 2
     PAGE = 3
     UNIQUE_KEY = 4
-    """The timer has the key in place of a consumer."""
+    """A timer of this kind has the unique key in `Kept.consumer`."""
     ENDS = 5
-    """The time of some of a consumer's ends in a page is over, although their messages may stay."""
+    """Some outcomes in a consumer's `EndsRow` need no longer be kept, although their messages may still be stored."""
 
 
 class Kept(NamedTuple):
-    """A result or a timer, as described by its key."""
+    """A key of the table `KEPT`. It holds a job's result until a time, or is a timer for checking another row then."""
 
     until_ms: int
     kind: int
@@ -414,17 +420,20 @@ def table_and_topic(key: bytes) -> bytes:
 
 
 def topic_range(prefix: bytes, topic: int, last: int = 0) -> tuple[bytes, bytes]:
-    """Returns (start, stop) of a topic's keys below a prefix of `OF_TOPICS`, with those of the topics up to `last`."""
+    """Returns (start, stop) of a topic's keys in the table with this prefix, which must be in `OF_TOPICS`.
+
+    With `last`, the range covers all topics with numbers from `topic` to `last`.
+    """
     return prefix + topic.to_bytes(8, "big"), prefix + ((last or topic) + 1).to_bytes(8, "big")
 
 
 def consumer_range(prefix: bytes, topic: int, consumer: int) -> tuple[bytes, bytes]:
-    """(start, stop) of the keys of one consumer below a prefix of `OF_CONSUMERS`."""
+    """Returns (start, stop) of a consumer's keys in the table with this prefix, which must be in `OF_CONSUMERS`."""
     return prefix + _TOPIC_AND_NUMBER.pack(topic, consumer), prefix + _TOPIC_AND_NUMBER.pack(topic, consumer + 1)
 
 
 def read_topic_number(key: bytes) -> int:
-    """The topic's number in a key below a prefix of `OF_TOPICS`."""
+    """Returns the topic's number from a key of any table in `OF_TOPICS`."""
     return int.from_bytes(key[1:9], "big")
 
 
@@ -495,7 +504,7 @@ def read_lease_key(key: bytes) -> tuple[int, int, int, int]:
 
 
 def taken_prefix(level: bytes, consumer: int) -> bytes:
-    """The common prefix of the consumer's pages of taken messages, in the level with this prefix."""
+    """Returns the prefix of the consumer's keys in the table `TAKEN` for one level. `level` is a `level_prefix`."""
     return TAKEN + level[1:9] + _OFFSET.pack(consumer) + level[9:]
 
 
@@ -504,7 +513,10 @@ def taken_key(prefix: bytes, page: int) -> bytes:
 
 
 def owner(topic: int, index: int) -> bytes:
-    """What follows the prefix in all keys of the key queues with this index number."""
+    """Returns the bytes after the table's prefix in all keys of one consumer's key queues.
+
+    `index` is their `KeyIndex.number`.
+    """
     return _TOPIC_AND_NUMBER.pack(topic, index)
 
 
@@ -549,12 +561,12 @@ def retry_tally_key(topic: int, consumer: int, key: bytes) -> bytes:
 
 
 def timer_key(prefix: bytes, timer: Timer) -> bytes:
-    """`prefix` is the timer's table, followed by its `owner`."""
+    """Returns the key of a timer. `prefix` is the prefix of its table, followed by the bytes from `owner`."""
     return prefix + _OFFSET.pack(timer[0]) + timer[1]
 
 
 def read_timer_key(key: bytes) -> tuple[bytes, Timer]:
-    """Returns the prefix, with the owner, and the timer."""
+    """Splits a `timer_key` into the `prefix` and the timer from which it was built."""
     start = 1 + _TOPIC_AND_NUMBER.size
     return key[:start], (_OFFSET.unpack_from(key, start)[0], key[start + _OFFSET.size :])
 
@@ -573,7 +585,7 @@ def start_key(topic: int, consumer: int) -> bytes:
 
 
 def job_key(prefix: bytes, topic: int, log_index: int, number: int, consumer: str = "") -> bytes:
-    """`number` is that of a page or of a message, as the table declares."""
+    """Returns a key in a table about jobs. `number` is that of a page or of a message, depending on the table."""
     return prefix + _ID.pack(topic, log_index, number) + consumer.encode()
 
 
@@ -662,7 +674,7 @@ def delayed_from(topic: int, log_index: int, number: int) -> bytes:
 
 
 def is_purged(waiting: Waiting, purged_to: bytes) -> bool:
-    """Whether a purge removed these messages. `purged_to` is that of their topic."""
+    """Whether a purge has removed these delayed messages. `purged_to` is their topic's `TopicRow.purged_to`."""
     return bool(purged_to) and delayed_key(waiting) < purged_to
 
 
@@ -672,7 +684,7 @@ def read_delayed_key(key: bytes) -> Waiting:
 
 
 def placed_key(topic: int, batch: RecordBatch) -> bytes:
-    """The key of a batch that has `log_index`."""
+    """Returns the key by which the batch is found from its messages' ids. `batch.log_index` must be set."""
     return PLACED + _PLACED.pack(topic, batch.log_index, batch.first_id, batch.record_count)
 
 

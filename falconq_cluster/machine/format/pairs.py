@@ -16,13 +16,16 @@ from falconq_cluster.machine.format.records import (
 
 
 def name_of(key: bytes) -> str:
-    """What the key holds, and the key: `record batch 20…`."""
+    """Returns the name of the key's table and the key in hex, for reports, as in `record batch 20…`."""
     table = keys.TABLES.get(key[:1])
     return f"{'pair of no known kind' if table is None else table.name} {key.hex()}"
 
 
 def read_pair(key: bytes, value: bytes) -> rows.Row | BatchHeader | None:
-    """The pair's row, or header of a record batch, with all its records read. Raises: CorruptionError."""
+    """Decodes a whole key-value pair to check it. Returns its row, the header of its record batch, or else None.
+
+    Raises: CorruptionError.
+    """
     table = keys.TABLES.get(key[:1])
     if table is None:
         raise CorruptionError("its prefix is not known")
@@ -48,7 +51,7 @@ def _read_batch(batch: keys.RecordBatch, value: bytes) -> BatchHeader:
     header = read_batch_header(value)
     _count(header.count, batch.record_count)
     count = sum(1 for _ in batch_records(value))
-    # The tombstone of a dead letter keeps its record for the consumers that have received it.
+    # A cancelled batch has no records, except that a removed dead letter keeps its record for consumers that have it.
     _count(count, 0 if batch.is_gap or (batch.is_cancelled and not count) else batch.record_count)
     return header
 

@@ -86,7 +86,7 @@ def pack_bare(messages: Iterable[bytes]) -> list[bytes]:
 
 
 def as_json(record: Record) -> Record:
-    """The record as JSON answers show it: a binary message is a string in base64, as its headers then say."""
+    """Returns the record for a JSON response. A binary message becomes a base64 string, and its headers say so."""
     if record.message[:1] != BINARY:
         return record
     own = msgspec.json.decode(record.headers or b"{}", type=dict[str, str])
@@ -144,7 +144,7 @@ def skip_records(data: bytes, position: int, count: int) -> int:
 
 
 def record_ends(value: bytes) -> list[int]:
-    """Returns the size of a stored batch's records up to the end of each. Raises: RecordError."""
+    """Returns where each record of a stored batch ends, in bytes from the end of the header. Raises: RecordError."""
     ends, position = [], _BATCH.size
     while position < len(value):
         position = skip_records(value, position, 1)
@@ -224,7 +224,7 @@ def read_headers(headers: bytes | None) -> dict[str, str]:
     try:
         return _headers_decoder.decode(headers)
     except msgspec.DecodeError:
-        # They were not written by a gateway of this version; a move must not stop the process.
+        # No gateway of this version writes such headers. Ignore them, or moving the message would stop the node.
         return {}
 
 

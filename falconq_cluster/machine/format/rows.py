@@ -70,16 +70,16 @@ class MetaRow(Row, frozen=True):
     digest: bytes
     """Rolling hash over everything written up to the applied index (P18)."""
     elapsed_ms: ElapsedMs
-    """The highest stamp of elapsed time (P11)."""
+    """The highest elapsed time with which a leader has stamped any applied entry (P11)."""
 
 
 class MemberChanges(msgspec.Struct, frozen=True, array_like=True):
-    """What the record holds beside the members once they have changed while the cluster served."""
+    """The part of the `ClusterRow` that exists only once members were added or removed in a running cluster."""
 
     index: int
     """Log index of the latest change."""
     addresses: dict[str, str]
-    """Each node that was added -> where the others reach it; it is a learner until it is among the members."""
+    """The address of each added node. Until it is in `ClusterRow.members`, it is a learner and does not vote."""
     leaving: tuple[str, ...] = ()
     """Nodes that are to be removed."""
 
@@ -91,15 +91,15 @@ class ClusterRow(Row, frozen=True):
     cluster_id: str
     """It is empty until the cluster has formed. Before that, the row may exist to hold the version of restored data."""
     members: dict[str, str]
-    """member -> disk id, "" for a vacancy."""
+    """The id of each member's disk, or "" for a member that has no disk yet."""
     record_index: int
     """Log index of the entry that last changed `members`."""
     retired: tuple[str, ...] = ()
     """Ids of disks that were replaced, the oldest first: they are refused (P4)."""
     origin: str = ""
-    """The id of the recovered or restored data that the cluster formed with; its own id is drawn when it forms."""
+    """The id of the recovered or restored data from which the cluster was formed. The cluster itself has a new id."""
     version: int = FIRST_VERSION
-    """What all members can read (machine/versions.py)."""
+    """The cluster version, whose formats all members can read (machine/versions.py)."""
     changes: MemberChanges | None = None
 
 
@@ -125,7 +125,7 @@ class TokenRow(Row, frozen=True):
 
 
 class RevokedRow(Row, frozen=True):
-    """The token that last had a secret which is now revoked."""
+    """Records a revoked secret, with the token that last had it."""
 
     name: str
     token: TokenRow
@@ -133,7 +133,7 @@ class RevokedRow(Row, frozen=True):
 
 
 class DueShift(msgspec.Struct, frozen=True, array_like=True):
-    """The unfinished move of due times after a step back."""
+    """The progress of moving the due times of delayed messages after log time was set back by `step_ms`."""
 
     step_ms: DurationMs
     id_index: int
@@ -142,29 +142,35 @@ class DueShift(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ClockRow(Row, frozen=True):
-    """The steps that log time has made (machine/operations/clock.py)."""
+    """Records when log time was set back or has jumped forward (machine/operations/clock.py)."""
 
     written_count: ClassVar[int] = 4
     offset_ms: DurationMs = 0
-    """An entry's stamp minus its log time, which is the sum of all steps back."""
+    """The total by which log time was set back. An entry's log time is the leader's timestamp minus this."""
     set_back_ms: LogTimeMs = 0
     """The log time after the last step back, or 0 without one."""
     jumps: tuple[tuple[LogTimeMs, LogTimeMs], ...] = ()
     """The log times before and after each of the last large jumps forward."""
     shift: DueShift | None = None
     set_back_index: int = 0
-    """No step back came after this `Transaction.id_index`. It is 0 without a step, and before cluster version 11."""
+    """Log time was not set back after the entry with this `Transaction.id_index`.
+
+    It is 0 if log time was never set back, and before cluster version 11.
+    """
     ahead_ms: DurationMs | None = None
     """Log time minus elapsed time after the last step back, if that was made in cluster version 11 or later."""
     upgrade_ahead_ms: DurationMs | None = None
     """Log time minus elapsed time when the cluster rose to version 11, if it had delayed messages then."""
 
     def published_ms(self, stamp_ms: int, now_ms: int) -> int:
-        """Returns a message's stamp, or for one in the future the latest time at which it can have been published."""
+        """Returns when a message with this timestamp counts as published.
+
+        A timestamp in the future is from before log time was set back, so the time right after that step replaces it.
+        """
         return self.set_back_ms if stamp_ms > now_ms and self.set_back_ms else stamp_ms
 
     def age_ms(self, stamp_ms: int, now_ms: int) -> int:
-        """Returns the age of a message for retention, which leaves out large jumps."""
+        """Returns the age of a message for retention. The time that large forward jumps have skipped does not count."""
         since_ms = self.published_ms(stamp_ms, now_ms)
         age_ms = now_ms - since_ms
         for start_ms, end_ms in self.jumps:
@@ -172,7 +178,7 @@ class ClockRow(Row, frozen=True):
         return age_ms
 
     def trusted_ms(self, now_ms: int) -> int:
-        """Returns the log time without the recent jumps, which a step back may still undo.
+        """Returns the log time minus its recent forward jumps, which may be mistakes that are yet to be undone.
 
         A jump counts as recent until as much time has passed as it skipped, and for a week at most.
         """
@@ -200,22 +206,25 @@ class ArrivalRow(Row, frozen=True):
 
 
 class PauseRow(Row, frozen=True):
-    """A family whose topics this shard has, and which is fenced."""
+    """A family whose topics are in this shard, but accept no requests because the family is moving between shards."""
 
     since_ms: ElapsedMs
     """The elapsed time at which its leases stopped running."""
     position: int
-    """The position of the fence in the directory, or 0 while the topics of a copy are being loaded."""
+    """The position of the directory entry that blocked the family, or 0 while its copied topics are being loaded."""
 
 
 class Staging(msgspec.Struct, frozen=True, array_like=True):
-    """A copy in progress. Its rows are in the store, under topic numbers that no topic has yet."""
+    """An unfinished copy of families from another shard, the source.
+
+    The copied rows are in the store, under topic numbers that no topic has yet.
+    """
 
     families: tuple[str, ...]
     attempt: bytes
     page_count: int
     shift_ms: DurationMs
-    """This turns an elapsed time of the source into one of this shard."""
+    """Adding this to an elapsed time of the source shard gives the same moment in this shard's elapsed time."""
     numbers: tuple[tuple[int, int], ...]
     """Each topic's number in the source and its number here, if the source is before cluster version 10."""
 
@@ -232,10 +241,13 @@ class StagedRow(Row, frozen=True):
 class ImportsRow(Row, frozen=True):
     written_count: ClassVar[int] = 2
     id_shift: int = 0
-    """This is added to the log index in ids and numbers, so that new ones are above those of other logs (P14)."""
+    """This is added to the log index in new message ids, and in the numbers of new topics and consumers.
+
+    They are then higher than those that came here from another shard's log (P14).
+    """
     staging: Staging | None = None
     grace_ms: DurationMs = 0
-    """The copy in progress adds this to the running leases, in advance of its pause."""
+    """The unfinished copy extends each running lease by this much, to make up in advance for the pause of the move."""
 
 
 class RedriveRow(Row, frozen=True):
@@ -248,18 +260,18 @@ class RedriveRow(Row, frozen=True):
     credit: int = 0
     """The unused allowance of the rate at `at_ms`, in thousandths of a message."""
     at_ms: ElapsedMsOrZero = 0
-    """Elapsed time of the last move."""
+    """The elapsed time at which the redrive last moved messages."""
 
 
 class MoveStatus(IntEnum):
-    """The state of a move task. The last three are failures."""
+    """The state of an SQS task that moves messages out of a dead-letter queue. The last three are failures."""
 
     RUNNING = 1
     COMPLETED = 2
     CANCELLED = 3
     NO_DESTINATION = 4
     NO_SOURCE = 5
-    """A message does not name a queue whose dead letter it could be."""
+    """A message can't be returned, because it names no source queue whose dead letter it could be."""
     OVER_QUOTA = 6
 
 
@@ -269,7 +281,7 @@ class MoveTask(Row, frozen=True):
     id: str
     destination: str
     rate: int
-    """Both are as in `StartMove`."""
+    """The most messages to move per second, or 0 for no limit. An empty `destination` returns each to its source."""
     started_ms: LogTimeMs
     total_count: int
     moved_count: int
@@ -302,9 +314,9 @@ class OutcomeTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message_count: int = 0
     """The topic has this many messages whose outcomes are to be kept. Without any, settlements look nothing up."""
     size_bytes: int = 0
-    """This much counts toward limits of bytes (`keys.OF_OUTCOMES`)."""
+    """The size of the topic's rows in the tables `keys.OF_OUTCOMES`, as it counts toward limits of bytes."""
     next_ms: ElapsedMsOrZero = 0
-    """No timer of the topic is earlier. It is 0 without timers."""
+    """No row of the topic's outcomes is due to be checked or deleted before this time. It is 0 if none ever is."""
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -312,9 +324,15 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     ended_ms: ElapsedMsOrZero = 0
     removed_ms: LogTimeMs = 0
-    """It deletes the outcomes from before this moment. If both are 0, it deletes only needless histories and keys."""
+    """The sweep deletes the outcomes of jobs that ended before one moment, which these two fields give in both clocks.
+
+    If both are 0, it deletes only the `DeadRow`s and `UniqueRow`s that are no longer needed.
+    """
     at: tuple[ElapsedMsOrZero, int, int, int, str] = (0, 0, 0, 0, "")
-    """This is the next `keys.Kept`. Without a time, it is the next history, unique key, page or row of ends."""
+    """Where the sweep goes on, as the fields of a `keys.Kept`.
+
+    If the time is 0, the other fields name a `DeadRow`, `UniqueRow`, `JobsRow` or `EndsRow` instead of a timer.
+    """
     has_deleted: bool = False
 
 
@@ -326,23 +344,28 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     created_ms: LogTimeMs
     config: TopicConfig
     version: int = 0
-    """Log index and ordinal of the last change of the settings; 0 stands for the topic's number."""
+    """The version of the settings, made from the log position of their last change. 0 stands for `number`."""
     is_dead_letters: bool = False
     """It is for dead letters of other topics, so its own messages are never dead-lettered."""
     redrive_left: int = 0
     """Dead letters that are still to be moved back."""
     redrive_to: str = ""
-    """Topic that receives those whose original topic is gone."""
+    """The topic that receives redriven dead letters whose original topic is gone."""
     redrive: RedriveRow = RedriveRow()
     quotas: Quotas = NO_QUOTAS
     purged_to: bytes = b""
     """Delayed messages whose keys are below this one were purged, although the store may still hold them."""
     tombstone_count: int = 0
-    """Messages that were taken out singly, and whose offsets are still retained. Before cluster version 11, it counts
-    only dead letters."""
+    """The number of messages that were removed one by one, as by a cancellation, but whose offsets are still retained.
+
+    Before cluster version 11, it counts only dead letters.
+    """
     fairness: Fairness = NO_FAIRNESS
     edited_ms: LogTimeMs = 0
-    """Log time at which an undelivered message was last taken out of its level while a consumer had key queues."""
+    """The log time at which an undelivered message last left its record batch while a consumer had per-key queues.
+
+    Those queues may still list such a message, so they check the batches from before this time again.
+    """
     sqs: QueueRow | None = None
     """If this is set, the topic has the consumer `SQS_CONSUMER`. Change it by `State.set_queue`."""
     queue_ends: tuple[int, ...] = ()
@@ -361,12 +384,16 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     history_count: int = 0
     """The number of its `DeadRow`s that count toward limits."""
     letters_gone: int = 0
-    """This many dead letters had left its dead-letter topics when the last sweep began."""
+    """This many dead letters had left the topic's dead-letter topics when the last `sweep` of its outcomes began."""
     sweep: Sweep | None = None
     default_priority: str = ""
-    """The level of messages without a priority, or empty for the least urgent. Their proposer looks it up."""
+    """The priority of messages that name none, or "" for the least urgent. A publish's origin applies it."""
     messages_gone: int = 0
-    """The number of its own messages that had left when the last sweep began, minus those `note_jobs_gone` counted."""
+    """The number of messages that had left the topic when the last `sweep` of its outcomes began.
+
+    The next sweep begins once enough more have left. `note_jobs_gone` lowers this number, so that other removed jobs
+    count toward that too.
+    """
     unique_count: int = 0
     """The number of its `UniqueRow`s."""
     result_bytes: int = 0
@@ -374,23 +401,27 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     unique_bytes: int = 0
     """The part of `outcomes.size_bytes` that its `UniqueRow`s take."""
     later: LaterTopicSettings = LaterTopicSettings()
-    """The later settings that have no field above, and differ from their defaults."""
+    """The settings from after cluster version 1 that have no field above, and differ from their defaults."""
     lost_count: int = 0
     """The dead letters or jobs that retention has dropped while no consumer was there to count them as lost."""
     mark: tuple[int, ...] = ()
-    """The number and the size of its jobs when it began to admit only writes that close a circle (machine/room.py)."""
+    """The number and the size of the topic's jobs when it became too full for ordinary writes, or () while they fit.
+
+    Only writes with `Claim.is_circular`, such as a forward from the topic to itself, may add a bounded amount beyond
+    this mark (machine/room.py).
+    """
     superseded_count: int = 0
     """The number of its `UniqueRow`s of superseded jobs. Pulls look for such jobs only if this is not 0."""
 
     @property
     def later_settings(self) -> LaterTopicSettings:
-        """All later settings, with their defaults."""
+        """All settings that were introduced after cluster version 1, with defaults for those that are not set."""
         fairness = self.fairness
         own = LaterTopicSettings(self.quotas, fairness.policy, fairness.in_flight_per_key_max, self.default_priority)
         return TOPIC_DEFAULTS.updated(self.later).updated(own)
 
     def store_later(self, settings: LaterTopicSettings) -> None:
-        """Stores a complete set of later settings, each in its own field if it has one, and the rest in `later`."""
+        """Stores all settings from after cluster version 1, each in its own field or, without one, in `later`."""
         rest = settings.without_defaults().named
         self.quotas = rest.pop("quotas", NO_QUOTAS)
         self.fairness = Fairness(rest.pop("fairness", NO_FAIRNESS.policy), rest.pop("in_flight_per_key_max", 0))
@@ -399,7 +430,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
 
 
 class DeletionRow(Row, frozen=True):
-    """A deleted topic or consumer, an expired generation or a purge, whose keys are not all erased yet."""
+    """Deleted data whose keys are not all erased yet: a topic, a consumer, expired dedupe rows or purged messages."""
 
     written_count: ClassVar[int] = 4
     topic: int
@@ -408,10 +439,12 @@ class DeletionRow(Row, frozen=True):
     consumer: int = 0
     """Number of the deleted consumer; 0 if there is none."""
     generation: int = 0
-    """Number of the generation of deduplicated appends that is over; 0 if there is none."""
+    """The number of the expired generation (group) of dedupe rows to erase, or 0 if there is none."""
     purged_to: bytes = b""
-    """The key below which the topic's delayed messages were purged. If none of these three fields is set, the whole
-    topic is deleted."""
+    """The key below which the topic's delayed messages were purged.
+
+    If none of `consumer`, `generation` and `purged_to` is set, the whole topic is deleted.
+    """
     purged_name: str = ""
     """The name of the purged topic, if the erasure has to record the outcomes of its messages."""
 
@@ -448,15 +481,21 @@ class PartitionRow(Row, frozen=True):
 
 
 class AdditionRow(Row, frozen=True):
-    """Added partitions: a key that moved to one of them may have messages below these offsets in older partitions."""
+    """Records that partitions were added to a topic.
+
+    A key that now goes to a new partition may still have messages in an older one, below the offset in `ends`.
+    """
 
     ends: tuple[int, ...]
     """Next offset of each older partition at the time of the addition."""
 
 
 RUN = struct.Struct("<HQQIQIQQ")
-"""Successive messages in a key queue: partition, offset, ordinal and count; then their record batch's base offset,
-average record size, log time and expiry."""
+"""The format of a *run*, which stands for successive messages in the queue of one partition key.
+
+The fields are the partition, the first offset, the number of earlier messages in the level, and the count. Their record
+batch's base offset, average record size, log time and expiry follow.
+"""
 
 
 class KeyQueue(msgspec.Struct, array_like=True, gc=False):
@@ -465,19 +504,19 @@ class KeyQueue(msgspec.Struct, array_like=True, gc=False):
     level: int
     count: int
     head: bytes
-    """The first runs; empty only while `count` is 0."""
+    """The positions of the first messages, as packed `RUN`s. It is empty only while `count` is 0."""
     tail: bytes = b""
-    """The runs after the last page."""
+    """The positions of the last messages. Those between `head` and `tail` are in rows of their own, called pages."""
     first_page: int = 0
     end_page: int = 0
     next_key: bytes = b""
-    """The hash of the next key in the level's ring; empty while the queue is parked."""
+    """The hash of the key whose turn follows in this level. It is empty while this queue may not take turns."""
 
 
 def shifted_retry_runs(runs: bytes, by_ms: int) -> bytes:
-    """Shifts the times in a queue of retries.
+    """Adds `by_ms` to the time of each packed `RUN` from a key's queue of retries.
 
-    There, a run holds the elapsed time at which it was ready in place of a log time.
+    In such a queue, the field for the log time holds the elapsed time at which the retry became ready.
     """
     return b"".join(RUN.pack(*rest, at_ms + by_ms, expiry) for *rest, at_ms, expiry in RUN.iter_unpack(runs))
 
@@ -492,11 +531,14 @@ class KeyRow(Row, frozen=True):
     written_count: ClassVar[int] = 1
     queues: list[KeyQueue]
     retries: list[Annotated[KeyQueue, TimeKind("runs with elapsed times", _shifted_retries)]] = []
-    """The key's due retries, by priority. They take the turns of the queue with the same level, which always exists."""
+    """The key's due retries, by priority. Each shares its turns with the item of `queues` that has the same priority.
+
+    That item always exists.
+    """
     retried_levels: int = 0
     """Bit n is set if the key's last turn in level n went to a retry, so that a new message goes next."""
     is_throttled: bool = False
-    """Whether the key has used up its delivery rate, and takes no turns until its timer."""
+    """Whether the key has used up its delivery rate, and takes no turns until a timer ends the throttling."""
 
 
 class Ring(msgspec.Struct, array_like=True, gc=False):
@@ -508,17 +550,20 @@ class Ring(msgspec.Struct, array_like=True, gc=False):
 
 
 class KeyIndex(msgspec.Struct, array_like=True):
-    """What a consumer keeps in memory of its key queues."""
+    """What a consumer keeps in memory of its key queues, which list the waiting messages of each partition key."""
 
     number: int = 0
-    """The number in the keys of their rows; 0 if the consumer has none, but may still have taken messages."""
+    """The number under which the queues' rows are stored.
+
+    It is 0 if the consumer has no queues. Messages ahead of its cursors may still be marked as delivered then.
+    """
     ordering: Ordering = Ordering.NONE
     in_flight_max: int = 0
     """The consumer's ordering and the topic's limit for each key, for which the queues were built."""
     count: int = 0
-    """Messages in all queues, including those that a turn will skip."""
+    """The number of messages in all queues, including those that are gone and will be skipped."""
     rings: list[Ring] = []
-    """By level. Missing rings are empty."""
+    """For each priority level, the keys that take turns. A level that is missing has none."""
 
 
 class RetrySummary(msgspec.Struct, array_like=True, gc=False):
@@ -526,18 +571,21 @@ class RetrySummary(msgspec.Struct, array_like=True, gc=False):
 
     count: int = 0
     first: DueRetry | None = None
-    """No due key is below this one. It is None if there is none."""
+    """No retry comes before this one in the order of `keys.RETRY_DUE`. It is None if that table has none."""
     sorted_to: DueRetry | None = None
-    """The due keys up to this one are in key queues, except those in `late`."""
+    """The retries up to this one have been sorted into the queues of their partition keys, except those in `late`."""
     unsorted: DueRetry | None = None
-    """No due key is between `sorted_to` and this one. It is None if there is none after `sorted_to`."""
+    """Sorting into the keys' queues goes on here, since no retry lies between `sorted_to` and this position.
+
+    It is None if there is no retry after `sorted_to`.
+    """
     late: tuple[DueRetry, ...] = ()
     queued_count: int = 0
-    """Retries in key queues, including those that a turn will skip."""
+    """The number of retries in the keys' queues, including those that are gone and will be skipped."""
 
 
 class RetryTallyRow(Row, frozen=True):
-    """The stored retries of a key that is ordered or has a limit."""
+    """Counts the messages of one partition key that wait for a retry in the store, if the key is ordered or limited."""
 
     count: int
     positions: tuple[tuple[int, int], ...] = ()
@@ -578,7 +626,7 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     until_ms: ElapsedMs
     reason: str = ""
     key: str = ""
-    """The paused key, whose row is named by its hash."""
+    """The paused key, if the pause is of one. It is kept here because the key of its row has only a hash."""
 
 
 class KeyUsageRow(UsageRow, frozen=True):
@@ -632,13 +680,16 @@ class ScheduleRow(Row, frozen=True):
     """The partition, level, offset and ordinal of the last message that it has published."""
     owner: ScheduleOwner | None = None
     last_id: tuple[int, int] | None = None
-    """The id of that message, by which it is found after an edit has moved it."""
+    """The id of the last published message, by which it is found after an edit has moved it."""
     checked_to: str = ""
-    """While a run takes several entries, the consumers up to this name are known to have settled that message."""
+    """While a run checks over several log entries whether the last message is settled, this says how far it is.
+
+    All consumers up to this name have settled that message.
+    """
     streak: Span | None = None
-    """The runs since the last missed one."""
+    """The planned times of the first and the last run since a run was last missed."""
     spans: tuple[Span, ...] = ()
-    """Earlier streaks, in order. They matter only after log time has gone back."""
+    """The earlier values of `streak`, in order. They keep those runs from being repeated after log time is set back."""
     skipped_in_row: int = 0
     """The runs that were skipped since the last one that was not. It is counted from cluster version 10 on."""
     keep_ms: DurationMs = 0
@@ -654,7 +705,7 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     last_partition: int
     """The partition served last; ties go to the one after it (P16). -1 if none was served."""
     served: tuple[int, ...] = ()
-    """By level, messages delivered in the current weighted round. Missing levels: 0."""
+    """For each priority level, the messages delivered in the current round of weighted scheduling. Missing means 0."""
     turns: tuple[int, ...] = ()
     """By level, the partition that weighted scheduling served last. Missing levels: none."""
     config: ConsumerConfig = ConsumerConfig()
@@ -667,47 +718,56 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     stream: bytes = b""
     """Nonce of the last exclusive event stream."""
     returned_levels: int = 0
-    """Bit n is set if a failed message was redelivered since the last new one of level n: a new one goes next.
-    For the consumer of an SQS FIFO queue, it is set if a new group went before a redelivery, which goes next."""
+    """Bit n is set if level n last delivered a retry, so that a new message goes next.
+
+    For the consumer of an SQS FIFO queue it is the reverse: the bit is set if a new message group went ahead of a
+    retry, so that the retry goes next.
+    """
     messages_per_key: int = 1
     """The most messages of one ordering key that a pull takes."""
     key_index: KeyIndex | None = None
     retries: tuple[RetrySummary, ...] = ()
-    """By priority. It is empty without stored retries."""
+    """For each priority, a summary of the messages that wait for a retry in the store. It is empty if none does."""
     failed_count: int = 0
     """Deliveries that ended in a nack, a rejection or an expired lease."""
     open_turns: tuple[tuple[int, int], ...] = ()
     """Each (level, count) says how many messages are left of a key's turn that the end of a large pull cut short."""
     rates: DeliveryLimits | None = None
     first_expiry: ExpiringRetry | None = None
-    """No expiry key of its stored retries is below this one. It is None if there is none."""
+    """None of the retries that wait in the store expires before this one. It is None if none has a time to live."""
     replays_below: int = 0
     """A message below this offset may have died before the consumer's start or last seek (delivery/replays.py)."""
     later: LaterConsumerSettings = LaterConsumerSettings()
-    """The later settings that have no field above, and differ from their defaults."""
+    """The settings from after cluster version 1 that have no field above, and differ from their defaults."""
     resumed_ms: ElapsedMsOrZero = 0
-    """When it was created, or was used again after a long pause, if its topic had `retention.acked` then."""
+    """When the consumer was created, or used again after a long idle time.
+
+    It is set only if the topic has `retention.acked` at that time.
+    """
     solved_crash: int = 0
-    """The `Crashes.reported_in` of the last job that crashed alone. It clears the other suspects of that crash."""
+    """Identifies the last crash of a worker whose cause is known, by its `Crashes.reported_in`.
+
+    One of that crash's jobs has crashed again while it ran alone, so the others are no longer suspected.
+    """
     pause: Pause | None = None
     """The pause of the whole consumer, which may be over.
 
-    While this or `keys_paused_ms` is set, the consumer has `rates` even if it has no rate.
+    While this or `keys_paused_ms` is set, `rates` is not None, even if the consumer has no rate limit.
     """
     keys_paused_ms: ElapsedMsOrZero = 0
-    """No pause of a key ends later. It is 0 once no key's row has a pause."""
+    """All pauses of single keys are over by this time. It is 0 once no key's row has a pause."""
     has_taken_in_turn: bool = False
-    """Whether its key queues may name messages that were cancelled for it."""
+    """Whether the queues of its partition keys may still list messages that were cancelled for this consumer."""
 
     @property
     def later_settings(self) -> LaterConsumerSettings:
-        """All later settings, with their defaults."""
+        """All settings that were introduced after cluster version 1, with defaults for those that are not set."""
         rates = self.rates or DeliveryLimits()
         own = LaterConsumerSettings(self.messages_per_key, rates.total, rates.per_key)
         return CONSUMER_DEFAULTS.updated(self.later).updated(own)
 
     def store_later(self, settings: LaterConsumerSettings) -> None:
-        """Stores all later settings except the rates, which `set_rates` stores together with their usage."""
+        """Stores all settings from after cluster version 1 except the rates, which `set_rates` stores."""
         rest = replace(settings, rate=None, key_rate=None).without_defaults().named
         self.messages_per_key = rest.pop("messages_per_key", 1)
         self.later = LaterConsumerSettings(**rest)
@@ -727,7 +787,7 @@ class CursorPosition(Row, frozen=True):
 
 
 class KeyPosition(Row, frozen=True):
-    """What a cursor holds beside its position once keys take turns; the fields are those of `state.Cursor`."""
+    """The further fields of a `state.Cursor`, which are stored only once partition keys take turns."""
 
     taken_count: int
     is_behind: bool
@@ -759,7 +819,10 @@ class AttemptRow(Row, frozen=True):
     worker: str = ""
     """The worker that made the attempt; empty if it named none."""
     counts: list[tuple[int, int]] = []
-    """By range, (delivery count, acquired count) as in `commands.LeasedRange`; empty when all are first deliveries."""
+    """For each range, the `delivery_count` and `acquired_count` of `commands.LeasedRange`.
+
+    It is empty if all are first deliveries.
+    """
     leased_until_ms: ElapsedMsOrZero = 0
     """The elapsed time at which the pull's leases end, or 0 if it took none."""
 
@@ -778,13 +841,16 @@ class Crashes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_last_try: bool = False
     """Whether a nack of its present lease makes it dead.
 
-    The row's `is_last` then applies only to the lease's expiry.
+    If this is set, `InFlightRow.is_last` only says whether an expiry of the lease does so too.
     """
     reported_in: int = 0
-    """The `id_index` of the entry in which a supervisor reported its first crash, which the other jobs of that crash
-    share. It becomes -1 after a further crash, or once the job is cleared."""
+    """Identifies the job's first crash by the `id_index` of the log entry in which a supervisor reported it.
+
+    All jobs that ran in the crashed process have the same value. It becomes -1 after a further crash, or once the job
+    is no longer suspected.
+    """
     postponed_count: int = 0
-    """How often it was postponed as a suspect."""
+    """How often it was postponed while it was suspected of a crash."""
 
 
 class InFlightRow(Row, frozen=True):
@@ -797,7 +863,7 @@ class InFlightRow(Row, frozen=True):
     size_bytes: int
     """The batch's average record size, as counted against a pull's `bytes_max`."""
     priority: int
-    """The level that it counts as when it is redelivered."""
+    """The priority level with which it is redelivered. A nack can make this differ from `level`."""
     failed_count: int
     """Deliveries that ended in a nack or an expired lease."""
     acquired_count: int
@@ -814,19 +880,28 @@ class InFlightRow(Row, frozen=True):
     number: int = 0
     """Number of its delivery to an event stream; 0 without one, and after a release or nack."""
     order_key: bytes = b""
-    """Messages with the same ordering key are delivered one at a time; empty if it has none. From cluster version 8 on
-    a rank follows (machine/state/key_holders.py)."""
+    """Messages with the same ordering key are delivered one at a time. It is empty if the message has none.
+
+    From cluster version 8 on, the key's hash is followed by the message's rank among those of its key
+    (machine/state/key_holders.py).
+    """
     is_blocked: bool = False
     """It was never delivered: another message of its ordering key goes first."""
     expires_ms: LogTimeMs = 0
     """Log time from which it is no longer redelivered; 0 for never."""
     stream_before: tuple[bytes, int] | None = None
-    """(lineage, number) of its delivery to an event stream that was replaced since; None without one."""
+    """The message's delivery to an event stream that another has since replaced, or None without one.
+
+    It has the first bytes of that stream's nonce, and the number of the delivery.
+    """
     received: tuple[LogTimeMs, ElapsedMs] | None = None
-    """The log time and the elapsed time of its latest delivery. In an SQS queue, and before cluster version 12, the log
-    time is that of its first one. Before version 10, only the messages of SQS queues have them."""
+    """The log time and the elapsed time of its latest delivery.
+
+    In an SQS queue, and before cluster version 12, the log time is that of the first delivery instead. Before version
+    10, this field is set only in SQS queues.
+    """
     key_hash: bytes = b""
-    """The hash of its key, once a retry has taken that key's turn. It is empty if `order_key` has it."""
+    """The hash of its partition key, once it was retried in that key's turn. It is empty if `order_key` has it."""
     is_postponed: bool = False
     """A worker has put it off without a failure."""
     error: str = ""
@@ -836,7 +911,7 @@ class InFlightRow(Row, frozen=True):
     traceback: str = ""
     """The end of the traceback of the last failure."""
     has_progress: bool = False
-    """Whether it has a row in `keys.PROGRESS`, which takes no memory."""
+    """Whether its progress is stored in `keys.PROGRESS`. The progress itself is not kept in memory."""
     is_cancelled: bool = False
     """Whether the job was cancelled while it ran. Unless it is acknowledged, it then ends without a dead letter.
 
@@ -863,7 +938,7 @@ class LeaseRunRow(Row, frozen=True):
 
     lease: InFlightRow
     members: bytes
-    """Little-endian bits: bit i is set if the message i offsets after the key's is one of them."""
+    """A little-endian bitmap. Bit i is set if the run has the message at the offset in the row's key plus i."""
 
 
 class DedupeRow(Row, frozen=True):
@@ -891,10 +966,13 @@ class DedupeRow(Row, frozen=True):
 
 
 class GenerationsRow(Row, frozen=True):
-    """The generations of a topic's deduplicated appends."""
+    """A topic's generations, which are groups of `DedupeRow`s that are erased together."""
 
     generations: tuple[tuple[int, ElapsedMs, int], ...]
-    """(number, elapsed time from which all its rows are over, their total weight), in the order of their opening."""
+    """Each has its number, the elapsed time at which its last row expires, and what its rows count toward limits.
+
+    The oldest comes first.
+    """
 
 
 class DelayedRow(Row, frozen=True):
@@ -906,8 +984,10 @@ class DelayedRow(Row, frozen=True):
     records: bytes
     ttl_ms: DurationMs = 0
     until_ms: ElapsedMsOrZero | None = None
-    """The elapsed time at which their delay ends, by which a step back of log time corrects the due time. It is 0 if
-    they were given a due time instead of a delay, and None if they are from before cluster version 11."""
+    """The elapsed time at which the messages' delay ends. If log time is set back, this gives their new due time.
+
+    It is 0 if they were given a due time instead of a delay, and None if they are from before cluster version 11.
+    """
 
 
 class PlacedRow(Row, frozen=True):
@@ -927,7 +1007,7 @@ RowT = TypeVar("RowT", bound=Row)
 
 
 def encode_row(row: Row) -> bytes:
-    # Fast path: every turn writes such a row.
+    # Fast path: when partition keys take turns, each turn writes a `KeyRow`.
     if type(row) is KeyRow and not (row.retries or row.retried_levels or row.is_throttled):
         return _VERSION_BYTE + _encoder.encode((row.queues,))
     if type(row) is LeaseRunRow:
@@ -939,9 +1019,9 @@ def _without_defaults(row: Row) -> tuple[object, ...]:
     """Returns the fields as an array, without the optional ones at the end that have their defaults."""
     values, least = astuple(row), row.written_count
     first, rest = _optional_defaults(type(row))
-    if values[least + 1 :] == rest:  # Fast path: a lease sets only the first one.
+    if values[least + 1 :] == rest:  # Fast path: a lease sets only the first optional field.
         return values[: least + (values[least] != first)]
-    # A loop in Python would make each new field a cost for every retry.
+    # Find the last field that differs from its default. A Python loop would slow down every retry for each new field.
     return values[: least + bytes(map(ne, values[least + 1 :], rest)).rfind(1) + 2]
 
 
@@ -956,7 +1036,7 @@ _key_row_decoder = msgspec.msgpack.Decoder(KeyRow)
 
 
 def decode_key_row(data: bytes) -> KeyRow:
-    """Does the work of `decode_row` faster, because every turn reads such a row. Raises: CorruptionError."""
+    """A faster `decode_row` for a `KeyRow`, which is read at each turn of a partition key. Raises: CorruptionError."""
     try:
         return _key_row_decoder.decode(data.removeprefix(_VERSION_BYTE))
     except msgspec.MsgspecError:

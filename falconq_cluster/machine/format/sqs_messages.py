@@ -1,8 +1,8 @@
 """How the system attributes of an SQS message are stored among its headers.
 
-The names contain a colon, which no message attribute may. A header is present only if the record itself can't tell the
-value, so a plain message has none. Those of native publishers are dropped. Release 0.2.0 stored them, so every reader
-tolerates any text.
+The names of these headers contain a colon, which SQS forbids in message attributes, so the two never collide. A header
+is present only if its value can't be derived from the record, so a plain message has none. Such headers are dropped
+from a publish outside SQS. Release 0.2.0 still stored them, so every reader must tolerate any text in them.
 """
 
 from __future__ import annotations

@@ -18,7 +18,10 @@ _TIME_TYPES = "ElapsedMs", "LogTimeMs"
 
 
 class Owner(Enum):
-    """What a table's rows are erased with, and move with. The value is the fields with which their keys begin."""
+    """The owner of a table's rows, with which they are erased and moved.
+
+    Each value names the fields with which the rows' keys begin.
+    """
 
     SHARD = ""
     TOPIC = "topic:Q"
@@ -34,7 +37,10 @@ class Room(Enum):
 
 
 Size = Callable[[bytes, bytes], int]
-"""Returns how many bytes a pair counts for. A move must not change that, although it changes elapsed times."""
+"""Returns how many bytes a key and its value count toward limits.
+
+The result must stay the same in a move to another shard, although that rewrites the elapsed times in the value.
+"""
 
 
 def whole_pair(key: bytes, value: bytes) -> int:
@@ -60,10 +66,11 @@ class Table(NamedTuple):
 def new_table(
     name: str, owner: Owner, key: str, row: type[Row] | None, since: int, room: Room | None, size: Size = whole_pair
 ) -> Table:
-    """`key` lists the fields that follow the owner's, such as "partition:I ready_ms:ElapsedMs key_hash".
+    """Builds a table's declaration.
 
-    A type is a code of `struct`, `ElapsedMs` or `LogTimeMs`. A last field without a type takes the remaining bytes.
-    Raises: ValueError.
+    `key` lists the key's fields after those of the owner, such as "partition:I ready_ms:ElapsedMs key_hash". A type is
+    a code of `struct`, `ElapsedMs` or `LogTimeMs`. A last field without a type takes the remaining bytes. Raises:
+    ValueError.
     """
     if key.startswith(("topic:", "consumer:")):
         raise ValueError(f"the keys of {name!r} begin with the number of a topic or consumer, so make that its owner")

@@ -1,4 +1,4 @@
-"""Pull attempts of a consumer: a repeated pull returns the result of the first.
+"""The pulls that a consumer remembers by their attempt ids, so that a repeated pull returns the result of the first.
 
 Rules (P13):
 - An attempt is kept until it expires; only the next attempt of the same worker replaces it earlier.
@@ -14,11 +14,14 @@ import msgspec
 from falconq_cluster.machine.format.rows import AttemptRow
 
 _RANGES_EACH = 8
-"""This many ranges cost as much memory as an attempt with one range."""
+"""An attempt counts once more toward the limits for every this many ranges of offsets in its result.
+
+That many ranges take as much memory as a whole attempt with one range.
+"""
 
 
 class AttemptCount:
-    """Total weight of the attempts of all consumers."""
+    """The sum of `Attempt.count` over the remembered pulls of all consumers."""
 
     __slots__ = ("value",)
 
@@ -52,7 +55,7 @@ class Attempts:
         """Holds each worker's last attempt under (worker, ""), and each attempt without a worker under ("", id)."""
         self._total = total
         self.count = 0
-        """Their total weight."""
+        """The sum of `Attempt.count` over this consumer's attempts."""
 
     def __len__(self) -> int:
         return len(self._known)

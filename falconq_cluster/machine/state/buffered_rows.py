@@ -49,7 +49,10 @@ class BufferedRows:
             del self._changed[key]
 
     def first_key(self, start: bytes, stop: bytes) -> bytes | None:
-        """Returns the first key with start <= key < stop. The store steps over deleted keys, so keep `start` close."""
+        """Returns the first key with start <= key < stop, or None.
+
+        Pass a `start` close to the expected key, because the store has to step over every deleted key in between.
+        """
         position = bisect_left(self._added, start)
         added = self._added[position] if position < len(self._added) and self._added[position] < stop else None
         stored = self._first_stored(start, stop)

@@ -1,10 +1,12 @@
-"""Dedupe table: which generations of remembered keys and producers each topic has. Their rows are only in the store.
+"""Tracks the rows by which each topic remembers idempotency keys and producers. The rows are only in the store.
+
+A *generation* is a group of such rows that are erased together. A row's *weight* is what it counts toward the limits.
 
 Rules:
 - Rows are found by topic number, so a new topic with an old name inherits none.
 - A generation is dropped as a whole, once all its rows have expired.
 - Memory and start-up depend on the number of topics, not on that of keys.
-- A topic has at most `GENERATIONS_MAX` generations: a lookup reads a row of each (P12).
+- A topic has at most `GENERATIONS_MAX` generations, because a lookup reads a row of each (P12).
 """
 
 from __future__ import annotations
@@ -16,11 +18,12 @@ from falconq_cluster.machine.format.rows import DedupeRow, GenerationsRow
 from falconq_cluster.machine.state.indexed_heap import IndexedHeap
 
 NEVER_MS = 2**64
-"""After every elapsed time."""
+"""A time that the cluster's elapsed time never reaches."""
 GENERATIONS_MAX = 8
-"""A topic needs two generations while its dedupe window stays the same.
+"""A topic has at most this many generations, which are groups of dedupe rows that are erased together.
 
-It needs more only while older rows are kept for longer than new ones.
+Two are enough while its dedupe window stays the same. It needs more only while older rows are kept for longer than new
+ones.
 """
 
 _WEIGHT_BYTES = 256
@@ -28,41 +31,41 @@ _WEIGHT_BYTES = 256
 
 
 def weight_of(name: str, row: DedupeRow) -> int:
-    """What the row of this key or producer counts against the limits."""
+    """Returns how much the row of this idempotency key or producer counts toward the limits on dedupe rows."""
     return 1 + (len(name) + len(row.places)) // _WEIGHT_BYTES
 
 
 @dataclass(slots=True)
 class Generation:
-    """Rows that are erased together."""
+    """A group of one topic's remembered idempotency keys and producers, whose rows are erased together."""
 
     number: int
     until_ms: int
-    """Elapsed time from which all its rows are over."""
+    """The elapsed time from which all its rows have expired."""
     weight: int = 0
-    """Total weight of its rows."""
+    """What its rows count toward the limits, which is the sum of their `weight_of`."""
 
 
 @dataclass(slots=True)
 class _Topic:
     generations: list[Generation] = field(default_factory=list)
-    """In the order of their opening; never empty."""
+    """The topic's generations, oldest first. The list is never empty."""
     weight: int = 0
     """Total weight of their rows."""
 
     def first(self) -> Generation:
-        """The one that is over first."""
+        """Returns the generation that expires first."""
         return min(self.generations, key=lambda generation: (generation.until_ms, generation.number))
 
 
 class DedupeTable:
-    """Generations by topic number."""
+    """The generations of each topic, by topic number. A generation is a group of dedupe rows that expire together."""
 
     def __init__(self) -> None:
         self._topics: dict[int, _Topic] = {}
         """Topics without rows are absent."""
         self._by_expiry: IndexedHeap[int] = IndexedHeap()
-        """Topic numbers by the end of their first generation."""
+        """The topic numbers, ordered by the time at which each topic's earliest generation expires."""
         self._weight = 0
         self.next_ms = NEVER_MS
         """The elapsed time at which the earliest generation expires, or `NEVER_MS` if there is none."""
@@ -77,7 +80,7 @@ class DedupeTable:
         return 0 if known is None else known.weight
 
     def generations(self, topic: int) -> Sequence[Generation]:
-        """In the order of their opening; empty if the topic remembers nothing."""
+        """Returns the topic's generations, oldest first. There are none if the topic remembers no key or producer."""
         known = self._topics.get(topic)
         return () if known is None else known.generations
 

@@ -22,7 +22,10 @@ from falconq_cluster.machine.state.sorted_table import SortedTable
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
 
 FAMILY_CHARS_MAX = 195
-"""The name of a dead-letter topic keeps this many characters of its topic's name."""
+"""Only this many characters of a topic's name decide its family.
+
+The name of the default dead-letter topic keeps no more of them, and both topics must be in the same family.
+"""
 
 
 def family_of(topic: str, family_dots: int) -> str:
@@ -44,15 +47,18 @@ class Directory:
     shards: SortedTable[int, Shard] = field(default_factory=SortedTable)
     """The shards by number, without removed ones."""
     homes: Named[Home] = field(default_factory=Named)
-    """The placed families, including those whose shard was removed."""
+    """The home of each family that was assigned to a shard, even if that shard has since been removed."""
     moving: dict[str, Home] = field(default_factory=dict)
-    """The fenced families."""
+    """The homes of families that are being moved to another shard, by family.
+
+    Meanwhile no shard accepts their requests.
+    """
     moves: dict[str, Move] = field(default_factory=dict)
     """The moves that have not ended, or have failed, by family."""
     home_counts: Counter[int] = field(default_factory=Counter)
     last_position: int = 0
     moved_position: int = 0
-    """The position of the last change of a shard, or of a family that has moved."""
+    """The number (position) of the directory's last change to a shard, or to the home of a family that has moved."""
 
     def put(self, entry: Entry) -> None:
         """Adds the entry, in place of the one with its key."""
@@ -82,7 +88,7 @@ class Directory:
 
     @property
     def position(self) -> int:
-        """This group has every entry up to this position."""
+        """The number of the directory change up to which this Raft group's copy is complete."""
         return self.last_position if self.copy.number == FIRST else self.copy.position
 
     def own_number(self, cluster_id: str) -> int:
@@ -95,7 +101,10 @@ class Directory:
         return family_of(topic, 0 if self.layout is None else self.layout.family_dots)
 
     def home(self, family: str) -> Home | None:
-        """Returns None if the family is not placed. Shard 0 then has its topics, if there are any."""
+        """Returns the family's home, or None if no existing shard is assigned to it.
+
+        In that case shard 0 has the family's topics, if there are any.
+        """
         home = self.homes.get(family)
         return home if home is not None and home.shard in self.shards else None
 
@@ -121,7 +130,10 @@ class Directory:
         return self.moving[family].moving_to if family in self.moving else NOWHERE
 
     def is_brief(self, fence: Home) -> bool:
-        """Whether a fenced family moves without a backup, which takes a few log entries."""
+        """Whether the move that `fence` records is an ordinary one, which blocks the family for only a few log entries.
+
+        It is not if the target shard is still being made from a backup.
+        """
         target = self.shards.get(fence.moving_to)
         return target is None or target.state is not ShardState.SPLITTING
 

@@ -1,6 +1,7 @@
-"""The times at which the messages of one level expire, which tell the leader's scan where gaps may be made.
+"""When the messages of one level (one priority of a partition) expire, so the leader knows where to look for them.
 
-Nothing here is stored or equal on all nodes. A new leader looks once at each level of a topic that has such messages.
+Nothing here is stored or equal on all nodes. A new leader looks once at each level of a topic that has expiring
+messages.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ SEARCH_EVERY_MS = 10_000
 Most of a busy queue's messages have left by then, so the search never reads them.
 """
 SPANS_MAX = 1024
-"""Beyond this number, neighbouring spans are joined. That costs the scan more reads, but loses no expiry."""
+"""`Expiries.spans` has at most this many ranges of offsets. Beyond that, neighbouring ranges are joined.
+
+The leader then reads more record batches in its search, but misses no expired one.
+"""
 
 
 class Search(NamedTuple):
@@ -25,7 +29,7 @@ class Search(NamedTuple):
     term: int
     log_time_ms: int
     appended: tuple[int, int]
-    """`TopicState.appended` when the search began.
+    """The number and the size of all messages that the topic had ever received when the search began.
 
     Messages that arrived later never shared the topic with the expired ones while those were live.
     """
@@ -36,9 +40,12 @@ class Search(NamedTuple):
 @dataclass(slots=True)
 class Expiries:
     term: int
-    """The term of the leader that keeps the record. An earlier one may have dropped spans that it had taken."""
+    """The Raft term in which the leader began this record.
+
+    A record from an earlier term may be incomplete, because `take_due` removes spans before their work is done.
+    """
     noted_to: int = 0
-    """The scan has not seen the record batches from this base offset on."""
+    """The leader has not yet noted the expiry times of the record batches from this base offset on."""
     spans: list[tuple[int, int, int]] = field(default_factory=list)
     """Each span is (start, stop, time). No batch with a base offset from start to stop expires before that log time."""
 
@@ -55,7 +62,10 @@ class Expiries:
         return any(expires_ms <= now_ms for _, _, expires_ms in self.spans)
 
     def take_due(self, start: int, stop: int, now_ms: int) -> list[tuple[int, int]]:
-        """Removes and returns the spans that may have an expired batch. The offsets bound the level's batches."""
+        """Removes and returns the (start, stop) ranges of offsets that may have an expired record batch.
+
+        `start` and `stop` enclose all batches that the level has now. Offsets that were never noted count as due.
+        """
         if self.noted_to < stop:
             self.note(max(self.noted_to, start), stop, 0)
             self.noted_to = stop

@@ -19,7 +19,7 @@ from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 
 
 def broken(state: State, topics: Iterable[TopicState] | None = None) -> list[str]:
-    """One sentence for each violation; empty for a valid state. `topics` limits what is looked at in detail."""
+    """Returns one sentence for each broken invariant. If `topics` is given, only those topics are checked in detail."""
     return list(_broken(state, state.topics.values() if topics is None else topics))
 
 

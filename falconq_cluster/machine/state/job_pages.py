@@ -1,4 +1,7 @@
-"""The pages of jobs as one log entry sees them. Each is decoded once, and encoded at the entry's end if it changed."""
+"""One log entry's cache of pages, which are rows that each describe up to 64 jobs whose outcomes are kept.
+
+Each page is decoded once, and encoded at the entry's end if it has changed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""References between the stored pairs of one topic's outcomes, and the totals that the topic keeps of them (P25)."""
+"""Checks that the stored rows of one topic's outcomes agree with each other and with the topic's totals (P25)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from falconq_cluster.storage.store import Reader
 
 
 class JobReferences:
-    """Checks one topic's pairs of `keys.OF_OUTCOMES`. It keeps only counts, however many outcomes there are."""
+    """Checks one topic's rows in `keys.OF_OUTCOMES`. It keeps only counts, however many outcomes there are."""
 
     def __init__(self, reader: Reader, topic: TopicRow) -> None:
         self._reader, self._topic, self._totals = reader, topic.number, topic.outcomes
@@ -34,7 +34,7 @@ class JobReferences:
         self._counts = Counter[str]()
 
     def see(self, key: bytes, row: object) -> Iterator[str]:
-        """Yields what is wrong with the pair."""
+        """Checks one stored key with its decoded row, and yields a sentence for each problem."""
         self._counts["bytes"] += (size := keys.counted_bytes(key, self._reader.get(key)))
         match row:
             case JobsRow():
@@ -66,7 +66,7 @@ class JobReferences:
                 yield from self._see_timer(key)
 
     def end(self) -> Iterator[str]:
-        """Yields what is missing, after the last pair."""
+        """Yields a sentence for each total that disagrees with the rows. Call it after `see` has had the last row."""
         counts, totals = self._counts, self._totals
         for what, found, counted in (
             ("jobs whose outcomes are to be kept", counts["messages"], totals.message_count),

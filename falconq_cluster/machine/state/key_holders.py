@@ -19,12 +19,18 @@ Holder = tuple[bytes, int, int]
 
 
 def is_held_by_key(order_key: bytes) -> bool:
-    """Whether the ordering key has a rank or `UNRANKED`. Those from before cluster version 8 are only a hash."""
+    """Whether the ordering key has a rank or `UNRANKED` after its hash, so that `KeyHolders` tracks its message.
+
+    Ordering keys from before cluster version 8 are only a hash.
+    """
     return len(order_key) > KEY_HASH_BYTES
 
 
 def is_ranked(order_key: bytes) -> bool:
-    """Whether the ordering key is that of an ordered key, from cluster version 8 on."""
+    """Whether the ordering key has a real rank after its hash, which means that its key's messages go in order.
+
+    That is never so for ordering keys from before cluster version 8.
+    """
     return len(order_key) > KEY_HASH_BYTES and order_key[KEY_HASH_BYTES:] != UNRANKED
 
 

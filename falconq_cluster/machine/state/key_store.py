@@ -1,4 +1,7 @@
-"""The stored rows of key queues and of taken messages, as one log entry reads and changes them.
+"""One log entry's cache of the rows that let partition keys take turns.
+
+These rows are the key queues, which list each key's waiting messages, and the bitmaps of *taken* messages, which were
+delivered or have expired ahead of a consumer's cursor.
 
 Rules:
 - Nothing stays in memory after the entry, so memory does not depend on the number of keys.
@@ -19,11 +22,14 @@ from falconq_cluster.storage.store import Change, Reader
 RANKED_COUNT_MIN = 8
 """Keys with at least this many waiting messages are also listed by size, so that a view finds the largest."""
 RETRY_LEVELS = 128
-"""This is added to the level of a queue of retries, so that its pages have keys of their own."""
+"""A key's queue of retries has its priority level plus this as its `level`.
+
+Its stored pages therefore get other keys than those of the queue of new messages with the same priority.
+"""
 
 
 class KeyEntry:
-    """The queues of one key: one for each level in which it has waiting messages, the least urgent first."""
+    """The queues of one partition key. Each priority level with waiting messages has one, the least urgent first."""
 
     __slots__ = (
         "is_changed",
@@ -77,7 +83,7 @@ class KeyStore:
         self.rows = BufferedRows(reader)
         """The rows of stored retries (machine/delivery/retries.py)."""
         self._entries: dict[bytes, dict[bytes, KeyEntry]] = {}
-        """The entries that were read, by `keys.owner` of their index and by key."""
+        """The `KeyEntry`s that were read, first by the `keys.owner` of a consumer's key queues, and then by key."""
         self._pages: dict[bytes, bytes | None] = {}
         self._bits: dict[bytes, int] = {}
         self._stored_bits: dict[bytes, int] = {}
@@ -94,7 +100,10 @@ class KeyStore:
         return entry
 
     def page(self, name: bytes) -> bytes:
-        """Returns the runs of a page, which must exist. Raises: CorruptionError."""
+        """Returns a stored page of a key's queue, which has packed positions of messages (`rows.RUN`).
+
+        Raises: CorruptionError, if the page does not exist.
+        """
         runs = self._pages[name] if name in self._pages else self._reader.get(name)
         if runs is None:
             raise CorruptionError(f"there is nothing at key {name.hex()}")
@@ -105,7 +114,7 @@ class KeyStore:
         self._pages[name] = runs
 
     def bits(self, name: bytes, *, may_be_stored: bool = True) -> int:
-        """Returns a page of the bitmap of taken messages."""
+        """Returns a page of the bitmap that marks the messages which were delivered or expired ahead of the cursor."""
         bits = self._bits.get(name)
         if bits is None:
             value = self._reader.get(name) if may_be_stored else None
@@ -117,7 +126,7 @@ class KeyStore:
         self._bits[name] = bits
 
     def changes(self) -> Iterator[Change]:
-        """Yields what the entry has changed."""
+        """Yields the changes that the log entry has made to these rows."""
         for owner, entries in self._entries.items():
             for key, entry in entries.items():
                 if not entry.is_changed or not (entry.queues or entry.is_stored):

@@ -16,7 +16,10 @@ LEASE_TABLES = (keys.LEASE, keys.LEASE_RUN)
 
 
 def read_leases(pairs: Iterable[tuple[bytes, bytes]], in_flight_of: Callable[[int, int], InFlight | None]) -> None:
-    """Adds rows of `LEASE_TABLES`. `in_flight_of` takes the numbers of a topic and a consumer, and may skip them."""
+    """Adds stored rows of `LEASE_TABLES` to their consumers' messages in flight.
+
+    `in_flight_of` takes the numbers of a topic and a consumer. If it returns None, the row is skipped.
+    """
     for key, value in pairs:
         topic, consumer, partition, offset = keys.read_lease_key(key)
         if (in_flight := in_flight_of(topic, consumer)) is None:
@@ -28,7 +31,7 @@ def read_leases(pairs: Iterable[tuple[bytes, bytes]], in_flight_of: Callable[[in
 
 
 class PreloadedLeases:
-    """The leases of a staged topic, as far as they have been read.
+    """The leases of a topic that is moving to this shard, which are read in parts before the topic itself is loaded.
 
     This is only a cache, and no total counts its messages. A node that restarts reads them again, with the same result.
     """

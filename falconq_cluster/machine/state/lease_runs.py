@@ -1,4 +1,4 @@
-"""Lease runs: successive messages that one pull delivered for the first time, held as one.
+"""A lease run is a group of successive messages that one pull delivered for the first time. They share one row.
 
 Rules:
 - All members of a run have the same row. A message leaves its run before anything about it changes, and never returns.
@@ -51,7 +51,7 @@ class LeaseRun:
 
 
 class LeaseRuns:
-    """The runs of one consumer that have members."""
+    """All lease runs of one consumer that still have a message."""
 
     __slots__ = ("_runs",)
 

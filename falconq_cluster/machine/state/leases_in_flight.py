@@ -25,8 +25,11 @@ from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
 from falconq_cluster.machine.state.timeline import Timeline
 
 _SLACK = 64
-"""A heap is rebuilt when it has more entries than up to twice the messages in flight, plus this. The heaps grow
-together, so each has its own factor: otherwise one entry would rebuild them all."""
+"""A heap is rebuilt without its stale entries once its length exceeds factor * messages in flight + `_SLACK`.
+
+Each kind of heap has another factor, of at most 2. The heaps grow together, so with equal factors one log entry would
+have to rebuild them all.
+"""
 
 _Entry = tuple[int, int, int]
 """(time, partition, offset)."""
@@ -54,7 +57,7 @@ class InFlightMessage:
     __slots__ = ("_leases", "entry", "is_held_back", "is_stored", "may_die", "offset", "partition", "ready_ms", "row")
 
     def __init__(self, partition: int, offset: int, row: InFlightRow, leases: Timeline) -> None:
-        """`leases` provides the current elapsed time."""
+        """`leases` is the consumer's timeline of lease ends. The message reads only the current time from it."""
         self.partition = partition
         self.offset = offset
         self.row = row
@@ -88,9 +91,10 @@ class InFlightMessage:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a delivery of it failed: by a nack, or by the end of the lease that it is or was under.
+        """Whether the message is scheduled as a retry, and not as a new message.
 
-        A postponed message waits and takes turns as if it had failed, and a released one as if it had not.
+        That is so after a nack, a postponement or the end of a lease, and a running lease already counts. It is not so
+        after a release.
         """
         row = self.row
         return (row.failed_count > 0 and not row.is_released) or bool(row.nonce) or row.is_postponed
@@ -110,7 +114,7 @@ class InFlightCount:
     __slots__ = ("_whole", "value")
 
     def __init__(self, whole: InFlightCount | None = None) -> None:
-        """`whole` is the total that includes this count, and is part of no other."""
+        """Every change of this count is also added to `whole`, which must not have a `whole` of its own."""
         self._whole = whole
         self.value = 0
 
@@ -147,7 +151,7 @@ class InFlight:
         self._by_nonce: dict[bytes, dict[tuple[int, int], None]] = {}
         """The positions in `_held` whose rows have this nonce."""
         self._leases = Timeline()
-        """Ends of leases."""
+        """The times at which the leases end."""
         self._returns: dict[int, Timeline] = {}
         """By priority, the times at which messages become ready."""
         self._queues: dict[tuple[int, bool], list[_Entry]] = {}
@@ -155,7 +159,10 @@ class InFlight:
         self._dying: list[_Entry] = []
         """Heap of messages that are dead, or will be when their lease ends."""
         self._idle: list[_Entry] = []
-        """A heap of the messages that may move to the store. An entry's time may be earlier than the real one."""
+        """A heap of the messages that may leave memory to wait for a retry in the store.
+
+        It is ordered by the time from which they may leave, but an entry's time may be too early.
+        """
         self._numbered: dict[int, tuple[int, int]] = {}
         """Event stream delivery number -> (partition, offset)."""
         self._offsets: dict[tuple[int, int], list[int]] = {}
@@ -165,9 +172,9 @@ class InFlight:
         self.order_keys_before_v8 = OrderingKeys()
         self.holders = KeyHolders()
         self.runs = LeaseRuns()
-        """These three are for reading only."""
+        """Other classes may read `order_keys_before_v8`, `holders` and `runs`, but must not change them."""
         self._implied_count = 0
-        """Members of runs that are not in `_held`: all but the first of each."""
+        """The number of messages in lease runs that are not in `_held`, which has only each run's first message."""
 
     def __len__(self) -> int:
         return len(self._held) + self._implied_count
@@ -220,20 +227,24 @@ class InFlight:
         return (InFlightMessage(run.partition, offset, run.lease, self._leases) for offset in run.offsets()[1:])
 
     def outside(self, partition: int, offset: int, row: InFlightRow) -> InFlightMessage:
-        """Returns a stored retry, whose phase follows this consumer's time."""
+        """Wraps the row of a message that waits for its retry in the store, without adding it to those in flight.
+
+        Its `phase` is computed from this consumer's current time.
+        """
         held = InFlightMessage(partition, offset, row, self._leases)
         held.is_stored = True
         return held
 
     def of_key(self, held: InFlightMessage) -> list[InFlightMessage]:
-        """Returns all messages of this one's ordered key, in order."""
+        """Returns the messages in memory that have the same ordered key as `held`, including itself, in order."""
         positions = (holder[1:] for holder in self.holders.of(held.row.order_key[:KEY_HASH_BYTES]))
         return [self._held[position] for position in positions if position in self._held]
 
     def idle_from(self, held: InFlightMessage) -> int | None:
-        """Returns the elapsed time from which the message belongs in the store, or None if it stays in memory.
+        """Returns the elapsed time from which the message should leave memory and wait in the store, or None for never.
 
-        A released message stays, because it goes out next. The first message of an ordered key decides for all of them.
+        A released message stays, because it is delivered next. The messages of an ordered key leave together, so only
+        the first of them gets a time, which is the latest of their times.
         """
         if held.is_held_back or not held.has_failed:
             return None
@@ -243,16 +254,19 @@ class InFlight:
         return None if None in times else max(at_ms or 0 for at_ms in times)
 
     def is_idle(self, held: InFlightMessage, now_ms: int) -> bool:
-        """Whether the message belongs in the store at this time."""
+        """Whether the message should leave memory at this time, to wait for its retry in the store."""
         at_ms = self.idle_from(held)
         return at_ms is not None and at_ms <= now_ms
 
     def first_idle(self, now_ms: int) -> InFlightMessage | None:
-        """Returns the next message that belongs in the store at this time, which may be after the last `advance`."""
+        """Returns the next message that should leave memory at this time, to wait for its retry in the store.
+
+        The time may be after the last `advance`.
+        """
         heap = self._idle
         while heap and heap[0][0] <= now_ms:
             entry = heappop(heap)
-            while heap and heap[0] == entry:  # An ordered key's first message is added for each change of the key.
+            while heap and heap[0] == entry:  # Skip duplicates: each change of an ordered key adds an entry.
                 heappop(heap)
             held = self._held.get(entry[1:])
             if held is not None and (at_ms := self.idle_from(held)) is not None:
@@ -265,7 +279,7 @@ class InFlight:
         heap = self._idle
         heappush(heap, (held.row.until_ms if held.row.nonce else 0, held.partition, held.offset))
         if len(heap) > 2 * len(self._held) + _SLACK:
-            # A message that is held back is added when it becomes the first of its key.
+            # A message that waits behind another of its key is left out. It is added once it becomes the first.
             watched = (each for each in self._held.values() if not each.is_held_back or each.row.is_blocked)
             heap[:] = [(each.row.until_ms if each.row.nonce else 0, each.partition, each.offset) for each in watched]
             heapify(heap)
@@ -321,7 +335,7 @@ class InFlight:
         return self._leases.has_after(now_ms)
 
     def put(self, partition: int, offset: int, row: InFlightRow) -> None:
-        """Add the message, or replace its row. Like `drop` and `take`, it is not for members of runs."""
+        """Adds the message, or replaces its row. Like `drop` and `take`, this must not be used within a lease run."""
         position, counts = (partition, offset), self.counts
         if position in self._held:
             self._remove(position)
@@ -370,7 +384,10 @@ class InFlight:
                 self.put(run.partition, run.first_offset, run.lease)
 
     def _count_implied(self, lease: InFlightRow, count: int) -> None:
-        """Adds `count`, which may be negative, to all counts of the run members that are not in `_held`."""
+        """Updates all counters for `count` more messages of a lease run that have no entry in `_held`.
+
+        A negative `count` removes messages.
+        """
         if count:
             self._implied_count += count
             self._total.add(count)
@@ -412,7 +429,7 @@ class InFlight:
     def count_in(self, total: InFlightCount) -> None:
         """Adds these messages to `total`, and counts them there from now on.
 
-        No total of the state may have counted them before.
+        They must not be in any other total of the machine's state, or they would be counted twice.
         """
         self._total = total
         total.add(len(self))
@@ -494,9 +511,9 @@ class InFlight:
                 self._hold_back(held, is_held_back=not is_next)
 
     def _see_holders(self, order_key: bytes) -> None:
-        """Lets an ordered key's first message be redelivered.
+        """Lets an ordered key's first message be redelivered, and holds back its second message.
 
-        It holds back the second, which may have been first until now.
+        The second needs this because it may have been the first until now.
         """
         if order_key[KEY_HASH_BYTES:] == UNRANKED:
             return
@@ -546,7 +563,7 @@ class InFlight:
         heapify(offsets)
 
     def _first(self, heap: list[_Entry]) -> InFlightMessage | None:
-        """The first live entry's message."""
+        """Returns the message at the top of the heap, after dropping stale entries, or None if the heap is empty."""
         while heap:
             held = self._held.get(heap[0][1:])
             if held is not None and held.entry == heap[0] and self._is_in(held, heap):

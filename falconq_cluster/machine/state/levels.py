@@ -1,7 +1,10 @@
-"""Levels of a partition in memory: counts, cursors, and the lookup of record batches.
+"""The counts, cursors and record batches of levels. A *level* is the messages of one priority in one partition.
+
+A *trimmed* message was removed from the start of its level. A *gap* is an empty record batch that stands for messages
+which were removed further on.
 
 Rules:
-- Messages are trimmed and passed in their order, so one count from the first message ever appended says how far.
+- Messages are trimmed, and cursors pass them, in their order. So a count from the level's first message says how far.
 - Everything can be rebuilt from the store, except the cache `tail`: the newest batches, at least those of the
   command being applied, which the store does not have yet.
 - A batch may be split: lookups by its old base offset find the part that holds the offset.
@@ -25,12 +28,15 @@ from falconq_cluster.machine.state.settlements import Settlements
 from falconq_cluster.storage.store import Reader
 
 TAIL_KEPT_COUNT = 32
-"""Batches of a level that stay in memory: enough for a consumer that keeps up to never scan the store."""
+"""This many of a level's newest record batches stay in memory, so a consumer that keeps up never scans the store."""
 
 
 @dataclass(slots=True)
 class Cursor:
-    """A consumer's position in one level; the fields are those of `rows.CursorPosition`."""
+    """A consumer's position among the messages of one priority in one partition.
+
+    The first four fields are those of `rows.CursorPosition`.
+    """
 
     batch_offset: int = 0
     next_offset: int = 0
@@ -39,27 +45,37 @@ class Cursor:
     taken_count: int = 0
     """Messages beyond the cursor that were delivered or have expired (machine/delivery/taken.py)."""
     is_behind: bool = False
-    """The cursor's next message may be a taken one, which an entry had no room to pass."""
+    """Whether the cursor may stand at a message that was already delivered out of turn, or has expired.
+
+    This happens when a log entry reaches its limit of work before it has moved the cursor past such messages.
+    """
     indexed: Cursor | None = None
-    """The position up to which messages are in key queues (machine/delivery/key_index.py)."""
+    """The messages before this position have been sorted into a queue for each key (machine/delivery/key_index.py)."""
     retry_count: int = 0
     retry_from: int = 0
-    """The level's stored retries, and an offset below which there is none (machine/delivery/retries.py)."""
+    """`retry_count` messages of this level wait for a retry in the store, and none has an offset below `retry_from`.
+
+    See machine/delivery/retries.py.
+    """
     gaps_ahead: int = 0
-    """The messages in gaps that the consumer has not passed. It may be too low."""
+    """The number of messages ahead of the cursor that were removed and replaced by gaps. It may be too low."""
     head: RecordBatch | None = field(default=None, compare=False)
     head_from: int = field(default=0, compare=False)
     head_splits: int = field(default=0, compare=False)
-    """A cache: the next batch as it was read at this `next_offset` and this `split_count` of the level."""
+    """`head` caches the record batch of the next message.
+
+    `head_from` and `head_splits` are the cursor's `next_offset` and the level's `split_count` when it was read.
+    """
 
     def left_count(self, level: LevelState) -> int:
-        """The number of undelivered messages. It may be too high while trimmed ones or gaps follow the cursor."""
+        """Returns the number of undelivered messages. It may be too high if removed ones lie ahead of the cursor."""
         return min(level.appended_count - self.delivered_count - self.taken_count, level.retained_count)
 
     def lose(self, level: LevelState, count: int) -> int:
-        """Counts undelivered messages that were trimmed as lost, except those in gaps; returns how many were lost.
+        """Accounts for `count` messages that were trimmed before their delivery, and returns how many of them are lost.
 
-        The level's remaining gaps all lie ahead, so the others must have been trimmed.
+        Those that gaps had already replaced are not lost. Their number is what `gaps_ahead` has beyond the level's
+        `gap_count`, because all gaps that the level still has lie ahead of the cursor.
         """
         gap_count = min(max(self.gaps_ahead - level.gap_count, 0), count)
         self.gaps_ahead -= gap_count
@@ -67,9 +83,10 @@ class Cursor:
         return count - gap_count
 
     def forget_trimmed_batch(self, level: LevelState) -> None:
-        """Resets `batch_offset` if trimming has passed the cursor, so that all nodes store the same row.
+        """Resets `batch_offset` if the cursor's next message is trimmed, so that all nodes store the same row.
 
-        A cursor with taken messages stays behind trimming, and only some nodes may have noted a split of its batch.
+        A cursor with a `taken_count` can stay among trimmed messages. If its batch was split, only some nodes may have
+        updated `batch_offset`.
         """
         if self.delivered_count < level.trimmed_count:
             self.batch_offset = self.next_offset
@@ -94,7 +111,10 @@ class Cursor:
         self.batch_offset = self.next_offset if self.next_offset == batch.end else batch.base
 
     def batches(self, reader: Reader, level: LevelState) -> Iterator[RecordBatch]:
-        """Yields the batch of the next message each time, while the cursor moves. Raises: CorruptionError."""
+        """Yields the record batch of the cursor's next message again and again, while the caller moves the cursor.
+
+        Raises: CorruptionError.
+        """
         while (known := self.known_batch(level)) is not None:
             yield known
         for batch in level.batches(reader, self.batch_offset):
@@ -106,7 +126,7 @@ class Cursor:
         raise CorruptionError(text)
 
     def known_batch(self, level: LevelState) -> RecordBatch | None:
-        """The batch of the next message, if it need not be read."""
+        """Returns the record batch of the next message from the cache, or None if it must be looked up."""
         head = self.head
         if head is None or self.head_splits != level.split_count or not self.head_from <= self.next_offset < head.end:
             return None
@@ -127,14 +147,19 @@ class LevelState:
     appended_bytes: int = 0
     trimmed_count: int = 0
     trimmed_bytes: int = 0
-    """Messages in gaps count as trimmed here."""
+    """The size of all removed messages. Unlike `trimmed_count`, it includes those that were replaced by gaps."""
     head_bytes: int = 0
-    """The size of the trimmed records of the batch at `trimmed_base`. It is 0 if each counts as the batch's average."""
+    """The exact size of the trimmed records in the partly trimmed batch at `trimmed_base`.
+
+    If it is 0, that size is estimated from the batch's average record size.
+    """
     gap_count: int = 0
-    """The messages after the trimmed ones that were replaced by gaps."""
+    """The number of messages from `trimmed_to` on that were removed and replaced by gaps (empty record batches)."""
     trimmed_to: int = 0
-    """Offset after the last trimmed message. Only trimming moves it, so a cursor arrives at the same offset whenever it
-    is moved there."""
+    """The offset after the last message that was trimmed, which means removed from the level's start.
+
+    Only trimming changes it, so a cursor that skips the trimmed messages ends at the same offset early or late.
+    """
     trimmed_base: int = 0
     """Base offset of the batch in which `trimmed_to` lies; equal to it between two batches."""
     first_offset: int = 0
@@ -145,10 +170,16 @@ class LevelState:
     """The store holds no batch of the level below this base offset. Batches from here to `trimmed_base` are trimmed but
     not erased yet."""
     swept_to: int = field(default=0, compare=False)
-    """Below this base offset, only batches that attempts needed are left. It is not stored, and only guides scans."""
+    """Below this base offset all trimmed batches are erased, except those that were kept for repeated pulls.
+
+    It is not stored, and only tells the leader where to look for work.
+    """
     tail: list[RecordBatch] = field(default_factory=list)
     parts: list[RecordBatch] = field(default_factory=list)
-    """The batches before `tail_from` that this entry's splits have made, in order. They are not in the store yet."""
+    """The batches before `tail_from` that the current log entry has made by splitting others, in order.
+
+    They are not in the store yet.
+    """
     split_bases: set[int] = field(default_factory=set)
     """Base offsets of the batches that were split, which the store still shows."""
     split_count: int = field(default=0, compare=False)
@@ -260,14 +291,16 @@ class LevelState:
         return part
 
     def batch_of_queued(self, reader: Reader, batch_offset: int, offset: int, ordinal: int) -> RecordBatch:
-        """Like `batch_of`, but for a message in a key queue.
+        """Like `batch_of`, but for a message that a key's queue lists, and that may have been removed since.
 
-        If the message has become part of a gap, this returns the rest of the gap from the message on.
+        If a gap has replaced the message, this returns the rest of that gap from the message on. `ordinal` is the
+        number of messages that entered the level before this one.
         """
         batch = self.last_batch(reader, offset) if self.gap_count else None
         if batch is None or not batch.is_gap:
             return self.batch_of(reader, batch_offset, offset)
-        # A joined gap has other offsets than its messages had. One of the current entry is not stored yet.
+        # Count by ordinals, because a gap that was joined from several has other offsets than its messages had.
+        # `value` is None for a gap that the current log entry has made, since that is not stored yet.
         value = reader.get(keys.batch_key(self.prefix, batch))
         count = 1 if value is None else read_batch_header(value).before_count + batch.record_count - ordinal
         return batch._replace(base=offset, record_count=count)
@@ -362,11 +395,11 @@ def first_undelivered(reader: Reader, partition: PartitionState, cursors: list[C
 
 
 def offset_at(reader: Reader, partition: PartitionState, time_ms: int, *, least: int = 0) -> int:
-    """The lowest retained offset from `least` on that was published at this time or later; else `next_offset`.
+    """Returns the lowest retained offset from `least` on that was published at this time or later, or `next_offset`.
 
-    Bisects each level by the append times in its batch keys. That is the published time of the messages, including
-    delayed and moved ones. All messages before the offset were published earlier; after a step back of log time
-    (P11), the offset may be that of an earlier message whose stamp lies in the future.
+    It bisects each level by the append times in the keys of its batches. That time counts as the time of the publish,
+    even for delayed and moved messages. All messages before the returned offset were published earlier. After log time
+    was set back (P11), the result may be too low, because an older message can have a time in the future.
     """
     lowest = max(least, partition.next_offset)
     for level in partition.levels:

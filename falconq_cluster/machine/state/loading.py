@@ -37,7 +37,7 @@ from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.storage.store import Reader
 
 _Scan = Callable[[bytes], Iterator[tuple[bytes, bytes]]]
-"""Yields the rows of the wanted topics below a prefix of `keys.OF_TOPICS`."""
+"""A function that takes the prefix of a table in `keys.OF_TOPICS`, and yields its rows for the topics being loaded."""
 
 
 def read_state(reader: Reader) -> State:
@@ -72,7 +72,11 @@ def read_state(reader: Reader) -> State:
 
 
 def read_topics(reader: Reader, state: State, rows: Mapping[str, TopicRow]) -> list[TopicState]:
-    """Adds topics with consecutive numbers, whose other rows are stored. The caller counts their delayed messages."""
+    """Loads the topics of a family that has moved here into the state. They must have consecutive numbers.
+
+    `rows` has each topic's own row, and all their other rows must be in the store. The caller counts their delayed
+    messages.
+    """
     topics = {row.number: add_topic(state, name, row) for name, row in rows.items()}
     first, last, preloaded = min(topics), max(topics), state.preloaded
     is_preloaded = preloaded is not None and preloaded.topic == first
@@ -124,7 +128,10 @@ def _read_directory(reader: Reader, directory: Directory) -> None:
 def _scan_known(
     reader: Reader, topics: dict[int, TopicState], deleted: set[int], prefix: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Rows below a prefix of `keys.OF_TOPICS`, except those of deleted or staged topics. Raises: CorruptionError."""
+    """Yields the rows of a table in `keys.OF_TOPICS`, except those of topics that are deleted or being copied here.
+
+    Raises: CorruptionError.
+    """
     for key, value in reader.scan(prefix, keys.prefix_end(prefix)):
         number = keys.read_topic_number(key)
         if number in topics:

@@ -41,7 +41,7 @@ class Named(SortedTable[str, T]):
         return self._keys
 
     def matching(self, patterns: Iterable[str]) -> Iterator[str]:
-        """Each name that fits one of the patterns, once: a name fits itself, and `orders.*` all that begin so."""
+        """Yields each name that fits a pattern, once. A pattern is an exact name, or a prefix such as `orders.*`."""
         names, end = self.sorted_names, 0
         for start, pattern in sorted((pattern.removesuffix("*"), pattern) for pattern in patterns):
             first = max(end, bisect_left(names, start))

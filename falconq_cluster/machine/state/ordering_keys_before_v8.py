@@ -76,7 +76,10 @@ class OrderingKeys:
         return order_key.owner is None and (best is None or (-priority, *position) < best)
 
     def changed(self, name: bytes) -> tuple[Position | None, Position | None]:
-        """(previous candidate, new candidate) if the candidate changed; None where there is none."""
+        """Updates which blocked message of this key may be delivered next, and returns the old and the new position.
+
+        A position is None if there is no such message. Both are None if nothing has changed.
+        """
         order_key = self._order_keys.get(name)
         if order_key is None:
             return None, None

@@ -1,8 +1,8 @@
-"""References between stored pairs: each refers to what is there, and counts agree with what is counted.
+"""Checks that the store's key-value pairs agree: whatever one refers to exists, and each count is right.
 
 Rules:
 - Pairs come in key order, so a topic comes before its partitions, and these before their record batches.
-- What is trimmed, deleted or over may have left the store already.
+- What is trimmed, deleted or expired may have left the store already.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ EMPTY = rows.LevelCounts(0, 0)
 
 
 class References:
-    """What the pairs seen so far say of each other. Raises: CorruptionError, when deletions are not readable."""
+    """Checks the store's key-value pairs against each other, one by one in key order.
+
+    Raises: CorruptionError, if the rows that record deletions are not readable.
+    """
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
@@ -33,9 +36,9 @@ class References:
         self._consumers: set[tuple[int, int]] = set()
         """(topic number, consumer number)."""
         self._level_ends: dict[bytes, int] = {}
-        """Prefix of a level -> how many messages it had up to the last batch seen."""
+        """By each level's key prefix, how many messages it had received up to the end of the last batch checked."""
         self._weights: Counter[tuple[int, int]] = Counter()
-        """(topic number, generation) -> weight of its deduplicated appends."""
+        """By (topic number, generation), the sum of `weight_of` over the dedupe rows that were found."""
         self._generations: dict[tuple[int, int], int] = {}
         """The weight of each generation as its topic's `GenerationsRow` records it."""
         self._deleted: set[int] = set()
@@ -54,7 +57,7 @@ class References:
             self._deleted.update(dict(staging.numbers).values())  # An unfinished copy need not be consistent.
 
     def see(self, key: bytes, row: rows.Row | BatchHeader | None) -> Iterator[str]:
-        """What is wrong with the next pair, which `format.pairs` has read."""
+        """Checks the next stored key with its row from `format.pairs.read_pair`. Yields a sentence for each problem."""
         prefix = key[:1]
         if isinstance(row, rows.StagedRow):
             self._deleted.add(row.number)
@@ -74,7 +77,7 @@ class References:
                 yield "its topic is neither there nor deleted"
 
     def end(self) -> Iterator[str]:
-        """What is missing, after the last pair."""
+        """Yields a sentence for each count that disagrees with the rows. Call it after `see` has had the last pair."""
         for topic, count in self._topics.items():
             yield from (f"topic number {topic}: {text}" for text in self._jobs[topic].end())
             for number in range(count):
@@ -180,7 +183,7 @@ class References:
             yield "the counts of its partition are missing"
         before = self._level_ends.get(prefix)
         trimmed_count = self._counts(keys.read_topic_number(key), partition, level).trimmed_count
-        # Trimmed batches may be missing anywhere, because they are erased around those that attempts need.
+        # Any trimmed batch may be missing, because erasure skips those that a repeated pull may still return.
         if header.before_count != before and not (before or 0) <= header.before_count <= trimmed_count:
             yield f"{header.before_count} messages came before it, and {before or 0} are there: batches are missing"
         self._level_ends[prefix] = header.before_count + header.count

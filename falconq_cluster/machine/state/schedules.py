@@ -1,9 +1,9 @@
-"""An index of a shard's schedules by owner and by topic.
+"""An index of a shard's schedules by owner, which is the token that set them, and by topic.
 
-Each owner gets its share of their number and of the runs. The schedules of an owner that is over its rate, or of a
-topic that moves or is deleted, are passed in one step.
+With it, each owner gets a fair share of the number of schedules and of their runs. The leader can also skip in one step
+all schedules of an owner that is over its rate, or of a topic that is being moved or deleted.
 
-Only the counts decide what an entry writes. The order of ties in the heaps depends on the node's history.
+Only the counts may decide what a log entry writes, because the order of ties in the heaps differs between nodes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ class ScheduleGroup:
 
     count: int = 0
     next_runs: IndexedHeap[str] = field(default_factory=IndexedHeap, compare=False)
-    """A heap by the log time of the next run. It holds topics in an owner's group, and schedule names in a topic's."""
+    """A heap by the log time of the next run.
+
+    It holds the names of topics if the group covers all topics, and the names of schedules if it covers one.
+    """
 
 
 @dataclass(slots=True)

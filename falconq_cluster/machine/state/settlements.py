@@ -1,4 +1,4 @@
-"""Recent settlements in one level, which tell the leader's scan where gaps may be made.
+"""Where messages of one level (one priority of a partition) were settled recently, so the leader can remove them.
 
 Nothing here is stored or equal on all nodes. A leader that has no complete record looks at the whole level once.
 """
@@ -17,10 +17,12 @@ _JOINED_MS = 250
 @dataclass(slots=True)
 class Settlements:
     term: int
-    """The term of the leader that keeps the record. What an earlier leader has proposed may be lost. It is 0 once
-    the record has overflowed."""
+    """The Raft term in which the leader began this record, or 0 once `recent` has overflowed.
+
+    A record is valid only in that term, because the removals that an earlier leader has proposed may be lost.
+    """
     unvisited: list[tuple[int, int]]
-    """The (start, stop) base offsets that the last scan did not reach. A new record names the whole level here."""
+    """The (start, stop) ranges of base offsets that the leader has yet to search. At first this is the whole level."""
     recent: deque[tuple[int, int, int]] = field(default_factory=lambda: deque(maxlen=RECENT_MAX))
     """Each settlement's elapsed time, the base offset of its record batch, and the offset after its messages."""
 

@@ -69,12 +69,15 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
 
     name: str
     cursors: dict[int, list[Cursor]] = msgspec.field(default_factory=dict)
-    """partition -> cursors by level. Read it by `cursors_of`: partitions that were never used are absent."""
+    """For each partition, a cursor for each priority level. Use `cursors_of`, since unused partitions are absent."""
     attempts: Attempts
     in_flight: InFlight
     lost_count: LostCount
     idle_count: int = -1
-    """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
+    """The topic's `change_count` when the leader last found that this consumer's key queues need no work.
+
+    The leader skips that check until the topic changes again. The value is not stored.
+    """
     live_heads: tuple[int, int, int] = (-1, 0, 0)
     """The progress of the leader's look for expired messages at the cursors.
 
@@ -82,7 +85,7 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
     time at which a batch seen so far expires, and the partition at which the look goes on, or 0 once it is complete.
     """
     progress_count: int = 0
-    """How many reports of progress this process has applied. It is not stored, and only guides the status."""
+    """How many reports of progress this process has applied. It is not stored, and only serves the activity view."""
 
     def __eq__(self, other: object) -> bool:
         return _is_same(self, other, ignored=("idle_count", "live_heads", "progress_count"))
@@ -93,7 +96,7 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
 
     @property
     def limits_keys(self) -> bool:
-        """Whether a rate or a pause may keep a key back."""
+        """Whether a rate limit for each key, or the pause of a key, may delay the delivery of some key's messages."""
         return self.rates is not None and (self.rates.per_key.messages > 0 or self.keys_paused_ms > 0)
 
     def pause_at(self, elapsed_ms: int) -> Pause | None:
@@ -119,10 +122,11 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
         return ConsumerRow(*_CONSUMER_ROW(self))
 
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
-        """Returns a cursor for each level, moved past trimmed messages. Missing cursors start at 0 (P16).
+        """Returns a cursor for each priority level, moved past trimmed messages. Missing cursors start at 0 (P16).
 
-        Moving them here keeps trimming independent of the number of consumers. The time of the move does not matter:
-        two moves have the same result as one. A cursor with taken messages stays (machine/delivery/taken.py).
+        Cursors are moved here and not by trimming, so the cost of trimming does not grow with the number of consumers.
+        Nodes may call this at different times, because two moves have the same result as one. A cursor with a
+        `taken_count` is not moved (machine/delivery/taken.py).
         """
         cursors = self.cursors.setdefault(partition.number, [])
         while len(cursors) < len(partition.levels):
@@ -134,8 +138,8 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
                 cursor.batch_offset, cursor.next_offset = level.trimmed_base, level.trimmed_to
                 cursor.delivered_count = level.trimmed_count
             elif missed_count == 0 and cursor.next_offset == level.trimmed_to:
-                # A later edit may have split the batch there (machine/operations/edit.py). A cursor moved now would
-                # start at the retained part, so this one must too.
+                # An edit may have split the batch since this cursor was moved here (machine/operations/edit.py). A node
+                # that moves the cursor only now takes the new `trimmed_base`, and all nodes must agree.
                 cursor.batch_offset = level.trimmed_base
         return cursors
 
@@ -151,31 +155,34 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     delayed_bytes: int = 0
     """The size of the delayed messages, without those from before cluster version 6."""
     delayed_count: int = 0
-    """Delayed messages."""
+    """The number of its delayed messages."""
     additions: SortedTable[int, tuple[int, ...]] = msgspec.field(default_factory=SortedTable)
-    """First partition of each addition -> `rows.AdditionRow.ends`, in ascending order."""
+    """For each time that partitions were added, this maps the first new partition to the ends of the older ones.
+
+    The ends are their next offsets at that time (`rows.AdditionRow.ends`).
+    """
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
     held_count: InFlightCount
     """Messages in flight of its consumers."""
     retry_count: int = 0
-    """Stored retries of its consumers."""
+    """The number of messages that wait for a retry in the store, over all its consumers."""
     change_count: int = 0
     """This grows with each change of its settings, messages and consumers since this process started."""
     last_erased: tuple[int, int] = (0, 0)
-    """The (partition, level) at which the next scan resumes erasure. It is not stored, and only guides scans."""
+    """The (partition, level) at which the leader goes on looking for trimmed batches to erase. It is not stored."""
     search: Search | None = None
-    """The leader's unfinished search for expired messages. It only guides scans too."""
+    """The leader's unfinished search for expired messages. It is not stored."""
     next_search_ms: int = 0
-    """The elapsed time from which the leader searches again, even if the topic needs no room."""
+    """The elapsed time from which the leader searches for expired messages again, even if the topic needs no room."""
 
     def __eq__(self, other: object) -> bool:
         return _is_same(self, other, ignored=("change_count", "last_erased", "search", "next_search_ms"))
 
     @property
     def receipt_number(self) -> int:
-        """The number that SQS receipts name. It stays the same when the topic moves to another shard."""
+        """The topic's number as SQS receipts contain it. Unlike `number`, it survives a move to another shard."""
         return self.first_number or self.number
 
     @property
@@ -215,7 +222,7 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
             settlements.note(elapsed_ms, base, end)
 
     def forget_settlements(self) -> None:
-        """Makes the leader's scan look at all messages again."""
+        """Forgets where messages were settled, so that the leader searches the whole topic for settled ones."""
         for partition in self.partitions:
             for level in partition.levels:
                 level.settlements = None
@@ -250,7 +257,7 @@ class Delays:
     next_ms: int | None = None
     """Earliest due time, or an earlier time; None if nothing is delayed."""
     front: bytes = field(default=keys.DUE, compare=False)
-    """Nothing is delayed below this key, so scans start here and skip deleted keys. It affects speed only."""
+    """`keys.DUE` has no key below this one, so scans start here and skip deleted keys. It affects speed only."""
 
     def added(self, count: int, key: bytes) -> bool:
         """Counts messages that were delayed under this `keys.due_key`.
@@ -287,17 +294,20 @@ class State:
     pauses: dict[str, PauseRow] = field(default_factory=dict)
     """Both `arrivals` and `pauses` are keyed by the family's name."""
     preloaded: PreloadedLeases | None = field(default=None, compare=False)
-    """The leases of the next staged topic, if it has many."""
+    """The leases that were read ahead for the next topic to be loaded in a move to this shard, if it has many."""
     imports: ImportsRow = field(default_factory=ImportsRow)
     staged: SortedTable[int, StagedRow] = field(default_factory=SortedTable)
-    """The topics of the last copy that are neither loaded nor being erased, by their numbers in the source."""
+    """The topics that were last copied here from another shard, and are neither loaded nor being erased yet.
+
+    The key is the topic's number in that other shard.
+    """
     dedupe: DedupeTable = field(default_factory=DedupeTable)
     deletions: SortedTable[int, DeletionRow] = field(default_factory=SortedTable)
-    """deletion number -> what is to be erased, oldest first."""
+    """The deleted data whose keys are yet to be erased, by the number of the deletion, oldest first."""
     held_count: InFlightCount = field(default_factory=InFlightCount)
     """Messages in flight of all consumers."""
     attempt_count: AttemptCount = field(default_factory=AttemptCount)
-    """Total weight of the remembered attempts of all consumers."""
+    """What the remembered pulls of all consumers count toward their limit (the sum of `Attempt.count`)."""
     lost_count: LostCount = field(default_factory=LostCount)
     delays: Delays = field(default_factory=Delays)
     schedules: ScheduleIndex = field(default_factory=ScheduleIndex)
@@ -314,13 +324,13 @@ class State:
         return self.delays.next_ms if self.clock.shift is None else 0
 
     def set_queue(self, topic: TopicState, row: QueueRow | None) -> None:
-        """Replaces or removes the topic's queue row."""
+        """Replaces or removes the row that makes the topic an SQS queue."""
         self.sqs_queues.replace(topic.name, topic.sqs, row)
         topic.sqs = row
 
     @property
     def shard_number(self) -> int:
-        """The number of the shard that this group serves as. It is NOWHERE without shards, or before it is accepted."""
+        """The number of this Raft group's shard. It is NOWHERE without shards, or until the directory lists it."""
         return self.directory.own_number(self.cluster.cluster_id)
 
     def set_schedule(self, topic: TopicState, name: str, row: ScheduleRow | None) -> None:
@@ -337,7 +347,7 @@ class State:
         return [most for most in (topic.config.retention.bytes, topic.quotas.stored_bytes, *of_tokens) if most]
 
     def is_paused(self, topic: str) -> bool:
-        """Whether the topic's family is fenced, so that none of its leases and consumers may expire."""
+        """Whether the topic's family is blocked for a move between shards. No lease or consumer expires then."""
         return bool(self.pauses) and self.directory.family_of(topic) in self.pauses
 
     @property

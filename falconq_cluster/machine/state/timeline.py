@@ -68,11 +68,11 @@ class Timeline:
         return self._times[0] if self._times else None
 
     def has_after(self, at_ms: int) -> bool:
-        """Whether an event is later than this time, which must not be past. Reads only."""
+        """Whether an event is later than `at_ms`, which must not be before `now_ms`. Reads only."""
         return any(known_ms > at_ms for known_ms in self._counts)
 
     def past_count_at(self, at_ms: int) -> int:
-        """Events that are past at this time, which must not be past itself. Reads only."""
+        """Returns how many events will be past at `at_ms`, which must not be before `now_ms`. Reads only."""
         if not self._times or self._times[0] > at_ms:
             return self.past_count
         return self.past_count + sum(count for known_ms, count in self._counts.items() if known_ms <= at_ms)
