@@ -30,7 +30,7 @@ class ValuesErased(msgspec.Struct, frozen=True, gc=False):
     """An entry has deleted results, histories or notes of jobs, or has cancelled delayed messages."""
 
     ranges: tuple[tuple[bytes, bytes], ...]
-    """(start, stop) of their keys, for each table of each topic."""
+    """The (start, stop) range of the deleted store keys, one range for each table of each topic."""
     size_bytes: int
 
 
@@ -42,15 +42,18 @@ class Erased(msgspec.Struct, frozen=True, gc=False):
     size_bytes: int
     """Size of the values that were deleted."""
     is_over: bool
-    """Whether nothing is left to erase or trim."""
+    """Whether the work is finished, so that no message is left to trim and no stored row is left to erase."""
     count: int = 0
-    """Messages that it trimmed."""
+    """The number of messages that the command removed from the front of their partitions (trimmed)."""
     count_bytes: int = 0
-    """Size of their packed records."""
+    """The stored size of the trimmed messages."""
     hole_count: int = 0
-    """Keys that it deleted between live ones. Scans step over each of them until the store is compacted."""
+    """The number of store keys that the command deleted between keys that remain.
+
+    Scans of the store must step over each of them until the store is compacted.
+    """
     keeps_up: bool = False
-    """Whether the command trimmed only settled messages, and used less than half of its budget."""
+    """Whether the command trimmed only settled messages, and did less than half of the work that one entry may do."""
 
 
 class TopicPurged(msgspec.Struct, frozen=True, gc=False):
@@ -70,7 +73,7 @@ class LevelGrew(msgspec.Struct, frozen=True, gc=False):
 
 
 class TopicOverfull(msgspec.Struct, frozen=True, gc=False):
-    """A topic grew beyond the size that it keeps, or needs the room of its settled messages."""
+    """A topic has outgrown its retention's size limit, or its settled messages must be removed to make room."""
 
     topic: str
 
@@ -91,12 +94,12 @@ class DeadLettered(msgspec.Struct, frozen=True, gc=False):
 
 
 class JobsChanged(msgspec.Struct, frozen=True, gc=False):
-    """Jobs in one page of ids have ended, or were redriven."""
+    """Jobs have ended or were redriven. All are in one page, which is a block of consecutive job ids."""
 
     topic: str
     log_index: int
     page: int
-    """This is the number in their ids, divided by `job_rows.PAGE_SIZE`."""
+    """A job's id is `<log_index>.<number>`, and its page is that number divided by `job_rows.PAGE_SIZE`."""
 
 
 class UniqueKeysChanged(msgspec.Struct, frozen=True, gc=False):
@@ -107,7 +110,7 @@ class UniqueKeysChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class FlowTaskAdded(msgspec.Struct, frozen=True, gc=False):
-    """A final job waits for its steps, or a flow was cancelled."""
+    """The leader has a new task: to release a final job once its steps have ended, or to cancel a flow's steps."""
 
     key: bytes
     """The key of the task's row."""
@@ -129,16 +132,16 @@ class ExpireApplied(msgspec.Struct, frozen=True, gc=False):
 
 
 class LeftUndone(msgspec.Struct, frozen=True, gc=False):
-    """The entry had no room for all due work: the next Expire must name these."""
+    """The entry reached its limit of work, so the leader's next `Expire` must continue with these items."""
 
     consumers: tuple[tuple[str, str], ...]
-    """(topic, consumer) with due work."""
+    """The (topic, consumer) pairs that still have work due."""
     redrives: tuple[str, ...]
     """Dead-letter topics whose redrive is not finished."""
 
 
 class ConsumerUnlinked(msgspec.Struct, frozen=True, gc=False):
-    """A consumer was deleted or moved; its old keys are to be erased."""
+    """A consumer was deleted, or was moved by a seek. Its old rows are still to be erased from the store."""
 
     topic: str
     consumer: str
@@ -154,7 +157,7 @@ class ConsumerExpired(msgspec.Struct, frozen=True, gc=False):
 
 
 class KeysExpired(msgspec.Struct, frozen=True, gc=False):
-    """A generation of deduplicated appends is over, or key queues were dropped; their rows are to be erased."""
+    """Rows are to be erased, because a group of idempotency keys has expired or key queues were dropped."""
 
 
 class StreamReplaced(msgspec.Struct, frozen=True, gc=False):
@@ -189,13 +192,16 @@ class SchedulesRan(msgspec.Struct, frozen=True, gc=False):
     """A RunDueSchedules or RewindSchedules was applied."""
 
     runs: tuple[tuple[str, str, int, int], ...]
-    """The topic, name, `RunOutcome` and number of missed runs of each that took effect."""
+    """For each run that took effect: the topic, the schedule's name, the `RunOutcome` and the number of missed runs."""
     waiting: tuple[tuple[str, ScheduleOwner | None, Refused], ...] = ()
-    """The topic and the owner of each run that stays due for lack of room, with its refusal."""
+    """For each run that found no room and so stays due: the topic, the schedule's owner and the refusal."""
 
 
 class OriginOpened(msgspec.Struct, frozen=True, gc=False):
-    """A node has a new epoch. If the nonce is not its latest one, the node opens its origin again."""
+    """A node has opened a new session for its commands, whose number is `epoch`.
+
+    If `nonce` is not that of the node's latest request for a session, the node opens another one.
+    """
 
     node: str
     nonce: bytes
@@ -213,7 +219,7 @@ class ClockSetBack(msgspec.Struct, frozen=True, gc=False):
 
 
 class DirectoryChanged(msgspec.Struct, frozen=True, gc=False):
-    """The directory of shards, this group's copy of it, or the families that are to move here have changed."""
+    """The directory of shards has changed, or this shard's copy of it, or the families expected to move here."""
 
 
 Event = (

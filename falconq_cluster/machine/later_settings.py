@@ -84,7 +84,7 @@ class LaterSettings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
         return replace(self, **given.named)
 
     def without_defaults(self, after_version: int = 0) -> Self:
-        """Unsets the settings that have their defaults, if they came after this cluster version."""
+        """Returns a copy with None for each setting that has its default value and is newer than `after_version`."""
         known = self.declared()
         named = ((field, value) for field, value in self.named.items() if known[field].since > after_version)
         return replace(self, **{field: None for field, value in named if value == known[field].default})
@@ -104,7 +104,10 @@ def _declarations(kind: type[LaterSettings]) -> dict[str, Declared]:
 
 
 class LaterTopicSettings(LaterSettings, frozen=True):
-    """The first four have fields of their own in `TopicRow`, and the others are stored in `TopicRow.later`."""
+    """The topic settings that came after cluster version 1.
+
+    The first four are stored in fields of their own in `TopicRow`, and the others in `TopicRow.later`.
+    """
 
     quotas: Annotated[Quotas | None, Declared("quotas", 2, NO_QUOTAS)] = None
     fairness: Annotated[str | None, Declared("fairness", KEY_QUEUES_VERSION, UNFAIR)] = None
@@ -119,11 +122,17 @@ class LaterTopicSettings(LaterSettings, frozen=True):
     ] = None
     """How long the outcome of a message is kept if its publish names no time."""
     crashes_max: Annotated[int | None, Declared("maxCrashes", CRASHES_VERSION, 3, (0, CRASHES_MAX))] = None
-    """A job is dead once it has ended its worker's process this often while it ran alone. With 0 there is no limit."""
+    """A job becomes a dead letter after crashing its worker's process this many times.
+
+    Only crashes during which no other job ran in that process count. With 0 there is no limit.
+    """
 
 
 class LaterConsumerSettings(LaterSettings, frozen=True):
-    """The first three have fields of their own in `ConsumerRow`, and any others are stored in `ConsumerRow.later`."""
+    """The consumer settings that came after cluster version 1.
+
+    The first three are stored in fields of their own in `ConsumerRow`, and any others in `ConsumerRow.later`.
+    """
 
     messages_per_key: Annotated[
         int | None, Declared("messagesPerKey", KEY_QUEUES_VERSION, 1, (1, MESSAGES_PER_KEY_MAX))

@@ -47,9 +47,9 @@ from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LEGACY_DATA_VER
 from falconq_cluster.storage.store import Change, Reader
 
 DEFAULTS = TopicConfig(deliveries_max=0, retry=Retry(0, 60_000))
-"""Those builds gave a new topic no retention and no limit of deliveries."""
+"""The settings of a new topic in builds before 0.1.0: no retention and no limit of deliveries."""
 LIMITS = MachineLimits(trim_seeks_max=1 << 32)
-"""Their commands trimmed without a limit of seeks."""
+"""The limits for applying entries from before 0.1.0, which could make any number of store seeks to trim messages."""
 _META_FIELDS = 4
 _STAMP, _COMMAND = slice(2, 10), slice(10, None)
 _NEW_COMMAND_AT = len(encode_entry(b"", 0, 0))
@@ -65,7 +65,8 @@ def is_legacy_meta(value: bytes | None) -> bool:
 def is_legacy_entry(entry: bytes) -> bool:
     """Whether a build before 0.1.0 wrote this entry.
 
-    Today's entry has a version byte where an old one has a high byte of its epoch, which is zero.
+    In the present format, the tested byte is a version and is not zero. In the old format, it is a high byte of the
+    session number (epoch), which is zero.
     """
     return entry[_NEW_COMMAND_AT : _NEW_COMMAND_AT + 1] == b"\0"
 
@@ -85,11 +86,13 @@ def converted_rows(reader: Reader) -> list[Change]:
     topics = {key[1:].decode(): _topic(value, meta) for key, value in _scan(reader, keys.TOPIC)}
     named = {topic.config.dead_letter_topic for topic in topics.values()}
     for name, topic in topics.items():
-        # Those builds marked a dead-letter topic at its first dead letter, and today's machine does when it is named.
+        # Builds before 0.1.0 marked a dead-letter topic at its first dead letter. Today it is marked as soon as another
+        # topic's settings name it.
         marked = replace(topic, is_dead_letters=topic.is_dead_letters or name in named)
         changes.append((keys.topic_key(name), encode_row(marked)))
     for key, value in _scan(reader, keys.ATTEMPT):
-        attempt = decode_row(value, rows.AttemptRow)  # The old row holds the attempt's start instead of its end.
+        # In the old row, `until_ms` holds the time at which the attempt began.
+        attempt = decode_row(value, rows.AttemptRow)
         changes.append((key, encode_row(replace(attempt, until_ms=attempt.until_ms + MachineLimits().attempt_ms))))
     return changes + _converted_dedupe_rows(reader, {topic.number for topic in topics.values()})
 
@@ -104,7 +107,11 @@ def _topic(value: bytes, meta: rows.MetaRow) -> rows.TopicRow:
 
 
 def _converted_dedupe_rows(reader: Reader, topics: set[int]) -> list[Change]:
-    """Puts the idempotency keys and producers of each topic into one generation, which takes the topic's number."""
+    """Returns the changes that convert the stored idempotency keys and producers to today's format.
+
+    Today such rows belong to a generation, a group that is erased together. Each topic gets one generation, whose
+    number is the topic's.
+    """
     deleted: list[Change] = []
     written: list[Change] = []
     generations: dict[int, tuple[int, int]] = {}
@@ -124,9 +131,10 @@ def _converted_dedupe_rows(reader: Reader, topics: set[int]) -> list[Change]:
 
 
 def batch_keys(reader: Reader) -> list[Change]:
-    """Returns the changes that also remember each idempotency key under the names that a retried batch has today.
+    """Returns the changes that copy each old idempotency key to the names that today's code derives from it.
 
-    Those builds gave an atomic batch its key as it was, and each message of another batch the key with `.<position>`.
+    A batch that is retried after the upgrade is then still recognised. Builds before 0.1.0 stored the key of an atomic
+    batch unchanged, and gave each message of any other batch the key plus `.<position>`.
     """
     changes: list[Change] = []
     for generations_key, value in _scan(reader, keys.GENERATIONS):
@@ -145,7 +153,7 @@ def batch_keys(reader: Reader) -> list[Change]:
 
 
 def _names_today(name: str) -> list[str]:
-    if " " in name:  # No client chose this name.
+    if " " in name:  # A name with a space was made by the server, and is no client's key.
         return []
     numbered = re.fullmatch(r"(.+)\.(0|[1-9][0-9]{0,3})", name)
     return [f"{name} all", *([key_in_batch(numbered[1], int(numbered[2]))] if numbered else [])]
@@ -159,7 +167,7 @@ def apply_legacy_entry(machine: Machine, reader: Reader, index: int, term: int, 
     # The old builds had no key queues, so their ordered pulls must choose messages as they did before those.
     state.cluster = replace(state.cluster, version=KEY_QUEUES_VERSION - 1)
     command, numbers = _command(entry[_COMMAND]), last_numbers(index)
-    # This transaction corrects what the machine writes for the entry.
+    # This second transaction collects corrections, which are written after the machine's own changes.
     tx = Transaction(state, reader, machine.limits, index, stamp_ms, stamp_ms)
     changed = _create_reserved_topics(tx, command.operations, numbers)
     translated = replace(command, operations=[_translated(state, operation) for operation in command.operations])
@@ -199,10 +207,11 @@ def _create_redrive_consumer(tx: Transaction, name: str, numbers: Iterator[int])
 
 @contextmanager
 def _redrive_by_cursor(tx: Transaction, operations: list[AnyOperation]) -> Iterator[None]:
-    """An old redrive moved a cursor and kept the dead letters, and today's trims them.
+    """Makes today's redrive act like one from before 0.1.0 while the entry is applied.
 
-    So each level is trimmed up to the cursor while the entry is applied. Then the cursor takes the level's new start,
-    and the level gets its dead letters back.
+    An old redrive kept the dead letters and only moved a consumer's cursor past them, whereas today's trims them. So
+    this first pretends that each level is trimmed up to the cursor. Afterwards it moves the cursor to where the redrive
+    has trimmed the level, and undoes all the trimming.
     """
     topics = tx.state.topics
     names = {name for operation in operations if isinstance(operation, Expire) for name in operation.redrives}
@@ -250,7 +259,7 @@ def _command(data: bytes) -> Command:
 
 
 def _translated(state: State, operation: AnyOperation) -> AnyOperation:
-    """Returns the operation that has the old effect, and that no newer rule refuses."""
+    """Rewrites an operation from before 0.1.0 so that today's machine accepts it and gives it the same effect."""
     match operation:
         case SetTopic():
             given = {name: value for name, value in asdict(operation.given).items() if value is not None}
@@ -262,9 +271,10 @@ def _translated(state: State, operation: AnyOperation) -> AnyOperation:
         case SetConsumer() if operation.topic in state.topics:
             exists = operation.consumer in state.topics[operation.topic].consumers
             return replace(operation, given=replace(operation.given, start=None)) if exists else operation
-        case ApplyRetention():  # The leader will erase what is trimmed here, which may be less than it was then.
+        case ApplyRetention():  # Erase nothing: today's rules may have trimmed less. The leader erases later.
             return replace(operation, scans=tuple(replace(scan, erasable=[]) for scan in operation.scans))
-        case WithinCapacity():  # Keys count for longer today, so the old limits could refuse an acknowledged append.
+        # Idempotency keys count for longer today, so the old limits could refuse an acknowledged append.
+        case WithinCapacity():
             return replace(operation, capacity=replace(operation.capacity, dedupe_per_topic_max=0, dedupe_max=0))
         case _:
             return operation
@@ -273,7 +283,10 @@ def _translated(state: State, operation: AnyOperation) -> AnyOperation:
 def _create_reserved_topics(
     tx: Transaction, operations: list[AnyOperation], numbers: Iterator[int]
 ) -> list[TopicState]:
-    """Creates the topics whose names are reserved for dead letters today, and were ordinary names then."""
+    """Creates the `.dead` topics that these old operations would have created, and returns them.
+
+    Today's machine would refuse to, because such names are now reserved for dead letters.
+    """
     created, state = [], tx.state
     for operation in operations:
         if isinstance(operation, Append | AppendMany | SetTopic) and operation.topic.endswith(DEAD_SUFFIX):

@@ -159,12 +159,15 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
     header: Header | None
     """None for a no-op."""
     is_repeat: bool
-    """The sequence is not the origin's next, or the epoch not its present one: nothing was changed (P9)."""
+    """Whether the command was ignored because it is a duplicate, out of order, or from an old session (P9)."""
     results: list[Result]
     """One per operation; empty when is_repeat."""
     events: list[Event]
     changes: list[Change]
-    """To be written in one batch; the last one is the meta row."""
+    """The changes to write to the store in one batch.
+
+    The last one is the `MetaRow`, which records the applied index.
+    """
 
 
 def read_meta(reader: Reader) -> MetaRow:
@@ -180,22 +183,27 @@ def read_version(reader: Reader) -> int:
 
 
 class Machine:
-    """The state at one index."""
+    """The replicated state after the last applied log entry. `apply` advances it by one entry."""
 
     def __init__(self, reader: Reader, limits: MachineLimits, state: State, meta: MetaRow) -> None:
         self._reader = reader
         self._limits = limits
         self.state = state
-        """For reading only; holds until the next `apply`."""
+        """Callers may only read this, and what they read is valid only until the next `apply`."""
         self._meta = meta
         self._version = state.cluster.version
         """The cluster version after the last complete entry."""
         self.read_positions: dict[tuple[bytes, int], tuple[int, int]] = {}
-        """A cache of the views, which decides nothing (machine/views/reading.py)."""
+        """Caches where the last read of each record batch ended (machine/views/reading.py).
+
+        It only speeds up reads, and has no effect on what is stored.
+        """
 
     @classmethod
     def load(cls, reader: Reader, limits: MachineLimits = DEFAULT_LIMITS) -> Machine:
-        """The machine as the store left it; `reader` shows each entry's changes before the next `apply`.
+        """Loads the machine from the store.
+
+        The caller must write each entry's changes to the store behind `reader` before the next `apply`.
 
         Raises: CorruptionError.
         """
@@ -207,7 +215,7 @@ class Machine:
 
     @property
     def id_index(self) -> int:
-        """No message id or number was issued with a higher `Transaction.id_index`."""
+        """The applied index as it appears in ids. No message id or number issued so far contains a higher index."""
         return self._meta.applied_index + self.state.imports.id_shift
 
     @property
@@ -222,12 +230,15 @@ class Machine:
 
     @property
     def stamp_ms(self) -> int:
-        """The highest stamp so far. It exceeds log time by the sum of all steps back of the clock (P11)."""
+        """The highest clock time that a leader has stamped on an entry so far.
+
+        Log time is this minus the sum of all steps by which the cluster's clock was set back (P11).
+        """
         return self._meta.log_time_ms + self.state.clock.offset_ms
 
     @property
     def elapsed_ms(self) -> int:
-        """The highest stamp of elapsed time so far (P11)."""
+        """The elapsed time of the last entry. This clock measures durations, and unlike log time never steps (P11)."""
         return self._meta.elapsed_ms
 
     @property
@@ -242,7 +253,10 @@ class Machine:
 
     @property
     def is_digest_comparable(self) -> bool:
-        """Whether every member with the same data has the same hash, whatever its release (machine/rolling_hash.py)."""
+        """Whether a `digest` that differs from another member's proves that their data differs.
+
+        At cluster version 8, equal data can have different hashes (machine/rolling_hash.py).
+        """
         return self._version != KEY_QUEUES_VERSION or not self.state.is_hash_ambiguous
 
     @property
@@ -275,7 +289,7 @@ class Machine:
         return self._reader
 
     def origin(self, node: str) -> OriginRow | None:
-        """How far the node's commands are applied; None before its first epoch."""
+        """Returns the session and sequence number of the node's last applied command; None before its first session."""
         return self.state.origins.get(node)
 
     def apply(self, index: int, term: int, entry: bytes) -> Applied:
@@ -295,7 +309,9 @@ class Machine:
             return self._finish(tx, term, header, None)
         results = [_apply_operation(tx, operation) for operation in command.operations]
         if self._version < CLOCK_STEPS_VERSION:
-            note_jump(tx, self._meta)  # The first entry after an outage may be the one that raises the version.
+            # Check again: the first entry after an outage may just have raised the cluster to the version that records
+            # clock jumps.
+            note_jump(tx, self._meta)
         if tx.grown:
             index_appended(tx)
         if tx.timer_counts:

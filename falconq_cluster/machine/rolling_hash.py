@@ -21,7 +21,7 @@ from falconq_cluster.storage.store import Reader
 DIGEST_BYTES = 16
 
 _HASHED_BYTES_MAX = 1024
-"""Larger values are hashed by their CRC-32, which is four times as fast.
+"""A value larger than this enters the hash only as its CRC-32, which is four times as fast.
 
 A checksum is enough, because the hash has to detect bugs and not deliberate collisions.
 """

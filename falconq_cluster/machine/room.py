@@ -3,10 +3,12 @@
 *New work* comes in from outside, and must fit into every limit. *Accepted work* is what a job needs in order to end,
 such as a forward. If it were refused like new work, a full cluster could never empty itself.
 
-- A write that adds no more than it frees passes. A seek can bring back what it has freed, so that has a bound too.
+- A write that adds no more than it frees passes. This has a bound too (`OVERRUN_FACTOR_MAX`), because a seek can bring
+  back the messages that the write has freed.
 - Accepted work may go beyond a limit, into its *reserve*. One write of any size passes while the reserve is unused.
-- The second half of the reserve is only for writes into a topic that is nearly empty, or that waits for their own.
-  Otherwise the first stage of a pipeline would take all of it, and leave none for the stages that free the room.
+- The second half of the reserve is only for writes into a topic that is nearly empty, or whose jobs wait for room in
+  the writing job's own topic (a *circle*). Otherwise the first stage of a pipeline would take all of it, and leave none
+  for the stages that free the room.
 - A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
@@ -28,9 +30,10 @@ NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", 
 NEARLY_EMPTY_SHARE = 16
 """A topic is nearly empty if its messages take at most 1/NEARLY_EMPTY_SHARE of the limit."""
 OVERRUN_FACTOR_MAX = 4
-"""Accepted work waits once `Usage.remains` exceeds this multiple of the limit.
+"""The multiple of a limit at which the exceptions for accepted work end.
 
-Once the jobs themselves exceed that multiple, accepted work gets no credit for what it frees.
+If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait. If the jobs themselves exceed
+it, accepted work no longer passes just because it frees as much as it adds.
 """
 
 
@@ -53,18 +56,24 @@ class Usage(NamedTuple):
     remains: int = 0
     """The part of `used` that ended jobs have left, which are dead letters and outcomes. No further work frees it."""
     above_mark: int | None = None
-    """What has been added since the mark was set, or 0 without one. It is None for a limit that keeps no mark."""
+    """How much `used` has grown since the *mark*, which is its value when accepted work was first refused.
+
+    It is 0 while no mark is set, and None for a limit that keeps no mark.
+    """
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
-    """What a write may take beyond the room that is free."""
+    """A write's right to exceed a limit: its access to the reserve, and the room that the write itself frees."""
 
     reserve_percent: int = 0
-    """The size of a limit's reserve. It is 0 for new work."""
+    """The size of the reserve, in percent of each limit. It is 0 for new work, which may not use the reserve."""
     source: str = ""
     """The topic of the jobs that need this write, or that this write replaces."""
     is_circular: bool = False
-    """Whether the written topic is `source`, or waits for room in `source`. Waiting would then free nothing."""
+    """Whether the write goes to `source` itself, or to a topic whose jobs wait for room in `source`.
+
+    Making such a write wait for room would be a deadlock.
+    """
     freed_count: int = 0
     freed_bytes: int = 0
     """The number and the size of the messages that are certain to leave `source` by this write."""
@@ -79,7 +88,10 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def ordinary(self) -> Claim:
-        """This claim without what it frees and without `is_circular`. A write that fits with it removes the mark."""
+        """This claim with only its access to the reserve, and without the freed messages and `is_circular`.
+
+        If a write fits even with this weaker claim, the topic's mark (see `Usage.above_mark`) is removed.
+        """
         return Claim(self.reserve_percent, self.source)
 
     def freeing(self, source: str, count: int, size: int) -> Claim:
@@ -127,7 +139,8 @@ def count_that_fits(most: int, used: int, claim: Claim) -> int:
 def leases_that_fit(most: int, used: int, claim: Claim, own_count: int) -> int:
     """Returns how many more leases fit under a limit that consumers share, for a consumer that holds `own_count`.
 
-    Jobs that wait for room keep their leases. So the consumer that can free that room always gets one lease.
+    Jobs that wait for room keep their leases, and could use up the limit. So a consumer that holds none always gets one
+    if `claim.is_accepted`, because its work may free that room.
     """
     count = count_that_fits(most, used, claim)
     return max(count, 1) if claim.is_accepted and not own_count else count

@@ -19,14 +19,16 @@ LEASE_MS_MIN = 100
 LEASE_MS_MAX = 43_200_000
 IN_FLIGHT_MAX = 50_000
 MESSAGES_PER_KEY_MAX = 400
-"""As many as one pull may lease."""
+"""The highest value of `messagesPerKey`. It equals the number of messages that one pull may lease."""
 KEEP_MS_MAX = 366 * 86_400_000
 """The longest time for which an outcome is kept."""
 RETURN_MS_MAX = 604_800_000
 """The longest delay before a redelivery."""
 DEDUPE_WINDOW_MS = 300_000
-"""Default time for which a repeated append is recognized. Part of the published API; stored rows without their own
-time were written under it."""
+"""The default time for which a repeated publish is recognized as a duplicate.
+
+It is part of the published API, and it also applies to old stored rows that name no time of their own.
+"""
 FACTOR_ONE = 1000
 """Factors are in thousandths: the machine uses no fractions."""
 _RETRY_STEPS_MAX = 100
@@ -47,11 +49,11 @@ UNFAIR, BY_KEY = "none", "key"
 FAIRNESS_POLICIES = (UNFAIR, BY_KEY)
 EARLIEST, LATEST = "earliest", "latest"
 CONSUMER_STARTS = (EARLIEST, LATEST)
-"""Where a consumer starts that a pull creates."""
+"""The possible start positions of a consumer that is created by its first pull."""
 
 
 class Scheduler(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How the next level to deliver from is chosen."""
+    """How a pull chooses the priority level to deliver from next."""
 
     policy: str = STRICT
     weights: tuple[tuple[str, int], ...] = ()
@@ -162,7 +164,7 @@ class TopicConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     partitions: int = 1
     levels: tuple[str, ...] = ("low", "high")
-    """Least to most urgent, 1 to 16 names."""
+    """The names of the topic's 1 to 16 priority levels, from the least to the most urgent."""
     scheduler: Scheduler = Scheduler()
     lease_ms: DurationMs = 30_000
     """Default duration of a lease."""

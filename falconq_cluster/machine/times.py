@@ -1,7 +1,8 @@
-"""The types of stored times. They are plain integers, and say what a move to another shard does with them.
+"""The types of stored times. Each is a plain integer, annotated with how a move to another shard changes it.
 
-Elapsed time is valid in one log only (P11), so a move shifts it by the difference between the two shards. Log times
-are close to the wall clock in every shard, and stay, as do durations.
+Elapsed time is a clock for durations that each shard counts for itself (P11), so a move shifts it by the difference
+between the two shards. Log times are close to the wall clock in every shard, so they stay as they are, and so do
+durations.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 Shift = Callable[[Any, int], Any]
-"""Returns a value whose elapsed times are later by this many milliseconds."""
+"""A function of (value, milliseconds) that returns the value with all its elapsed times made that much later."""
 
 
 class TimeKind(NamedTuple):

@@ -43,7 +43,10 @@ from falconq_cluster.storage.store import Change, Reader
 DEADLINE_MS_MAX = 3_600_000
 """No operation is proposed with a deadline that is further away."""
 _ORDINAL_BITS = 20
-"""A number is log index and ordinal: 2^20 numbers per entry, more than an entry's size allows, and 2^44 entries."""
+"""The low bits of a number from `Transaction.next_number`, which count the numbers issued within one entry.
+
+The high bits are the entry's index. This allows 2^44 entries with 2^20 numbers each, more than an entry can use.
+"""
 _READS_PER_MESSAGE = 12
 
 
@@ -53,12 +56,15 @@ def index_of(number: int) -> int:
 
 
 def last_numbers(index: int) -> Iterator[int]:
-    """Yields the numbers of this entry from the highest down. Its own operations never reach them."""
+    """Yields the numbers that the entry at this index may issue, from the highest down.
+
+    The entry's operations count up from the lowest, so they never collide with the first ones yielded here.
+    """
     return reversed(range(index << _ORDINAL_BITS, (index + 1) << _ORDINAL_BITS))
 
 
 class Remembered(msgspec.Struct, gc=False):
-    """A deduplicated append that is not over."""
+    """The stored record of an idempotency key or a producer whose deduplication window has not ended."""
 
     generation: Generation
     row: rows.DedupeRow
@@ -66,14 +72,17 @@ class Remembered(msgspec.Struct, gc=False):
 
 @dataclass(slots=True)
 class Steps:
-    """What an entry may still do of one kind of work (P12)."""
+    """The remaining budget of one entry for one kind of work, counted in steps (P12)."""
 
     steps_left: int
 
 
 @dataclass(slots=True)
 class KeyWork(Steps):
-    """What an entry may still do for key queues (P12); the fields count down from those of `MachineLimits`."""
+    """The remaining budget of one entry for sorting messages into per-key queues and taking them out (P12).
+
+    The fields start at the values in `MachineLimits`, and count down.
+    """
 
     reads_left: int
     rows_left: int
@@ -83,7 +92,7 @@ class KeyWork(Steps):
         return self.reads_left > 0 and self.rows_left > 0
 
     def allow(self, count: int) -> None:
-        """Leaves room for a pull of `count` messages, so that the operations before it can't starve it."""
+        """Tops up the budget to what a pull of `count` messages needs, in case earlier operations have used it up."""
         self.reads_left = max(self.reads_left, _READS_PER_MESSAGE * count)
         self.rows_left = max(self.rows_left, count + count // 8)
         self.steps_left = max(self.steps_left, count)
@@ -138,7 +147,10 @@ class Transaction:
         self.limits = limits
         self.index = index
         self.id_index = index + state.imports.id_shift
-        """This stands for the entry in message ids and numbers. It is the log index until ids are raised (P14)."""
+        """The index that goes into the message ids and numbers which this entry issues (P14).
+
+        It is the log index plus a shift, which keeps new ids above those that were restored or moved here.
+        """
         self.log_time_ms = log_time_ms
         """For times that people compare with their clocks: timestamps, due times, ages. It may step either way."""
         self.elapsed_ms = elapsed_ms
@@ -149,30 +161,30 @@ class Transaction:
         """Messages appended by the entry so far; the next message has this number in its id (P14)."""
         self.move_count_left = limits.move_count_max
         self.move_bytes_left = limits.move_bytes_max
-        """What the entry may still move from one topic to another (P12)."""
+        """The number and the bytes of the messages that the entry may still move from one topic to another (P12)."""
         self.blocked_left = limits.blocked_max
-        """Messages that the entry may still block for ordering (P12)."""
+        """How many more messages the entry may set aside to wait for an earlier one with the same key (P12)."""
         self.retries_left = self.sorts_left = limits.retry_moves_max
-        """Retries that the entry may still move to the store, and sort into key queues (P12)."""
+        """How many more retries the entry may move from memory to the store, and how many it may sort by key (P12)."""
         self.edit_bytes = 0
         """Bytes of the batches rewritten to edit single messages (P12)."""
         self.retention_default_ms = RETENTION_DEFAULT_MS
         """The retention of a new topic whose settings name none."""
         self.claim = NEW_WORK
-        """What the current operation may take beyond the room that is free."""
+        """The current operation's right to exceed limits, for example by using their reserve (machine/room.py)."""
         self.remembered: dict[tuple[int, str, bool], Remembered | None] = {}
         """Caches the deduplicated appends that the entry has read or written.
 
         The key is (topic number, name, whether the name is a producer's).
         """
         self.grown: dict[int, TopicState] = {}
-        """By number, the topics that have grown enough to be indexed at the end of the entry."""
+        """The topics whose new messages are to be sorted into key queues at the end of the entry, by topic number."""
         self.timer_counts: dict[str, int] = {}
-        """By topic, the number of timers for outcomes that the entry has set."""
+        """For each topic name, how many timers the entry has set that will delete kept outcomes."""
         self.unique_keys: UniqueKeysChanged | None = None
         """The one event in which the entry collects the unique keys of its publishes."""
         self.unlinked_from: tuple[str, ...] = ()
-        """The topics of the consumers that the entry has moved or deleted."""
+        """The topics in which the entry has deleted a consumer, or has moved one by a seek."""
         self._erased: list[tuple[bytes, int]] | None = None
         """The key and the size of each value whose space is to be reclaimed."""
         self._job_pages: JobPages | None = None
@@ -245,7 +257,7 @@ class Transaction:
 
     @property
     def skips(self) -> Steps:
-        """What the entry may still spend on undeliverable messages (machine/delivery/undeliverable.py)."""
+        """The entry's remaining budget for skipping undeliverable messages (machine/delivery/undeliverable.py)."""
         if not self.skips_apart:
             return self.key_work
         if self._skips is None:
@@ -253,12 +265,12 @@ class Transaction:
         return self._skips
 
     def allow_skips(self, count: int) -> None:
-        """Leaves at least this many steps for skipping, whatever the operations before have used."""
+        """Tops up the budget for skipping to `count` steps, in case earlier operations have used it up."""
         if self._skips is not None:
             self._skips.steps_left = max(self._skips.steps_left, min(count, self.limits.skip_steps_max))
 
     def next_number(self) -> int:
-        """A number that is never issued again (P12)."""
+        """Returns a new unique number, such as identifies a topic or a consumer in the store's keys (P12)."""
         if self._ordinal >> _ORDINAL_BITS:
             message = f"entry {self.index} issues more than {1 << _ORDINAL_BITS} numbers"
             raise ValueError(message)
@@ -267,20 +279,20 @@ class Transaction:
         return number
 
     def made(self, number: int) -> bool:
-        """Whether this entry issued the number: its rows are not in the store yet."""
+        """Whether this entry issued the number. If so, the rows of what it identifies are not in the store yet."""
         return index_of(number) == self.id_index
 
     def is_expired(self, not_after_ms: int) -> bool:
         """Whether the operation's deadline has passed (P10); 0 is no deadline."""
         if self.state.clock.offset_ms and not_after_ms > self.log_time_ms + DEADLINE_MS_MAX:
-            return True  # It was set before log time stepped back.
+            return True  # So distant a deadline must have been set before log time stepped back.
         return 0 < not_after_ms < self.log_time_ms
 
     def put(self, key: bytes, row: rows.Row) -> None:
         self.changes.append((key, rows.encode_row(row)))
 
     def put_deletion(self, number: int, deletion: rows.DeletionRow) -> None:
-        """Records what is left to erase (machine/operations/erasure.py)."""
+        """Records stored rows that later entries are to erase (machine/operations/erasure.py)."""
         self.state.deletions[number] = deletion
         self.put(keys.deletion_key(number), deletion)
 
@@ -315,7 +327,11 @@ class Transaction:
         return found
 
     def last_key_of_ids(self, start: bytes, stop: bytes) -> bytes | None:
-        """A faster `last_key` for the positions of earlier entries' ids, which only edits and releases change."""
+        """A faster `last_key` for the rows that map the ids of earlier entries' messages to their positions.
+
+        Only edits and releases of delayed messages change those rows. This entry's own changes are searched only if it
+        has edited a message.
+        """
         return self.last_key(start, stop) if self.edit_bytes else self.last_stored_key(start, stop)
 
     def last_stored_key(self, start: bytes, stop: bytes) -> bytes | None:
@@ -336,7 +352,11 @@ class Transaction:
         self._topics[topic.number] = topic
 
     def put_outcome(self, topic: TopicState, key: bytes, value: bytes | None) -> None:
-        """Writes or deletes a pair of a table in `keys.OF_OUTCOMES` that is no page, and counts its size."""
+        """Writes a row of the topic's outcomes, or deletes it if `value` is None, and updates the topic's byte counts.
+
+        The key must be in one of the tables `keys.OF_OUTCOMES`. Rows that several jobs share go through `job_pages`
+        instead.
+        """
         store = self.key_store.rows
         if size := keys.counted_bytes(key, value) - keys.counted_bytes(key, store.get(key)):
             self.count_outcomes(topic, 0, size)
@@ -347,7 +367,8 @@ class Transaction:
         store.delete(key)
         if key.startswith(keys.KEPT):
             topic.result_bytes = max(topic.result_bytes + size, 0)
-        if size and not key.startswith(keys.UNIQUE):  # The rows of unique keys are small and scattered.
+        # Rows of unique keys are too small and scattered for their disk space to be worth reclaiming.
+        if size and not key.startswith(keys.UNIQUE):
             self.note_erased(key, -size)
 
     def note_erased(self, key: bytes, size: int) -> None:
@@ -375,7 +396,7 @@ class Transaction:
         self._runs[keys.lease_run_key(topic.number, consumer.number, run.partition, run.base)] = run
 
     def generations_changed(self, topic: int) -> None:
-        """Marks the dedupe generations of the topic with this number to be written at the end of the entry."""
+        """Marks the row that lists the topic's groups of idempotency keys to be written at the end of the entry."""
         self._generations[topic] = None
 
     def finish(self) -> None:
@@ -410,7 +431,8 @@ class Transaction:
         assert_touched(self.state, self._partitions.values(), cursors)
         is_sorted = self.state.cluster.version >= SORTED_CHANGES_VERSION
         for (topic, number, part), (of, consumer) in self._cursors.items():
-            # A view may have moved the cursors past trimmed messages on this node alone, so all nodes do it here.
+            # `cursors_of` moves the cursors past trimmed messages. A read may have done that on this node alone, so
+            # every node does it here, and all write the same row.
             levels = consumer.cursors_of(of.partitions[part]) if is_sorted else consumer.cursors[part]
             for at, cursor in enumerate(levels):
                 if cursor.taken_count and self.state.cluster.version >= STALE_CURSORS_VERSION:

@@ -44,47 +44,56 @@ AGED_ORDER_VERSION = 5
 DELAY_ACCOUNTING_VERSION = CHECKED_REDRIVE_VERSION = 6
 BOUNDED_MOVES_VERSION = OWN_DEAD_LETTERS_VERSION = CHECKSUM_VERSION = OWN_LINEAGE_VERSION = 7
 PURGE_DELAYED_VERSION = 8
-"""A purge can also remove a topic's delayed messages."""
+"""From this version on, a purge can also remove a topic's delayed messages."""
 EXISTING_CONSUMER_VERSION = 8
-"""A pull that has waited for an existing consumer does not create it again after its deletion."""
+"""If a consumer is deleted while a pull waits on it, that pull does not create the consumer again."""
 SINGLE_REDRIVE_VERSION = 8
-"""One dead letter can be redriven by its id, and a dead-letter topic counts the tombstones that this leaves."""
+"""One dead letter can be redriven by its id. A dead-letter topic counts the placeholders that such redrives leave."""
 LEASE_EACH_VERSION = 8
 """Pulls of one message each share one operation if they arrive together."""
 ERASURE_GAPS_VERSION = 8
-"""Trimmed record batches are erased around those that an attempt still needs."""
+"""Trimmed record batches are erased even if an earlier one must stay because a pull may be repeated."""
 SEEK_BUDGET_VERSION = 8
 """Commands that trim or erase make a bounded number of seeks in the store."""
 APPEND_EACH_VERSION = 8
 """Messages with unrelated idempotency keys share one operation if they arrive together."""
 KEY_QUEUES_VERSION = 8
-"""Consumers sort waiting messages into key queues, which serve fair topics and replace blocked messages."""
+"""Consumers sort waiting messages into one queue for each partition key, for fair turns and for ordering.
+
+Before, an ordered consumer kept in flight each message that had to wait for its key.
+"""
 SHARDS_VERSION = 8
 """A cluster can have several shards, and a directory that says where each topic lives."""
 SQS_VERSION = 8
 """A topic can be an SQS queue, whose consumer follows Amazon's rules for leases and dead letters."""
 LEGACY_DATA_VERSION = 8
-"""Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
+"""Data of builds before 0.1.0 is converted to this version.
+
+Those builds recorded a redrive's progress in a consumer named `_redrive`, and this version's redrive respects it.
+"""
 SORTED_CHANGES_VERSION = 9
 """An entry writes and hashes its changes in key order."""
 FIFO_DELAYS_VERSION = 9
-"""The machine decides when a send to a FIFO queue is due."""
+"""The state machine itself decides when a message that is sent to an SQS FIFO queue becomes due."""
 QUEUE_ENDS_VERSION = 9
 """A topic remembers where its deleted SQS queue ended, and the next queue starts there."""
 CHECKED_MOVES_VERSION = 9
-"""A move task returns only real dead letters to their source, and a restart can't change when it ends."""
+"""An SQS move task returns only real dead letters to their source, and a node's restart can't change when it ends."""
 STORED_RETRIES_VERSION = 9
-"""Messages that wait for a retry live in the store, and take the turns of their keys."""
+"""Messages that wait for a retry are kept in the store instead of memory, and are delivered in their key's turn."""
 FAILURE_DETAILS_VERSION = 9
 """A nack can carry an error, a release can postpone its message, and a consumer counts its failures."""
 SETTLED_GAPS_VERSION = 9
-"""With `retention.acked`, settled messages count toward no limit, and become gaps while older ones are unsettled."""
+"""With `retention.acked`, settled messages count toward no limit.
+
+If an older message is still unsettled, they are replaced by a gap, a placeholder without content.
+"""
 LONG_TURNS_VERSION = 9
-"""In a large pull, a key delivers several messages in its turn, and turns share lease runs."""
+"""In a large pull, a key delivers several messages in its turn, and the leases of several turns can share one row."""
 LINK_LAST_VERSION = 9
 """A topic's settings are checked before the shard of its dead-letter topic, so a refused request moves no family."""
 FAMILY_MOVES_VERSION = 9
-"""A shard can import a family of topics from another one, and leases don't run out while a family is fenced."""
+"""A shard can import a family of topics from another one. Leases don't run out while the move blocks the family."""
 RATES_VERSION = 9
 """A consumer can limit the rate of its deliveries, in total and for each key."""
 SCHEDULES_VERSION = 9
@@ -96,79 +105,106 @@ PARTIAL_MOVES_VERSION = 9
 OWNED_SCHEDULES_VERSION = 10
 """A schedule records the token that set it, and a request can name the version of the schedule that it expects."""
 SCHEDULE_HISTORY_VERSION = 10
-"""A schedule follows its last message through edits, and remembers its planned times, so that it can be rewound."""
+"""A schedule can find its last message even after an edit.
+
+It also remembers its planned times, so that it can be rewound.
+"""
 CLOCK_STEPS_VERSION = 10
 """Log time can step while the cluster runs, and retention leaves large jumps out of the age of messages."""
 OVERFLOW_VERSION = 10
-"""With `retention.acked`, only DropOverflow drops messages for size, and it counts none that is settled."""
+"""With `retention.acked`, only DropOverflow drops messages to meet a size limit, and it counts only unsettled ones."""
 EXACT_SIZES_VERSION = 10
 """A part of a record batch counts with the size of its own records, and not with the batch's average."""
 JOINED_GAPS_VERSION = 10
-"""Neighbouring gaps become one, and a consumer does not count them as lost."""
+"""Neighbouring gaps (placeholders for removed messages) are joined, and no consumer counts their messages as lost."""
 SKIPPING_VERSION = 10
 """Skipping undeliverable messages has a budget of its own, and the leader's Expire does the bulk of it."""
 SINGLE_RECALL_VERSION = 10
 """The retries of an ordered key move to the store and back one by one."""
 MOVED_IDS_VERSION = 10
-"""An edited message can still be found by its id after its tombstone has become a gap."""
+"""An edited message can still be found by its id after the placeholder at its old offset has been cleaned up."""
 RELEASED_FIRST_VERSION = 10
 """A released message goes before all failed ones."""
 RESUMED_TURNS_VERSION = 10
-"""A pull that has no room leaves a key's begun turn as it is."""
+"""If a key has used only part of its turn and none of its messages fits into a pull, it keeps the rest of that turn."""
 RECORDED_MOVES_VERSION = 10
-"""The directory records the moves of families, and a copy's topics are loaded by several entries."""
+"""The directory of shards records the moves of families. The target loads the copied topics in several entries."""
 PURGE_REPAIR_VERSION = 10
-"""Delayed messages that were hidden by the purge mark of another shard are delivered."""
+"""Delayed messages are delivered even if a purge marker that came from another shard had wrongly hidden them."""
 JOBS_VERSION = 10
-"""The outcome of a job can be kept, an id leads to its dead letter and redrive, and single retries can be acted on."""
+"""A job's outcome can be kept, and its dead letter and redriven copy can be found by its id.
+
+A single job that waits for a retry can also be acted on.
+"""
 KEPT_CONSUMERS_VERSION = 11
 """A consumer with the default expiry stays for as long as its topic keeps messages that it has finished."""
 RAISED_IDS_VERSION = 11
 """Ids can be raised, so that a restored cluster or a family's new home issues none for the second time."""
 AGED_TURNS_VERSION = 11
-"""With the policy `aged`, a key's turn stops at a message that is not the most overdue."""
+"""With the policy `aged`, a key's turn ends as soon as its next message is not the most overdue one."""
 EXACT_DELAYS_VERSION = 11
-"""A step back of log time moves only the delays that were given while it was ahead, and its index is recorded."""
+"""Setting log time back changes the due time only of messages that were delayed while the clock was ahead.
+
+The index of the entry that set it back is recorded.
+"""
 EXPIRED_GAPS_VERSION = 11
-"""In a topic that needs room, expired and cancelled messages become gaps before a live one is dropped."""
+"""A topic that needs room removes its expired and cancelled messages before it drops a live one."""
 REVOKED_SECRETS_VERSION = 11
 """The secrets of revoked tokens are remembered, and a token can be replaced in one step."""
 JOB_FACTS_VERSION = 11
-"""A job keeps its first id, and a kept one its key, tries and steps. It can have progress, and be cancelled running."""
+"""A job keeps its first id through redrives, can report progress, and can be cancelled while it runs.
+
+The partition key, tries and steps of a kept job are stored with its outcome.
+"""
 OUTCOME_ROOM_VERSION = 11
-"""Outcomes and histories count toward all limits of bytes and can be deleted, and tombstones soon become gaps."""
+"""Outcomes and the histories of dead jobs count toward all limits of bytes, and can be deleted.
+
+The placeholders of cancelled messages are soon cleaned up.
+"""
 UNIQUE_JOBS_VERSION = 11
 """A publish with a unique key keeps or replaces the job of that key which still waits."""
 LARGE_MOVES_VERSION = 11
 """The leases of a large family are extended while they are copied, and are loaded by several entries."""
 SHORT_REJECTS_VERSION = 11
-"""Once the entry has no room to move a dead message, the operation leaves all further ones to later entries."""
+"""Once the entry may move no more messages to a dead-letter topic, an operation leaves the rest to later entries."""
 READ_LETTERS_VERSION = 11
 """A dead letter can be redriven or deleted although a consumer of its topic has received it."""
 DEFAULT_PRIORITY_VERSION = 11
-"""A topic can name the level of messages without a priority."""
+"""A topic can set the priority of messages that are published without one."""
 STALE_CURSORS_VERSION = 11
-"""The row of a cursor that trimming has passed does not depend on when a node last looked at it."""
+"""If a cursor's next messages were trimmed, its stored row does not depend on when a node last read that cursor."""
 LATER_SETTINGS_VERSION = 12
 """One operation carries all later settings of a topic, and one those of a consumer (machine/later_settings.py)."""
 WORK_QUEUES_VERSION = 12
 """A topic can be a work queue, and can keep outcomes by default. Dead letters that retention drops are counted."""
 RESERVE_VERSION = 12
-"""Accepted work may use the reserve of a limit, a replacement is credited, and a schedule's run waits for room."""
+"""The writes that accepted jobs need in order to end may use a limit's reserve (machine/room.py).
+
+A write that replaces a job may use that job's room, and a schedule's run waits for room.
+"""
 OWN_TIMES_VERSION = 12
-"""An outcome or an expired message frees its room at its own time, even if its neighbours stay longer."""
+"""An outcome or an expired message frees its room when its time is over, even if those stored with it stay."""
 IDLE_CONSUMERS_VERSION = 12
 """With `retention.acked`, an unused consumer expires only after another one has worked for a week without it."""
 CRASHES_VERSION = 12
-"""A message remembers the deliveries that ended with their worker's process (machine/delivery/crashes.py)."""
+"""A message remembers the deliveries during which its worker's process died (machine/delivery/crashes.py)."""
 FLOWS_VERSION = 12
-"""A step has a source, a position and a flow, which can be joined and cancelled (machine/delivery/flows.py)."""
+"""A step records the job that forwarded it, its position in that forward, and its flow (machine/delivery/flows.py).
+
+A flow can have a final job, and can be cancelled.
+"""
 PAUSES_VERSION = 12
 """A key or a consumer can be paused until a time (machine/operations/pauses.py), and a postponement has a reason."""
 SUPERSEDING_VERSION = 12
-"""A pull cancels a unique job whose consumer has received a newer one (machine/operations/superseding.py)."""
+"""A pull cancels a job if its consumer has already received a newer job with the same unique key.
+
+See machine/operations/superseding.py.
+"""
 TAKEN_TURNS_VERSION = 12
-"""A turn skips a message that was cancelled for its consumer, so the key queues need not be built again."""
+"""A message that is cancelled for one consumer stays in its key's queue, and is skipped when the key has its turn.
+
+Before, such a cancellation made the consumer build all its key queues again.
+"""
 STARTS_VERSION = 12
 """A redelivery stores the log time at which it began."""
 

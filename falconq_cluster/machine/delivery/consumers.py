@@ -32,7 +32,7 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import IDLE_CONSUMERS_VERSION, JOINED_GAPS_VERSION
 
 USED_GRAIN_MS = 60_000
-"""Precision of a consumer's last use, since each update writes a key."""
+"""A consumer's time of last use is updated at most this often, because each update writes to the store."""
 PAUSE_MS_MIN = 3 * 86_400_000
 """A consumer that was unused for this long, which is more than a weekend, counts as having paused its work."""
 _AT_ONCE = Retry(0, 0)
@@ -109,7 +109,10 @@ def _note_resumed(tx: Transaction, topic: TopicState, row: ConsumerRow) -> None:
 
 
 def leave_run(tx: Transaction, topic: TopicState, consumer: ConsumerState, position: tuple[int, int]) -> bool:
-    """If the message is a member of a lease run, remove it from those in flight; returns whether it was."""
+    """If the message is in a lease run, removes it from the run and so from flight. Returns whether it was in one.
+
+    A lease run is a group of messages that were leased together and share one stored row.
+    """
     run = consumer.in_flight.runs.find(position[0], position[1])
     if run is None:
         return False
@@ -129,7 +132,7 @@ def add_in_flight(
 def put_in_flight(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: int, offset: int, row: InFlightRow
 ) -> None:
-    """Like `add_in_flight`, but the message must not be in a lease run."""
+    """Stores the message as in flight. It must not be in a lease run (a group of leases that share one row)."""
     consumer.in_flight.put(partition, offset, row)
     tx.put(keys.lease_key(topic.number, consumer.number, partition, offset), row)
 
@@ -153,7 +156,7 @@ def drop_in_flight(tx: Transaction, topic: TopicState, consumer: ConsumerState, 
 def acknowledge(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, result: bytes = b""
 ) -> None:
-    """Ends the flight of a message that its worker has handled."""
+    """Acknowledges a message: records its outcome if that is kept, and removes it from the messages in flight."""
     if topic.outcomes.message_count:
         partition, offset, row = held.partition, held.offset, held.row
         # A stream may acknowledge a message that was purged meanwhile, and callers were already told of that outcome.
@@ -167,9 +170,10 @@ def acknowledge(
 def acknowledge_members(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, leases: LeaseRange, results: Sequence[bytes] = ()
 ) -> int:
-    """Acknowledges in one step as many of the leading leases as lie in one lease run, and returns their number.
+    """Acknowledges the first leases of the range at once, as far as they are in one lease run, and returns how many.
 
-    `results` is empty, or has one for each lease. The caller reports `InFlightChanged`.
+    A lease run is a group of leases that share one stored row. `results` is empty, or has one item for each lease. The
+    caller adds the `InFlightChanged` event.
     """
     partition, offset = leases.partition, leases.offset
     run = consumer.in_flight.runs.find(partition, offset)
@@ -186,13 +190,13 @@ def acknowledge_members(
 
 
 def _is_held(tx: Transaction, topic: TopicState, run: LeaseRun, offset: int, nonce: bytes) -> bool:
-    """Whether this nonce may still settle the run's members from this offset on."""
+    """Whether the lease that these messages share has this nonce and is unexpired, and `offset` is not trimmed."""
     level = topic.partitions[run.partition].levels[run.lease.level]
     return run.lease.nonce == nonce and run.lease.until_ms > tx.elapsed_ms and not level.is_trimmed(offset)
 
 
 def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> None:
-    """Tells the leader's scan that a consumer no longer needs these messages."""
+    """Notes that a consumer no longer needs these messages, so that the leader checks whether it can remove them."""
     for each in ranges if topic.config.retention.acked else ():
         topic.note_settled(each.partition, each.level, each.batch_offset, each.offset + each.count, tx.elapsed_ms)
 
@@ -200,9 +204,9 @@ def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> 
 def note_expired(tx: Transaction, topic: TopicState, cursor: Cursor, skipped: Range, batch: keys.RecordBatch) -> None:
     """Reports that a consumer has skipped these messages.
 
-    They are expired, cancelled, part of a gap, or meant for another consumer.
+    They have expired, were cancelled, were already removed and left a gap, or are meant for another consumer.
     """
-    note_ranges(tx, topic, [skipped])  # The cursor may have kept two gaps from being joined.
+    note_ranges(tx, topic, [skipped])  # Two gaps may have stayed separate only because the cursor stood between them.
     if batch.is_gap:
         cursor.gaps_ahead = max(cursor.gaps_ahead - skipped.count, 0)
     if skipped.count and not batch.is_cancelled and not batch.only_for:
@@ -210,7 +214,7 @@ def note_expired(tx: Transaction, topic: TopicState, cursor: Cursor, skipped: Ra
 
 
 def wake_key(tx: Transaction, topic: TopicState, consumer: ConsumerState, order_key: bytes) -> None:
-    """Lets the key take turns again if it may, after one of its messages has left flight."""
+    """Lets a partition key deliver again, if its order and limit allow that, after one of its messages left flight."""
     if consumer.retries and is_ranked(order_key) and tx.recalls_singly:
         make_next_due(tx, topic, consumer, order_key[: keys.KEY_HASH_BYTES])
     index = consumer.key_index
@@ -251,7 +255,7 @@ def start_cursor(tx: Transaction, level: LevelState) -> Cursor:
 
 
 def counts_gaps(tx: Transaction, level: LevelState) -> bool:
-    """Whether a new cursor in this level needs `Cursor.gaps_ahead`."""
+    """Whether a new cursor in this level must count the gaps (removed messages) ahead of it, in `gaps_ahead`."""
     return level.gap_count > 0 and tx.state.cluster.version >= JOINED_GAPS_VERSION
 
 

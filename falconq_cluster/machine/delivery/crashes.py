@@ -8,10 +8,12 @@ Rules (P32):
 - A worker says when it runs a suspect alone. If that lease expires or a crash is reported, the job is to blame.
 - It is dead after `maxCrashes` such crashes, unless its topic retries for ever.
 - A suspect that has never crashed alone is cleared when its handler fails, which uses up a try. A postponement uses up
-  none, and may only mean that the job has found its own lock. So only its 1st, 4th, 16th and so on clear it.
+  none, and may only mean that the job has found its own lock. So only its 1st, 4th, 16th postponement and so on clear
+  the suspect.
 - It is also cleared, once, if another job of the crash that a supervisor reported has since crashed alone, so that long
   jobs need not all run alone.
-- A worker that is asked to stop takes back that a job runs alone, because a deployment may kill it.
+- A worker that is asked to stop withdraws its report that a job runs alone, because a deployment may now kill the
+  process through no fault of the job.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ SUSPECT_AFTER_LOST = 2
 
 
 def before_delivery(tx: Transaction, topic: TopicState, consumer: ConsumerState, row: InFlightRow) -> Crashes | None:
-    """Returns the crash evidence of a message that no worker holds, including its expired lease if it has one."""
+    """Returns the message's record of crashes, updated for its next delivery.
+
+    No worker may hold the message. If the row still has a lease, that lease has expired and counts as a possible crash.
+    """
     known = row.crashes or NO_CRASHES
     if row.nonce and tx.state.cluster.version >= CRASHES_VERSION and not topic.is_queue(consumer.name):
         if known.is_alone:
@@ -58,7 +63,7 @@ def after_crash(tx: Transaction, topic: TopicState, consumer: ConsumerState, row
 
 
 def after_return(row: InFlightRow, *, has_run: bool) -> Crashes | None:
-    """Returns the evidence of a message that its worker has given back."""
+    """Returns the message's record of crashes, updated after its worker gave it back. None is an empty record."""
     if (known := row.crashes) is None:
         return None
     is_suspect = known.is_suspect and (known.count > 0 or not has_run)
@@ -67,7 +72,7 @@ def after_return(row: InFlightRow, *, has_run: bool) -> Crashes | None:
 
 
 def after_release(row: InFlightRow, *, is_postponed: bool) -> Crashes | None:
-    """Returns the evidence of a message that its worker has given back without a failure."""
+    """Returns the message's record of crashes, updated after its worker released or postponed it."""
     known = after_return(row, has_run=False)
     if known is None or not (is_postponed and known.is_suspect):
         return known
@@ -83,9 +88,9 @@ def is_last_try(row: InFlightRow) -> bool:
 
 
 def running_alone(topic: TopicState, row: InFlightRow) -> InFlightRow:
-    """Returns the lease's row for a job that now runs alone.
+    """Returns the lease's row, updated for a job that now runs as the only one in its worker's process.
 
-    If the lease expires, the job is to blame, so this may be its last delivery.
+    If the lease expires, the job is blamed for a crash. If that would reach `maxCrashes`, this is its last delivery.
     """
     crashes = replace(row.crashes or NO_CRASHES, is_alone=True, is_last_try=is_last_try(row))
     most = TOPIC_DEFAULTS.crashes_max if topic.later.crashes_max is None else topic.later.crashes_max

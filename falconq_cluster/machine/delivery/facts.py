@@ -36,14 +36,17 @@ Messages = tuple[int, int, int]
 """A partition, an offset and a count."""
 NO_NOTES = NotesRow()
 ERROR_CHARS_WITHOUT_ROOM = 64
-"""While the outcomes fill their topic's limit, notes have only this much of an error, and no progress."""
+"""While outcomes fill a topic's `retention.bytes`, only this much of a job's error is kept, and no progress."""
 _OF_CONSUMERS = keys.JOB_ENDS, keys.JOB_TRIES
 
 
 def note_published(
     tx: Transaction, topic: TopicState, run: JobRun, message_keys: Sequence[bytes | None], job_id: str = ""
 ) -> None:
-    """Records the keys of messages that got their ids in this entry. Only a redriven message has a `job_id`."""
+    """Records the partition keys and the time of publish of kept jobs that got their ids in this entry.
+
+    `job_id` is given only for a redriven message, and is the id with which that job was first published.
+    """
     if not tx.keeps_facts:
         return
     for page, first, count in pages_of(run.number, run.count):
@@ -59,7 +62,7 @@ def note_published(
 def note_content(
     tx: Transaction, topic: TopicState, job: tuple[int, int], published_ms: int, key: bytes | None
 ) -> None:
-    """Records the key of a unique job whose content was replaced, or whose outcome is kept from now on."""
+    """Records the partition key of a unique job that has got new content, or whose outcome is kept from now on."""
     facts, member = _facts(tx, topic, job[0], job[1] >> PAGE_BITS), job[1] % PAGE_SIZE
     facts.published_ms = facts.published_ms or max(published_ms, 1)
     facts.keys = [each for each in facts.keys if each[0] != member] + ([] if key is None else [(member, key)])
@@ -74,7 +77,10 @@ def has_been_tried(tx: Transaction, topic: TopicState, log_index: int, number: i
 
 
 def is_being_forgotten(tx: Transaction, topic: TopicState, log_index: int, number: int) -> bool:
-    """Whether the page of this id is deleted, and some of its ends or tries may not be yet."""
+    """Whether the outcomes of this id's page (a block of consecutive ids) are partly deleted.
+
+    That is so if the page's `JobsRow` is gone, but some consumer's rows of ends or tries remain.
+    """
     page = topic.number, log_index, number >> PAGE_BITS
     if tx.job_pages.read(keys.job_key(keys.JOBS, *page), JobsRow).runs:
         return False
@@ -84,7 +90,11 @@ def is_being_forgotten(tx: Transaction, topic: TopicState, log_index: int, numbe
 def note_try(
     tx: Transaction, topic: TopicState, consumer: str, messages: Messages, count: int, nonce: bytes | None
 ) -> None:
-    """Records a delivery. `nonce` is empty if it has no lease, and None if its worker has given the messages back."""
+    """Records that these kept jobs are in their try number `count`.
+
+    `nonce` is that of the lease. It is empty for a delivery without a lease, and None if the worker has given the
+    messages back.
+    """
     made = Try(0, count, 0, b"") if nonce is None else Try(0, count, tx.log_time_ms, nonce[-TAG_BYTES:])
     for key, members in _pages(tx, topic, consumer, messages):
         row = tx.job_pages.change(key, TriesRow)
@@ -106,7 +116,10 @@ def note_worker(
     nonce: bytes,
     workers: Mapping[bytes, WorkerName],
 ) -> None:
-    """Records the name of the worker that holds these leases. A pull tells only its tag."""
+    """Records the name of the worker that holds these leases.
+
+    The pull has recorded only the worker's tag, which is the end of the lease's nonce. `workers` maps tags to names.
+    """
     tag = nonce[-TAG_BYTES:]
     for key, _ in _pages(tx, topic, consumer, messages) if tag in workers else ():
         row = tx.job_pages.read(key, TriesRow)
@@ -129,9 +142,9 @@ def note_reported(
 def note_success(
     tx: Transaction, topic: TopicState, consumer: str, messages: Messages, progress: bytes = b"", error: str = ""
 ) -> None:
-    """Keeps only the last error of acknowledged jobs, with their last progress.
+    """Reduces what is stored of these acknowledged jobs to their last error and their last progress.
 
-    `error` comes from the lease's row, because an error from before cluster version 11 is not in the notes.
+    `error` comes from the lease's row, because an error from before cluster version 11 is not in the job's `NotesRow`.
     """
     noted = (tx.job_pages.read(key, TriesRow).noted & each for key, each in _pages(tx, topic, consumer, messages))
     for job in kept_at(tx, topic, messages) if progress or error or any(noted) else ():
@@ -149,7 +162,10 @@ def note_steps(
 def note_origin(
     tx: Transaction, steps: Steps, places: Sequence[int], source: tuple[str, str] | None, flow: Flow | None
 ) -> None:
-    """Records where some of these new messages come from, or all of them if no `places` are given."""
+    """Records the job that forwarded these new steps (`source`), and their flow.
+
+    `places` selects some of the steps by their index. If it is empty, all are meant.
+    """
     target, own = tx.state.topics[steps.topic], sum(1 << each for each in places) or (1 << steps.count) - 1
     for page, first, count in pages_of(steps.number, steps.count):
         members = (own >> first - steps.number & (1 << count) - 1) << first % PAGE_SIZE
@@ -161,7 +177,7 @@ def note_origin(
 
 
 def drop_notes(tx: Transaction, topic: TopicState, consumer: str, position: tuple[int, int]) -> None:
-    """Deletes the notes of a job whose history takes their place."""
+    """Deletes a kept job's stored error and progress (`NotesRow`), because the record of its death now holds them."""
     for job in kept_at(tx, topic, (*position, 1)):
         _write_notes(tx, topic, consumer, job, NO_NOTES)
 
@@ -183,7 +199,7 @@ def _runs(tx: Transaction, topic: TopicState, messages: Messages) -> list[tuple[
 
 
 def _pages(tx: Transaction, topic: TopicState, consumer: str, messages: Messages) -> list[tuple[bytes, int]]:
-    """Returns the key of each `TriesRow` that these messages have, with their members in it."""
+    """Returns the store key of each `TriesRow` that covers any of these messages, with a bitmask of them."""
     pages = []
     for run, skipped, count in _runs(tx, topic, messages):
         for page, first, own_count in pages_of(run.number + skipped, count):

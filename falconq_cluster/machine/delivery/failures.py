@@ -17,9 +17,9 @@ from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION
 ERRORS_MAX = 5
 """A consumer remembers this many different errors."""
 ERROR_BYTES_MAX = 500
-"""An error is cut to this length, because it is in memory while its message is delivered again."""
+"""An error is cut to this length, because it stays in memory while its message is delivered again."""
 TRACEBACK_BYTES_MAX = 1000
-"""A traceback is cut for the same reason."""
+"""A traceback is cut to this length, because it stays in memory while its message is delivered again."""
 _VALUE = re.compile(r"""[0-9'"@]""")
 
 
@@ -64,9 +64,10 @@ def count_failures(
 
 
 def _least_telling(errors: list[str]) -> int:
-    """Returns the index of the oldest error that differs from a newer one only in its values, or else of the oldest.
+    """Returns the index of the error to forget. `errors` has the newest first.
 
-    So an error with an order number in its text can't push all others out.
+    This is the oldest error that equals a newer one apart from words with digits, quotes or `@`, or else the oldest of
+    all. So errors that differ only in an order number can't push all others out.
     """
     shapes = [[word for word in error.split(" ") if not _VALUE.search(word)] for error in errors]
     return next((index for index in reversed(range(len(shapes))) if shapes[index] in shapes[:index]), -1)

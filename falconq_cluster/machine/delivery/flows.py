@@ -4,11 +4,12 @@ A flow is no kind of job of its own. Each step names the first job in its facts,
 have is among that job's facts. So it lasts, moves and is deleted with that job's outcome.
 
 Rules:
-- A final job's deadline is the first job's `keep_ms` after the forward that names it. Its steps end after that forward,
-  and are kept for twice that time, so no outcome has to be prolonged.
+- A final job's deadline is the first job's `keep_ms` after the forward that names it. The outcomes of the steps that it
+  waits for are kept for twice `keep_ms`, so they outlast the deadline without being prolonged.
 - A final job is a delayed message that is due at its deadline, so it is never stuck. The leader releases it earlier,
   once it has seen all its steps end (broker/upkeep/flows.py). Nothing here counts ends.
-- A redrive makes a step that had ended run again. It raises the revision, which voids what the leader has seen.
+- A redrive makes a step that had ended run again. It raises the flow's `revision`, so the leader must check the steps
+  again.
 - A cancellation is one flag. From then on no job of the flow forwards, becomes a dead letter or is redriven, so one
   walk of the leader reaches all steps.
 """
@@ -77,7 +78,8 @@ def flow_of(tx: Transaction, topic: TopicState, job: JobRun) -> Flow:
     if (flow := flow_of_step(tx, topic, job.log_index, job.number)) is not None:
         return flow
     first = published_as(tx, topic, job.log_index, job.number)
-    keep_ms = state_of(tx, first).keep_ms or job.keep_ms  # Another consumer's final job may have doubled that time.
+    # `job.keep_ms` may have been doubled for another consumer's final job, so the flow's own value is preferred.
+    keep_ms = state_of(tx, first).keep_ms or job.keep_ms
     return Flow(first, keep_ms)
 
 
@@ -119,7 +121,10 @@ def note_awaited(tx: Transaction, final: JobRef, awaited: Awaited) -> None:
 
 
 def note_step_redriven(tx: Transaction, topic: TopicState, dead: Stored, copy: Stored) -> None:
-    """Gives the new message of a kept job the source, the flow and the awaited steps of the one that died."""
+    """Copies a dead job's place in its flow to the message that a redrive has made of it.
+
+    That is the job that forwarded it, its flow and, for a final job, the steps that it waits for.
+    """
     before = tx.job_pages.read(facts_key(topic, dead.log_index, dead.number), FactsRow)
     facts, member = (
         tx.job_pages.change(facts_key(topic, copy.log_index, copy.number), FactsRow),

@@ -41,18 +41,24 @@ from falconq_cluster.machine.versions import (
 )
 
 INDEX_AFTER_COUNT = 256
-"""Appends check the indexes of their topic once for this many messages."""
+"""After every this many appended messages, a topic checks whether its consumers have messages to sort by key."""
 INDEX_BACKLOG_MIN = 1500
-"""Appends index for a consumer once this many messages wait, so that one write of a key's row covers several."""
+"""An append sorts a consumer's messages into key queues only once this many are unsorted.
+
+One write of a key's row then covers several messages.
+"""
 EAGER_CONSUMERS_MAX = 16
-"""Consumers of a topic that an append indexes for. Pulls and the leader's Expire index for the others."""
+"""An append sorts messages into key queues for at most this many consumers of its topic.
+
+For the other consumers, their pulls and the leader's Expire do it.
+"""
 BATCH_READS = 10
 """Reading a record batch costs as much as reading the keys of this many messages."""
 BYTES_PER_READ = 512
 RUNS_PER_ROW = 16
-"""Adding this many runs to queues costs about as much as writing a row."""
+"""Adding this many runs (successive messages of one key) to key queues costs about as much as writing a row."""
 STALE_RETRIES_MIN = 1000
-"""Turns may have to skip this many dropped retries before the index is rebuilt, however small the index is."""
+"""Key queues may still name retries that are gone. They are rebuilt for that only if they name more than this many."""
 
 
 def is_keyed(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -62,7 +68,7 @@ def is_keyed(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
 
 
 def current_index(state: State, topic: TopicState, consumer: ConsumerState) -> KeyIndex | None:
-    """Returns the consumer's index if it was built for today's settings. Reads only."""
+    """Returns the consumer's key queues if they were built for its present settings, or else None. Changes nothing."""
     index = consumer.key_index
     if index is None or not index.number or not is_keyed(state, topic, consumer):
         return None
@@ -84,7 +90,10 @@ def has_index_work(state: State, topic: TopicState, consumer: ConsumerState) -> 
 
 
 def update_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> list[int]:
-    """Brings the index up to date as far as the entry has room; returns the unindexed messages left, by level."""
+    """Sorts the consumer's new messages into its key queues, as far as the entry's budget of work allows.
+
+    Returns the number of messages that are still unsorted, for each priority level.
+    """
     levels = list(_levels(topic, consumer))
     for partition, number, level, cursor in levels:
         if _must_pass(level, cursor):
@@ -107,7 +116,7 @@ def update_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) ->
 
 
 def index_appended(tx: Transaction) -> None:
-    """Indexes the topics that have grown, so that a flood is sorted as it arrives."""
+    """Sorts newly appended messages into their consumers' key queues, so that no large unsorted backlog builds up."""
     tx.key_work.reads_left += tx.message_count
     for topic in tx.grown.values():
         if tx.state.topics.get(topic.name) is not topic:
@@ -134,7 +143,7 @@ def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> 
     if index is None:
         return
     has_timers = consumer.rates is not None and consumer.rates.next_unthrottle is not None
-    # A key stays in its ring until its next turn, even if its messages have left in another way.
+    # A key stays in the rotation (ring), and so keeps its row, until its next turn, even if its messages are gone.
     has_turns = tx.state.cluster.version >= STORED_RETRIES_VERSION and any(ring.count for ring in index.rings)
     if index.count or has_timers or has_turns or any(summary.queued_count for summary in consumer.retries):
         tx.put_deletion(tx.next_number(), DeletionRow(topic.number, b"", index.number))
@@ -144,7 +153,11 @@ def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> 
 def take_out_of_turn(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: PartitionState, number: int, ordinal: int
 ) -> None:
-    """Settles an undelivered message of this level without a pull. If the index names it, its turn will skip it."""
+    """Marks an undelivered message as done for this consumer, without delivering it.
+
+    `number` is its priority level, and `ordinal` counts the messages that entered that level before it. If the message
+    is already in a key queue, it is skipped when that key has its turn.
+    """
     level, cursor = partition.levels[number], consumer.cursors_of(partition)[number]
     if is_indexed(cursor, ordinal) and tx.state.cluster.version < TAKEN_TURNS_VERSION:
         drop_index(tx, topic, consumer)
@@ -152,7 +165,8 @@ def take_out_of_turn(
         consumer.has_taken_in_turn = True
         tx.consumer_changed(topic, consumer)
     elif consumer.key_index is None:
-        consumer.key_index = KeyIndex()  # The leader moves a cursor past taken messages only if there is an index.
+        # Give it an empty index: only then does the leader move its cursor past the messages that are marked as taken.
+        consumer.key_index = KeyIndex()
         tx.consumer_changed(topic, consumer)
     TakenBits(tx.key_store, consumer, level, cursor).change(ordinal, 1, is_taken=True)
     pass_taken(tx, topic, consumer, partition, number)
@@ -207,17 +221,20 @@ def drop_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> N
 
 
 class _Indexing:
-    """One step of indexing in one level."""
+    """Sorts a bounded number of one priority level's messages into a consumer's key queues."""
 
     def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState, number: int, parts: int) -> None:
-        """The step may use one of `parts` equal shares of the work that the entry has left."""
+        """`number` is the level. The sorting may use 1/`parts` of the budget of work that the entry has left."""
         self._tx, self._topic, self._consumer, self._number = tx, topic, consumer, number
         self._work = work = tx.key_work
         self._reads_end = work.reads_left - work.reads_left // parts
         self._rows_end = work.rows_left - work.rows_left // parts
         self._runs: dict[bytes | None, list[bytes]] = {}
         self._counts: dict[bytes | None, int] = {}
-        """Both are keyed by the messages' key, or by `partition_hash` if the consumer orders by partition."""
+        """`_runs` holds the packed positions of the messages sorted so far, and `_counts` their number.
+
+        Both are keyed by partition key, or by `partition_hash` if the consumer orders by partition.
+        """
         self._run_count = 0
 
     @property
@@ -251,7 +268,8 @@ class _Indexing:
     def _rank(self, partition: int, batch: RecordBatch) -> tuple[int, int]:
         """Returns a sort key that orders batches by log time.
 
-        If the clock was ever set back, it first orders them by how often partitions had been added before the batch.
+        If the clock was ever set back, a later batch may have an earlier time. The key then begins with the number of
+        times that the topic had gained partitions before the batch was appended.
         """
         if not self._tx.state.clock.set_back_ms:
             return 0, batch.stamp_ms
@@ -259,7 +277,7 @@ class _Indexing:
         return sum(partition >= len(ends) or batch.base >= ends[partition] for ends in all_ends), batch.stamp_ms
 
     def _read(self, partition: PartitionState, batch: RecordBatch, position: Cursor) -> int:
-        """Sorts the batch's messages from the position on, until the step is full; returns how many."""
+        """Sorts the batch's messages from `position` on into key queues until the budget is used; returns how many."""
         tx, consumer = self._tx, self._consumer
         level, cursor = partition.levels[self._number], consumer.cursors[partition.number][self._number]
         offset, ordinal = max(batch.base, position.next_offset), position.delivered_count
@@ -283,7 +301,10 @@ class _Indexing:
         return count
 
     def _keys(self, partition: PartitionState, batch: RecordBatch, offset: int, taken: int) -> Sequence[object]:
-        """Returns the keys of the batch's messages from the offset on, and False for those that are taken."""
+        """Returns the partition keys of the batch's messages from `offset` on.
+
+        A message whose bit is set in `taken` has already been delivered or skipped, and gets False instead.
+        """
         found: Sequence[object]
         if self._consumer.config.ordering is Ordering.PARTITION:
             found = [partition_hash(partition.number)] * (batch.end - offset)

@@ -29,7 +29,7 @@ from falconq_cluster.machine.state.key_store import RETRY_LEVELS, KeyEntry, KeyS
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 
 NO_KEY = b"\xff" * KEY_HASH_BYTES
-"""Stands for the key of all messages that have none."""
+"""The key hash that all messages without a partition key share."""
 _RUN_BYTES, _COUNT = RUN.size, 3
 PAGE_BYTES = 16 * RUN.size
 UNLIMITED = 1 << 62
@@ -76,7 +76,10 @@ class KeyQueues:
         return count if tally is None else count + decode_row(tally, RetryTallyRow).count
 
     def may_deliver(self, entry: KeyEntry, queue: KeyQueue) -> bool:
-        """Whether the key belongs in the ring of this level: it has a due retry, or a new message and room for it."""
+        """Whether the key should take turns in this queue's level.
+
+        It should if it is not throttled, and has a due retry or a new message that it may put in flight.
+        """
         if entry.retries and entry.retry_queue(queue.level) is not None:
             return not entry.is_throttled
         return queue.count > 0 and self.room(entry, queue) > 0
@@ -98,7 +101,10 @@ class KeyQueues:
     # The runs of a queue.
 
     def append(self, entry: KeyEntry, level: int, runs: bytes, count: int) -> None:
-        """Adds runs of `count` messages to the key's queue."""
+        """Adds messages to the end of the key's queue.
+
+        `runs` holds their packed positions, and `count` is their number.
+        """
         self.index.count += count
         queue = self._queue(entry, level)
         was_empty = not queue.count
@@ -107,7 +113,7 @@ class KeyQueues:
             self._link(entry, queue)
 
     def append_retry(self, entry: KeyEntry, level: int, due: DueRetry) -> None:
-        """Adds a due retry to the key's queue of retries, which takes the key's turns in this level."""
+        """Adds a due retry to the key's queue of retries, which shares the key's turns with its new messages."""
         self._consumer.retries[level].queued_count += 1
         retries = entry.retry_queue(level)
         if retries is None:
@@ -143,7 +149,10 @@ class KeyQueues:
         queue.tail = runs[full_count * PAGE_BYTES :]
 
     def remove_first(self, entry: KeyEntry, queue: KeyQueue, count: int, run_count: int) -> None:
-        """Removes this many of the `run_count` messages in the queue's first run."""
+        """Removes `count` messages from the queue's front.
+
+        They lie in its first run, which has `run_count` messages.
+        """
         entry.is_changed = True
         queue.count -= count
         if queue.level < RETRY_LEVELS:
@@ -177,7 +186,7 @@ class KeyQueues:
         return rings[level] if level < len(rings) else Ring()
 
     def linked(self, key: bytes, level: int) -> tuple[KeyEntry, KeyQueue]:
-        """Returns the queue of a key that is in the level's ring."""
+        """Returns the row and the queue of a key that is in the level's ring (the rotation of keys that take turns)."""
         entry = self._store.entry(self._owner, key)
         queue = entry.queue(level)
         assert queue is not None, "a ring names a key that has no queue"
@@ -193,7 +202,10 @@ class KeyQueues:
             key = queue.next_key
 
     def end_turn(self, entry: KeyEntry, queue: KeyQueue) -> None:
-        """Moves the ring's first queue to its end, or takes it out if it is empty or its key is full."""
+        """Ends the turn of the first key in the rotation (ring).
+
+        The key goes to the ring's end if it may deliver more, and otherwise leaves the ring.
+        """
         ring = self.index.rings[queue.level]
         ring.first = queue.next_key
         if self.may_deliver(entry, queue):
@@ -214,7 +226,10 @@ class KeyQueues:
             self.wake(entry)
 
     def move_to_front(self, before: bytes, entry: KeyEntry, queue: KeyQueue) -> None:
-        """Gives the next turn to a queue that follows the key `before` in its ring."""
+        """Moves a key to the front of the rotation (ring), so it has the next turn.
+
+        `before` is its predecessor there.
+        """
         ring = self.index.rings[queue.level]
         if ring.last == entry.key:
             ring.last = before
@@ -225,7 +240,10 @@ class KeyQueues:
         ring.first = entry.key
 
     def wake(self, entry: KeyEntry) -> bool:
-        """Puts the key's parked queues back into their rings if they may deliver; returns whether there was one."""
+        """Lets the key take turns again in each level where it had stopped and may now deliver.
+
+        Returns whether there was such a level.
+        """
         woken = [queue for queue in entry.queues if not queue.next_key and self.may_deliver(entry, queue)]
         for queue in woken:
             self._link(entry, queue)

@@ -44,18 +44,21 @@ from falconq_cluster.machine.versions import (
 )
 
 TURNS_PER_PULL = 10
-"""A large pull is split into about this many turns, because each turn costs rows however little it delivers."""
+"""A large pull is shared among about this many turns of keys.
+
+More would be slow, because each turn reads and writes rows however few messages it delivers.
+"""
 AGES_MAX = 32
-"""The policy `aged` looks at the first message of this many keys of a level, those whose turns come next."""
+"""To find a level's oldest message, the policy `aged` looks only at this many keys, those whose turns come next."""
 _NO_BATCH = RecordBatch(-1, 0, 0, 0)
 _STAMP = 6
-"""The position of the log time in a `RUN`."""
+"""The index of the message's log time among the fields that `RUN` unpacks."""
 
 
 def first_retry(
     rows: BufferedRows, topic: TopicState, consumer: ConsumerState, retries: KeyQueue
 ) -> InFlightMessage | None:
-    """Returns the first retry of a key's queue, or None if it has left the store since it was sorted."""
+    """Returns the first retry in a key's queue, or None if it has left the store or changed since it was queued."""
     run = RUN.unpack_from(retries.head)
     held = stored_retry(rows, topic, consumer, *run[:2])
     if held is None or (held.ready_ms, held.row.priority) != (run[_STAMP], retries.level - RETRY_LEVELS):
@@ -64,7 +67,7 @@ def first_retry(
 
 
 class KeyTurns:
-    """The state of one pull's turns. Call `close` after the last one."""
+    """Lets the partition keys of a consumer take turns at filling one pull. Call `close` after the last turn."""
 
     def __init__(
         self,
@@ -81,7 +84,7 @@ class KeyTurns:
         """`redeliver` takes a stored retry, a level and the most messages to deliver, and returns how many it did."""
         self._redeliver = redeliver
         self._turn_key = b""
-        """The key whose turn a retry is taking."""
+        """While a retry is being delivered in a key's turn, this is that key's hash. Otherwise it is empty."""
         self._turn_end_ms: int | None = None
         """After its first delivery, the present turn takes only messages from before this log time."""
         self._tx, self._topic, self._consumer, self._room, self._taken = tx, topic, consumer, room, taken
@@ -97,7 +100,7 @@ class KeyTurns:
         self._skips, self._skips_apart, self._steps_end = tx.skips, tx.skips_apart, 0
         """The present turn may skip messages until the entry has only `_steps_end` steps left."""
         self._left_levels: set[int] = set()
-        """The levels that the pull has given up on, because it could skip no more."""
+        """The levels that the pull has given up on, because its budget for skipping undeliverable messages ran out."""
         self._unindexed = update_index(tx, topic, consumer)
         if consumer.retries:
             sort_due(tx, topic, consumer)
@@ -112,9 +115,9 @@ class KeyTurns:
         )
         self._queues = KeyQueues(tx.key_store, topic, consumer, consumer.key_index or KeyIndex())
         self._bits: dict[tuple[int, int], TakenBits] = {}
-        """The bitmaps that the pull has changed, by (partition, level)."""
+        """The bitmaps in which the pull has marked messages as taken, by (partition, level)."""
         self._last: Range | None = None
-        """The last range that the next message may extend, so that both share a lease run."""
+        """The last range delivered. An adjacent message extends it, so that their leases share one stored row."""
 
     def has_any(self, level: int) -> bool:
         """Whether the level may have a new message to deliver."""
@@ -131,11 +134,14 @@ class KeyTurns:
         return count
 
     def take_turn(self, level: int, count_max: int) -> int:
-        """Gives one turn to the next key of a level that has one; returns how many messages it delivered."""
+        """Gives one turn to the level's next key, which must exist. Returns how many messages it delivered."""
         return self._turn(level, count_max, is_alone=False)
 
     def take_after(self, key: bytes, count_max: int, level: int) -> int:
-        """Takes new messages of an ordered key, all of whose messages in flight this pull redelivers."""
+        """Takes new messages of an ordered key to follow its redelivered ones, and returns how many.
+
+        This pull must already have redelivered all unsettled messages of that key.
+        """
         entry = self._queues.entry(key)
         queue = entry.queues[-1] if entry.queues else None
         if queue is None or queue.level != level or (queue.next_key and key != self._turn_key):
@@ -151,9 +157,10 @@ class KeyTurns:
         return min((self._stamp_ms(*each) for each in self._next_queues(level)), default=None)
 
     def take_oldest(self, level: int, before_ms: int) -> None:
-        """Gives a turn to the key of the oldest message. On a fair topic, the next key gets it instead.
+        """Gives a turn to the key with the oldest message. On a fair topic, the next key in the rotation gets it.
 
-        The level goes first only while it has a message from before the log time `before_ms`.
+        This level takes precedence over the other levels only while it has a message from before the log time
+        `before_ms`.
         """
         found = self._next_queues(level)
         stamps = [self._stamp_ms(*each) for each in found]
@@ -166,12 +173,13 @@ class KeyTurns:
             is_new_first = bool(queue.count) and RUN.unpack_from(queue.head)[_STAMP] == stamps[position]
         if self._tx.state.cluster.version >= AGED_TURNS_VERSION and not self._queues.is_ordered(entry.key):
             end_ms = min([before_ms, *stamps[:position], *stamps[position + 1 :], *self._retry_stamps(entry, level)])
-            # On a fair topic, an older message in this level doesn't end the turn, since it keeps the level first.
+            # On a fair topic, the turn is not cut short if this level has another message from before `before_ms`,
+            # because that message keeps the level ahead of the others anyway.
             self._turn_end_ms = None if is_fair and end_ms < before_ms else end_ms
         count = self._turn(level, self._room.count_left, is_alone=False, is_new_first=is_new_first)
         self._turn_end_ms = None
         if not count and self._skips_apart:
-            self._skips.steps_left -= AGES_MAX  # The search for the oldest message was wasted too.
+            self._skips.steps_left -= AGES_MAX  # Also charge the search for the oldest message, which was in vain.
 
     def close(self) -> None:
         """Moves the cursors past what the turns have taken."""
@@ -190,9 +198,10 @@ class KeyTurns:
         return list(islice(self._queues.in_turn(level), AGES_MAX))
 
     def _turn(self, level: int, count_max: int, *, is_alone: bool, is_new_first: bool | None = None) -> int:
-        """Gives the ring's first key its turn; a key that is alone takes many turns at once.
+        """Gives the level's next key its turn, and returns how many messages it delivered.
 
-        The key's retries and new messages alternate, unless `is_new_first` decides between them.
+        If no other key waits (`is_alone`), the key may deliver up to `count_max` at once. The key's retries and new
+        messages alternate, unless `is_new_first` decides between them.
         """
         queues, room, skips = self._queues, self._room, self._skips
         if self._skips_apart:
@@ -212,7 +221,8 @@ class KeyTurns:
             count = self._take_retry(entry, retries, level, count_max)
             is_spent = count > 0 or self._has_skipped_its_share
             entry.retried_levels |= bit if is_spent else 0
-            keeps_turn = not is_spent and queues.may_deliver(entry, queue)  # Its retry was gone.
+            # A turn that found only retries that are gone does not count.
+            keeps_turn = not is_spent and queues.may_deliver(entry, queue)
         else:
             is_alone = is_alone and retries is None
             count = self._take_new(entry, queue, min(count_max, fresh_max), is_alone=is_alone, open_count=open_count)
@@ -240,7 +250,11 @@ class KeyTurns:
         return self._skips_apart and self._skips.steps_left <= self._steps_end
 
     def _take_new(self, entry: KeyEntry, queue: KeyQueue, count_max: int, *, is_alone: bool, open_count: int) -> int:
-        """Takes the new messages of one turn, of which `open_count` are left if an earlier pull has begun it."""
+        """Takes a key's new messages for one turn, and returns how many.
+
+        If an earlier pull ended in the middle of this turn, `open_count` is the number of messages that the turn has
+        left.
+        """
         if self._queues.is_ordered(entry.key):
             return self._take_from(entry, queue, min(count_max, self.per_key_max))
         if is_alone:
@@ -249,14 +263,16 @@ class KeyTurns:
         count = self._take_from(entry, queue, min(count_max, turn_count))
         is_cut_short = 0 < count < turn_count and queue.count > 0 and not entry.retries
         if is_cut_short and self._queues.room(entry, queue):
-            # Otherwise the same key could come last in every pull, and get less than its share.
+            # Let the next pull finish this turn. Otherwise a key that comes last in every pull gets less than its
+            # share.
             self._open_turns[queue.level] = turn_count - count
         return count
 
     def _take_ungrouped(self, entry: KeyEntry, queue: KeyQueue) -> int:
-        """Takes the oldest message without a group out of turn, if it is older than that of the key whose turn it is.
+        """In an SQS queue, takes the oldest message without a group if it is older than the present key's next one.
 
-        On Amazon each such message is a tenant by itself, so it never waits for messages that were sent after it.
+        On Amazon each message without a group is a tenant by itself, so it never waits for messages that were sent
+        after it.
         """
         ungrouped = self._queues.entry(NO_KEY)
         oldest = None if entry is ungrouped else ungrouped.queue(queue.level)
@@ -349,9 +365,10 @@ class KeyTurns:
         return taken_count
 
     def _deliverable(self, run: tuple[int, ...], number: int, first_left: int) -> tuple[int, RecordBatch]:
-        """Returns a number of messages at the run's front, with their batch if they are deliverable.
+        """Checks the first messages of a run in a key's queue, and returns (count, batch).
 
-        If they are gone and must be skipped, the batch is `_NO_BATCH`.
+        Either the first `count` messages can be delivered from `batch`, or they are gone and must be skipped. In that
+        case the batch is `_NO_BATCH`.
         """
         tx, topic, consumer = self._tx, self._topic, self._consumer
         partition, offset, ordinal, count, base, size, stamp_ms, expires_ms = run
@@ -386,7 +403,7 @@ class KeyTurns:
         spans.clear()
 
     def _hold(self, key: bytes, found: Range, batch: RecordBatch) -> None:
-        """Delivers messages that count for their key while they are in flight."""
+        """Delivers messages of a key that is ordered or has an in-flight limit, and counts each as in flight for it."""
         taken, partition = self._taken, found.partition
         for offset in range(found.offset, found.offset + found.count):
             taken.ranges.append(Range(partition, found.level, found.batch_offset, offset, 1))
@@ -412,7 +429,8 @@ class KeyTurns:
     def _order_key(self, key: bytes) -> bytes:
         if not self._queues.is_ordered(key):
             return key + UNRANKED
-        # A key that has blocked messages from before cluster version 8 keeps their form until they are settled.
+        # While a key has unsettled messages from before cluster version 8, its ordering key stays the bare hash, as it
+        # was then.
         return (
             key
             if key in self._consumer.in_flight.order_keys_before_v8

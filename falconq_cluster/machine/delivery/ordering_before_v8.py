@@ -33,7 +33,7 @@ class OrderingGate:
         self._keys: dict[bytes, list[bytes | None]] = {}
         self._read_left = READ_BYTES_MAX
         self._passed: dict[tuple[int, int], bool] = {}
-        """(first partition of an addition, level) -> whether the consumer has passed the older messages."""
+        """Caches `_has_passed`, by (first of the partitions that were added together, level)."""
         self.blocked_count = 0
         """Messages that this pull blocked."""
 
@@ -88,7 +88,10 @@ class OrderingGate:
             self._consumer.in_flight.claim(order_key, position)
 
     def block(self, order_key: bytes, level: int, batch: RecordBatch, position: tuple[int, int]) -> bool:
-        """Keep the message for later; False if the entry may not block more."""
+        """Puts the message in flight without a lease, to wait for its key.
+
+        Returns False if the entry may block no more.
+        """
         if self._tx.blocked_left < 1:
             return False
         self._tx.blocked_left -= 1

@@ -1,7 +1,7 @@
 """Kept outcomes: what each consumer made of a message, for those messages whose publisher has asked for it.
 
-Such a message is in two pages, of its id and of its offset. Two things are recorded, and all else follows from them
-(machine/views/jobs.py):
+Such a message is listed in two *pages*, which are rows for a block of consecutive ids or of consecutive offsets. Two
+things are recorded, and all else follows from them (machine/views/jobs.py):
 
 - An *end* says that one consumer has acknowledged or dead-lettered the message.
 - A *removal* says why the message has left its topic. It is the outcome for every consumer without an end, so no
@@ -66,7 +66,7 @@ def keep_longer(tx: Transaction, topic: TopicState, wanted: JobRun) -> bool:
 
 
 def note_moved(tx: Transaction, topic: TopicState, first_id: tuple[int, int], to: BatchPosition) -> None:
-    """Updates the positions of kept messages that have become due, or that an edit has moved or delayed."""
+    """Updates the stored positions of kept jobs whose delay has ended, or that an edit has moved or delayed."""
     for run in _runs_of_ids(tx, topic, *first_id, to.count):
         _take_positions(tx, topic, run)
         offset = -1 if to.base_offset < 0 else to.base_offset + run.number - first_id[1]
@@ -103,7 +103,10 @@ def note_acked(
 
 
 def note_end(tx: Transaction, topic: TopicState, consumer: str, ids: tuple[int, int, int], end: End) -> None:
-    """Replaces the consumer's ends of these messages, which are given as log index, first number and count."""
+    """Records how these jobs have ended for the consumer, replacing any earlier record.
+
+    `ids` is the log index and the number of the first id, and the count of the jobs.
+    """
     log_index, number, count = ids
     for page, first, own_count in pages_of(number, count):
         members = (1 << own_count) - 1 << first % PAGE_SIZE
@@ -120,7 +123,10 @@ def note_end(tx: Transaction, topic: TopicState, consumer: str, ids: tuple[int, 
 def note_batch_removed(
     tx: Transaction, topic: TopicState, partition: int, batch: RecordBatch, removal: Removal, part: range | None = None
 ) -> int:
-    """Records why the batch has left its level, or the part of it with these offsets. Returns the cost in pages."""
+    """Records why the batch's kept jobs have left the topic, or only those at the offsets in `part`.
+
+    Returns the cost, which is the number of further rows that this has loaded into `tx.job_pages`.
+    """
     if not topic.outcomes.message_count or batch.is_cancelled:
         return 0
     pages_before, at_ms = len(tx.job_pages), tx.log_time_ms
@@ -151,7 +157,10 @@ def note_removed(tx: Transaction, topic: TopicState, ids: tuple[int, int, int], 
 
 
 def count_dead(tx: Transaction, topic: TopicState, log_index: int, number: int, change: int) -> None:
-    """Counts a `DeadRow` of a message whose outcome is kept, so that its page stays as long as that row."""
+    """Adds `change` to the number of `DeadRow`s that belong to this kept job's page (its block of ids).
+
+    The page is not deleted while any of those rows exists.
+    """
     row = _jobs_page(tx, topic, log_index, number >> PAGE_BITS)
     row.dead_count += change
     if change < 0 and tx.forgets_singly and (job := row.job(number)) is not None and job.removal:
@@ -177,7 +186,7 @@ def runs_at(
 
 
 def set_timer(tx: Transaction, topic: TopicState, kept: Kept, value: bytes = b"") -> None:
-    """Writes a key that the leader deletes at its time (machine/operations/forgetting.py)."""
+    """Writes a timer row, which the leader deletes at `kept.until_ms` (machine/operations/forgetting.py)."""
     tx.key_store.rows.put(keys.kept_key(topic.number, kept), value)
     _note_timers(tx, topic, kept.until_ms, 1)
 
@@ -191,14 +200,14 @@ def has_room_for_outcomes(tx: Transaction, topic: TopicState, added_bytes: int =
 def has_room_for_results(topic: TopicState, added_bytes: int = 0) -> bool:
     """Whether the results alone are below `retention.bytes`.
 
-    The rest of an outcome stays as long as its message. If it counted, a topic that keeps its messages until newer ones
-    displace them could stay full for ever.
+    The other parts of outcomes are not counted, because they stay as long as their messages. In a topic that drops
+    messages only when newer ones arrive, they could leave no room for results for ever.
     """
     return not 0 < topic.config.retention.bytes <= topic.result_bytes + added_bytes
 
 
 def announce(tx: Transaction, topic: TopicState, log_index: int, page: int) -> None:
-    """Wakes the callers that wait for a job in this page."""
+    """Wakes the callers that wait for a job whose id is in this page (a block of consecutive ids)."""
     tx.job_pages.announced[JobsChanged(topic.name, log_index, page)] = None
 
 
@@ -238,7 +247,7 @@ def _note_timers(tx: Transaction, topic: TopicState, until_ms: int, count: int) 
 
 
 def _forget_singly(tx: Transaction, topic: TopicState, row: JobsRow, run: JobRun, until_ms: int) -> None:
-    """Gives removed messages their own expiry time, because others in their page may stay much longer."""
+    """Sets a separate time for deleting these jobs' outcomes, because others in the same row may stay much longer."""
     if row.expiries and row.expiries[-1][1] == until_ms:
         row.expiries = (*row.expiries[:-1], (row.expiries[-1][0] | run.members, until_ms))
     else:
@@ -275,7 +284,10 @@ def _by_page(run: JobRun, start: int) -> Iterator[tuple[int, JobRun]]:
 
 
 def _cut(run: JobRun, start: int, first: int, end: int) -> tuple[JobRun | None, list[JobRun]]:
-    """Returns the part of the run from `first` to `end`, and the rest. `start` is as in `_by_page`."""
+    """Returns the part of the run from `first` up to `end` (None if it is empty), and the remaining parts.
+
+    The three arguments are all id numbers or all offsets. `start` is that of the run's first message.
+    """
     low, high = max(first - start, 0), min(end - start, run.count)
     if low >= high:
         return None, [run]
@@ -284,9 +296,9 @@ def _cut(run: JobRun, start: int, first: int, end: int) -> tuple[JobRun | None, 
 
 
 def _runs_of_ids(tx: Transaction, topic: TopicState, log_index: int, number: int, count: int) -> list[JobRun]:
-    """Splits off and returns the runs of those messages that are still in the topic.
+    """Returns the stored runs (groups of consecutive kept jobs) for these ids, without jobs that have left the topic.
 
-    The caller changes the returned runs in place.
+    A run that also covers other ids is split first, so that the caller can change the returned runs in place.
     """
     found: list[JobRun] = []
     for page, _, _ in pages_of(number, count) if topic.outcomes.message_count else ():

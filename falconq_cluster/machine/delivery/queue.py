@@ -29,7 +29,7 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 PASSES_MAX = 1000
-"""Expired batches that a pull skips before cluster version 10."""
+"""Before cluster version 10, one pull skips at most this many expired record batches."""
 _POSITION = itemgetter(0, 3)
 """The partition and the offset among the fields of a `Range`."""
 
@@ -41,18 +41,23 @@ class Taken:
     ranges: list[Range] = field(default_factory=list)
     """In delivery order."""
     start_offsets: dict[int, int] = field(default_factory=dict)
-    """partition -> lowest offset that had not been delivered. Only for a pull of a single partition, since it reads the
-    store for each level (P12)."""
+    """Maps the partition to its lowest offset that was undelivered before this pull.
+
+    It is filled only for a pull of a single partition, because finding the offset reads the store for each level (P12).
+    """
     returned: dict[tuple[int, int], InFlightRow] = field(default_factory=dict)
-    """(partition, offset) -> old row of a redelivered message. It is removed from memory, but its key still exists."""
+    """Maps the (partition, offset) of each redelivered message to its previous row.
+
+    That row has been removed from memory, but is still in the store.
+    """
     batches: dict[tuple[int, int], RecordBatch] = field(default_factory=dict)
-    """(partition, offset) of each range of new messages -> their record batch: the store need not be asked again."""
+    """Maps the (partition, offset) at which each range of new messages begins to its record batch, to save a read."""
     order_keys: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """(partition, offset) -> ordering key of each new message, for a consumer with an order."""
     blocked_count: int = 0
-    """Messages that were blocked by ordering; they are already in flight."""
+    """The number of messages that the pull set aside to wait for their key. They already count as in flight."""
     is_cut_short: bool = False
-    """Whether messages may be left behind others that the entry had no room to skip or to sort."""
+    """Whether deliverable messages may have been missed, because the entry's budget for skipping or sorting ran out."""
 
     def split(self) -> None:
         """Gives each message a range of its own."""
@@ -95,7 +100,7 @@ class Room:
     is_full: bool = False
     is_empty: bool = True
     is_out_of_steps: bool = False
-    """Whether the pull has left a queue because it could skip no more."""
+    """Whether the pull has given up on a queue because its budget for skipping undeliverable messages ran out."""
     passes_left: int = PASSES_MAX
     passed: set[int] = field(default_factory=set)
     """Partitions in which expired messages were skipped."""
@@ -166,7 +171,7 @@ class Queue:
         self._batch = cursor.known_batch(self._level)
         """The batch at the cursor, once it is read."""
         self._is_left = False
-        """Whether the pull has given up on this queue, because it could skip no more."""
+        """Whether the pull has given up on this queue, because the budget for skipping messages ran out."""
 
     @property
     def left_count(self) -> int:
@@ -193,7 +198,7 @@ class Queue:
         return None
 
     def skip(self) -> None:
-        """Moves the cursor to its next deliverable message, as far as the entry has steps."""
+        """Moves the cursor to its next deliverable message, as far as the entry's budget for skipping allows."""
         self._find_batch()
 
     def _may_skip(self) -> bool:
@@ -238,13 +243,13 @@ class Queue:
         if cursor.taken_count:
             self._pass_taken()
         if self._level.gap_count and taken_count:
-            self.skip()  # Gaps that are still ahead would count as lag.
+            self.skip()  # Pass the gaps (removed messages) that follow, or they would count as lag.
         return taken_count
 
     def take_in_order_before_v8(
         self, taken: Taken, count_max: int, gate: OrderingGate, *, is_one_batch: bool = False
     ) -> int:
-        """Like `take`, but for a consumer with an order. Messages whose ordering key is taken are blocked."""
+        """Like `take`, but for an ordered consumer. A message whose ordering key is busy is set aside (blocked)."""
         room, taken_count, partition = self._room, 0, self.partition.number
         first = self._find_batch() if is_one_batch else None
         while taken_count < count_max and room.fresh_left > 0 and not room.is_full:
@@ -281,14 +286,17 @@ class Queue:
         return next(self._batches)
 
     def _untaken_count(self, batch: RecordBatch, offset: int) -> int:
-        """Returns how many messages of the batch, from the offset on, are known to come before a taken one."""
+        """Returns how many of the batch's messages, from `offset` on, precede the first one taken out of order.
+
+        For a large gap the count may be too low, because only a part of the bitmap is read.
+        """
         if not self._cursor.taken_count:
             return batch.end - offset
         bits = TakenBits(self._tx.key_store, self._consumer, self._level, self._cursor)
         return bits.untaken_count(self._cursor.delivered_count, bits_per_step(self._tx, batch, offset))
 
     def _pass_taken(self) -> bool:
-        """Moves the cursor past taken messages; returns whether it stands at an undelivered one."""
+        """Moves the cursor past messages that were taken out of order; returns whether an undelivered one is next."""
         before = self._cursor.delivered_count
         pass_taken(self._tx, self._topic, self._consumer, self.partition, self._number)
         if before != self._cursor.delivered_count:

@@ -29,22 +29,26 @@ from falconq_cluster.machine.stored_settings import NO_RATE, Rate
 from falconq_cluster.machine.transaction import Transaction
 
 MESSAGE = 1_000_000
-"""The usage of one delivery."""
+"""One delivery adds this much to a rate's usage, so that fractions of a delivery are integers."""
 SLACK_MS = 100
-"""A pull arrives a little after its delivery is allowed.
+"""A pull usually arrives a little later than the rate would allow its delivery.
 
 Up to this much of that delay is credited to later deliveries, so that the consumer still reaches its rate.
 """
 SLACK_MAX = MESSAGE * 3 // 4
-"""The slack stays below one message, so that no period has more deliveries than the rate and the burst.
+"""The most credit that late pulls can earn (see `SLACK_MS`).
 
-The last quarter is a margin for the clocks that users see, which differ a little from elapsed time.
+It is less than one message, so that no period has more deliveries than the rate and the burst allow. The missing
+quarter is a margin for users' clocks, which differ a little from the cluster's.
 """
 USAGE_KEPT_MS = 60_000
-"""A key's row stays this long after it has drained, so that a busy key's timer is seldom written."""
+"""A key's usage row is deleted this long after its usage has fallen to zero.
+
+The delay means that the deletion timer of a busy key is seldom rewritten.
+"""
 NEVER_MS = 1 << 62
 RECHECK_MS = 1_000
-"""A wait that no change of the rates can end lasts at most this long."""
+"""A wait for a rate lasts at most this long before it is checked again, because the rate may have been raised."""
 _UNUSED, _UNUSED_KEY = UsageRow(), KeyUsageRow()
 
 
@@ -84,7 +88,8 @@ def _charged(rate: Rate, usage: UsageRow, now_ms: int, count: int) -> UsageRow:
 def _paused_usage(rate: Rate, usage: UsageRow, now_ms: int, until_ms: int) -> UsageRow:
     """Returns the usage for a pause until `until_ms`.
 
-    A pause saves up no burst, so only one delivery fits at its end. If it ends now, the usage drains from now on.
+    The bucket is left almost full at the pause's end, so that one delivery is allowed then and not a burst. If
+    `until_ms` has passed, the amount is kept and drains from now at the latest.
     """
     if not rate.messages or until_ms <= now_ms:
         return UsageRow(min(usage.at_ms, now_ms), usage.amount)
@@ -134,7 +139,7 @@ def charge_total(tx: Transaction, topic: TopicState, consumer: ConsumerState, co
 def set_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, total: Rate, per_key: Rate) -> None:
     """Sets the consumer's rates, and keeps what it has used of them.
 
-    The caller drops the key queues if `per_key` is new, so that the old rate throttles no key.
+    If `per_key` has changed, the caller must drop the key queues, so that no key stays throttled by the old rate.
     """
     rates = consumer.rates or DeliveryLimits()
     if total != rates.total:
@@ -150,7 +155,8 @@ def waits_for_rate(topic: TopicState, consumer: ConsumerState, now_ms: int) -> b
     if (rates := consumer.rates) is None or consumer.pause_at(now_ms):
         return False
     if total_allowed(consumer, now_ms):
-        longest_ms = rates.per_key.per_ms if consumer.keys_paused_ms else NEVER_MS  # A pause may last far longer.
+        # A key that must wait longer than one period of the rate is paused, and not limited by the rate.
+        longest_ms = rates.per_key.per_ms if consumer.keys_paused_ms else NEVER_MS
         return rates.next_unthrottle is not None and rates.next_unthrottle[0] - now_ms <= longest_ms
     return consumer.unsettled_count > consumer.in_flight.leased_count_at(now_ms) or any(
         cursor.left_count(level)
@@ -201,7 +207,7 @@ def key_usage(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, ke
 
 
 def throttle_before_adding(tx: Transaction, topic: TopicState, consumer: ConsumerState, entry: KeyEntry) -> bool:
-    """Throttles a key that is about to get a message if it has used up its rate. Returns whether it did."""
+    """Before a message joins a key's queue, suspends the key's turns if its rate is used up. Returns whether it did."""
     return consumer.limits_keys and tx.skips_apart and KeyRates(tx, topic, consumer).throttle_if_exhausted(entry)
 
 
@@ -211,7 +217,10 @@ def _wake(queues: KeyQueues, entry: KeyEntry) -> None:
 
 
 class KeyRates:
-    """The usage of the keys of one consumer, which must have `rates`, within one entry."""
+    """Tracks how much of the per-key rate each key of a consumer has used, during one entry.
+
+    `consumer.rates` must be set.
+    """
 
     def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
         assert consumer.rates is not None
@@ -279,7 +288,10 @@ class KeyRates:
         return True
 
     def run_timers(self, count_max: int) -> None:
-        """Lets up to `count_max` keys take turns again, and deletes as many drained rows."""
+        """Lets up to `count_max` throttled keys whose wait is over take turns again.
+
+        It also deletes the usage rows of up to `count_max` keys whose usage has fallen to zero.
+        """
         rates, index = self._rates, self._consumer.key_index
         if not has_due_timer(self._consumer, self._tx.elapsed_ms):
             return
@@ -309,13 +321,16 @@ class KeyRates:
         self._rates.first_usage = self._start(keys.USAGE_TIMER + self._owner, self._rates.first_usage, timer)
 
     def _start(self, prefix: bytes, first: Timer | None, timer: Timer) -> Timer:
-        """Stores the timer, and returns the new first one below the prefix."""
+        """Stores the timer under the prefix, and returns the earlier of it and `first`, the earliest timer so far."""
         self._rows.put(keys.timer_key(prefix, timer), b"")
         self._tx.consumer_changed(self._topic, self._consumer)
         return min(first or timer, timer)
 
     def _take_due(self, prefix: bytes, first: Timer | None, count_max: int) -> tuple[list[bytes], Timer | None]:
-        """Deletes due timers. Returns their keys, and the new first timer below the prefix."""
+        """Deletes up to `count_max` due timers under the prefix.
+
+        Returns the key hashes that they were set for, and the earliest timer that remains.
+        """
         due: list[bytes] = []
         while first is not None and first[0] <= self._tx.elapsed_ms and len(due) < count_max:
             self._rows.delete(name := keys.timer_key(prefix, first))

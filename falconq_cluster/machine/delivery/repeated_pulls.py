@@ -23,13 +23,13 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 NAME_CHARS_MAX = 200
-"""Limit for an attempt's id and a worker's name."""
+"""The maximum length of a worker's name, and of an attempt id (the id by which a repeated pull is recognised)."""
 DIGITS_MAX = 18
-"""Digits of a worker's attempt, so that it fits into 64 bits."""
+"""A worker numbers its pulls (attempts) with at most this many digits, so that the number fits into 64 bits."""
 
 
 def forget_over(tx: Transaction, topic: TopicState, consumer: ConsumerState, most: int = ATTEMPTS_FORGOTTEN_MAX) -> int:
-    """Delete up to `most` expired attempts; returns how many."""
+    """Deletes up to `most` remembered pulls (attempts) whose time for a repetition is over; returns how many."""
     count = 0
     while count < most and (first := consumer.attempts.first()) is not None and first.is_over(tx.elapsed_ms):
         _forget(tx, topic, consumer, first)
@@ -65,12 +65,12 @@ def refusal_of_attempt(tx: Transaction, consumer: ConsumerState | None, attempt:
 
 
 def is_number(attempt: str) -> bool:
-    """Whether it is valid as a worker's attempt."""
+    """Whether the attempt id is a whole number, as it must be if the pull names its worker."""
     return 0 < len(attempt) <= DIGITS_MAX and attempt.isascii() and attempt.isdigit()
 
 
 def recalled(consumer: ConsumerState, attempt: str, worker: str) -> AttemptRow | None:
-    """The result of the first attempt, if this one repeats it."""
+    """If this pull repeats a remembered one with the same attempt id, returns what that one delivered."""
     known = consumer.attempts.find(attempt, worker) if attempt else None
     if known is None or (worker and int(known.row.attempt) != int(attempt)):
         return None
@@ -86,7 +86,10 @@ def remember(
     counts: Sequence[tuple[int, int]] = (),
     leased_until_ms: int = 0,
 ) -> None:
-    """Keep the result of the attempt with this (id, worker), unless it is empty."""
+    """Stores what a pull has delivered, so that a repetition of the pull gets the same messages.
+
+    `name` is its (attempt id, worker). Nothing is stored without an id or without messages.
+    """
     attempt, worker = name
     if not attempt or not taken.ranges:
         return

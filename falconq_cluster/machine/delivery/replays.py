@@ -1,7 +1,7 @@
-"""Marks the history of a job that has died when its consumer receives the same message again.
+"""Marks the record of a job's death (`DeadRow`) as outdated when its consumer receives the same message again.
 
-Without a kept outcome, only a cursor shows an acknowledgement, and the next seek replaces that. The mark tells a lookup
-that the death is no longer the job's last word. Only messages from before a consumer's start or last seek are checked.
+Unless the outcome is kept, an acknowledgement shows only in the cursor, which the next seek replaces. Without the mark,
+a lookup would then report the job as dead. Only messages from before a consumer's start or last seek are checked.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ def note_replayed(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
 
 
 def note_edited(tx: Transaction, topic: TopicState, log_index: int, number: int) -> None:
-    """Marks all histories of an edited message as replayed.
+    """Marks every record of an edited message's death (`DeadRow`) as outdated, since all consumers get it again.
 
-    An edit gives the message a later offset, at which no pull would check it. All consumers have yet to receive it.
+    Pulls set that mark only for old offsets, and an edit gives the message a new one.
     """
     if not topic.history_count:
         return

@@ -13,8 +13,8 @@ postponed, the message's row moves to the store, where it has up to four keys:
 Rules (P12, P16):
 - The first messages of an ordered key may be in memory while the rest are in the store. Only the very first has a due
   key, so a key with a message in memory has none. Before cluster version 10, they all move together.
-- Due keys are the truth. A consumer that has key queues also sorts them into those when they are due, and sorts them
-  again if that index is dropped.
+- The due keys decide which retries are due. A consumer that has key queues also sorts them into those when they are
+  due, and sorts them again if that index is dropped.
 - An entry moves a bounded number of messages to the store. The leader's Expire continues.
 - A message that an event stream may still acknowledge by its number stays in memory.
 """
@@ -109,7 +109,7 @@ def first_expired(tx: Transaction, topic: TopicState, consumer: ConsumerState) -
 def next_due(
     rows: BufferedRows, topic: TopicState, consumer: ConsumerState, priority: int, least: DueRetry
 ) -> DueRetry | None:
-    """Returns the first due key of this priority from `least` on."""
+    """Returns (due time, partition, offset) of this priority's first stored retry from `least` on, or None."""
     names = topic.number, consumer.number
     key = rows.first_key(keys.retry_due_key(*names, priority, least), keys.retry_due_key(*names, priority + 1))
     return None if key is None else keys.read_retry_due_key(key)
@@ -154,9 +154,9 @@ def _store(tx: Transaction, topic: TopicState, consumer: ConsumerState, group: S
 
 
 def recall(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> InFlightMessage:
-    """Brings the message into memory if it is stored, and returns it.
+    """Moves a message that waits for a retry from the store into memory, unless it is there already, and returns it.
 
-    The caller must settle it, unless it is the first message of its key.
+    The caller must then settle it, unless it is the first unsettled message of its key.
     """
     if not held.is_stored:
         return held
@@ -184,13 +184,13 @@ def recall(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: In
 def reschedule(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, row: InFlightRow
 ) -> None:
-    """Gives a message that waits for its redelivery a row with another time. The caller calls `store_idle`."""
+    """Changes when a waiting retry is due, by replacing its row. The caller must then call `store_idle`."""
     position, key, rows = (held.partition, held.offset), held.row.order_key[:KEY_HASH_BYTES], tx.key_store.rows
     if held.is_stored and is_ranked(held.row.order_key):
         is_first = (
             not consumer.in_flight.holders.of(key) and tally_of(rows, topic, consumer, key).positions[0] == position
         )
-        if not is_first:  # It has no due key, and must stay behind the others of its key.
+        if not is_first:  # It stays in the store, where it waits behind its key's earlier messages.
             rows.put(
                 keys.retry_key(topic.number, consumer.number, held.partition, row.level, held.offset), encode_row(row)
             )
@@ -213,7 +213,7 @@ class StoredKey:
         return stored_retry(rows, self._topic, self._consumer, *self._positions[0]) if self._positions else None
 
     def recall(self, held: InFlightMessage) -> InFlightMessage:
-        """Brings one of them into memory. It must have no due key."""
+        """Moves one of the key's stored retries into memory. It must not be listed in the index of due times."""
         self._positions.remove((held.partition, held.offset))
         return _bring_back(self._tx, self._topic, self._consumer, held)
 

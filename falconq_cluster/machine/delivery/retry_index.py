@@ -89,7 +89,7 @@ class KeyFinder:
 
 
 def with_key(held: InFlightMessage, key: bytes) -> InFlightMessage:
-    """Notes the key hash in a retry that is about to be recalled, so that a later retry need not read its batch."""
+    """Stores the key's hash in the message's row, so that its next retry need not read the record batch for it."""
     if not held.row.order_key:
         held.row = replace(held.row, key_hash=key)
     return held

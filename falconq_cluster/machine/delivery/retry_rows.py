@@ -35,9 +35,9 @@ def due_key_of(topic: TopicState, consumer: ConsumerState, held: InFlightMessage
 
 
 def make_due(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> bool:
-    """Gives a stored retry its due key.
+    """Lists a stored retry in the index of due times, in which pulls find it.
 
-    Returns False if the sorting into key queues has already passed that key, and so will not find the retry.
+    Returns False if the sorting of retries into key queues is already past that time, so the caller must queue it.
     """
     summary, due = consumer.retries[held.row.priority], held.entry
     tx.key_store.rows.add(due_key_of(topic, consumer, held), b"")

@@ -62,7 +62,10 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
     level_min: int = 0
     """Deliver only this level and more urgent ones."""
     fresh_max: int | None = None
-    """Limit for messages that are not in memory yet; None for new messages only, without redeliveries."""
+    """The most messages that the pull may bring into memory, which are new ones and retries from the store.
+
+    None means that the pull takes only new messages, up to `count_max`, and no redeliveries.
+    """
     is_leased: bool = False
     is_for_one_worker: bool = True
     """If this is false, each message goes to a different worker, so no two may have the same ordering key."""
@@ -151,7 +154,8 @@ def _take_overdue(choice: _Choice) -> None:
     overdue: list[tuple[int, int, int]] = []
     for position, queue in enumerate(queues):
         queue.enter(overdue, position)
-    # With an order, a queue loses its first message when another queue delivers one with the same key.
+    # For an ordered consumer, a delivery from one queue can block the first message of another queue that has the same
+    # key. So a queue's due time is checked again before it delivers.
     looks_again = choice.has_order and choice.tx.state.cluster.version >= AGED_ORDER_VERSION
     while overdue and not choice.room.is_full:
         due_ms, _, position = heappop(overdue)
@@ -170,7 +174,10 @@ def _shares(config: TopicConfig) -> list[int]:
 
 
 class _Choice:
-    """One pull's choice. This class takes redeliveries, and each subclass has its own order for new messages."""
+    """Chooses the messages of one pull.
+
+    This class takes the redeliveries, and the subclasses choose the new messages.
+    """
 
     __slots__ = ("asked", "consumer", "cursors", "demand", "has_order", "is_by_age", "room", "taken", "topic", "tx")
 
@@ -179,7 +186,10 @@ class _Choice:
         fresh_max = demand.count_max if demand.fresh_max is None else demand.fresh_max
         self.room, self.taken = Room(demand.count_max, fresh_max, demand.bytes_max), Taken()
         self.is_by_age = False
-        """While this is set, the redelivery that has been ready for longest goes first, and not a released one."""
+        """While this is set, redeliveries go strictly by how long they have been ready.
+
+        Otherwise released ones go first.
+        """
         self.has_order = True
         """Whether one delivery may hold back another message with the same key."""
         self._open()
@@ -189,7 +199,7 @@ class _Choice:
         self.cursors = {partition.number: consumer.cursors_of(partition) for partition in self.asked}
 
     def _open(self) -> None:
-        """Brings the consumer's index up to date, which must happen before its cursors are read."""
+        """Brings the consumer's key queues up to date, which must happen before its cursors are read."""
         raise NotImplementedError
 
     def waiting(self, number: int, last_partition: int) -> _Level:
@@ -209,14 +219,15 @@ class _Choice:
         raise NotImplementedError
 
     def _recount(self, level: _Level, *, was_dropped: bool) -> None:
-        """Corrects the level's number of redeliveries after the first one was tried."""
+        """Updates `level.returned_count` after an attempt to take the level's first redelivery."""
         raise NotImplementedError
 
     def take(self, level: _Level, count_max: int) -> int:
         """Takes up to `count_max` messages of one level; returns how many.
 
         Failed and new messages take turns, so that messages that always fail leave half of the level's deliveries to
-        others. Released ones go first. With an order, a turn for new messages could end the pull by blocking too many.
+        others. Released ones go first. An ordered consumer does not alternate, because its new messages may all have to
+        wait for their keys, and setting too many of them aside ends the pull.
         """
         count = 0
         while level.returned_count and count < count_max and not self.room.is_full:
@@ -260,7 +271,8 @@ class _Choice:
         elif was_dropped:
             level.returned_count -= 1
         elif self.room.is_out_of_steps:
-            level.returned_count = 0  # It was postponed for its key's rate, and the next one might be too.
+            # Its key had used up its rate, so it was postponed, and the budget allows no further postponement.
+            level.returned_count = 0
         self._recount(level, was_dropped=was_dropped)
         return count
 
@@ -276,13 +288,13 @@ class _Choice:
         return held
 
     def _may_skip(self) -> bool:
-        """Whether the entry has steps left for an undeliverable message."""
+        """Whether the entry's budget allows skipping another undeliverable message. If not, notes that in `room`."""
         has_steps = self.tx.skips.steps_left > 0
         self.room.is_out_of_steps = self.room.is_out_of_steps or not has_steps
         return has_steps
 
     def _drop_if_gone(self, held: InFlightMessage) -> bool:
-        """Drops a message in memory that is gone, if the entry has steps for that; returns whether it did."""
+        """Drops an expired or trimmed message if the budget for skipping allows; returns whether it did."""
         tx = self.tx
         if not is_gone(self.topic, held, tx.log_time_ms) or (tx.skips_apart and not self._may_skip()):
             return False
@@ -292,7 +304,7 @@ class _Choice:
         return True
 
     def _redeliver(self, held: InFlightMessage) -> bool:
-        """Takes the message if it is not gone and fits."""
+        """Adds the message to the pull, unless it has expired, was trimmed or does not fit. Returns whether it did."""
         row, position = held.row, (held.partition, held.offset)
         if is_gone(self.topic, held, self.tx.log_time_ms) or not self.room.take(1, row.size_bytes):
             return False
@@ -359,7 +371,9 @@ class _PartitionChoice(_Choice):
 
     def _recount(self, level: _Level, *, was_dropped: bool) -> None:  # noqa: ARG002
         if self.consumer.retries and self.first_ready(level.number) is None:
-            level.returned_count = 0  # The other stored retries are not due, and must not begin a weighted round.
+            # The other stored retries are not due. If they counted as waiting, the policy `weighted` would start a new
+            # round for them.
+            level.returned_count = 0
 
     def _take_fresh(self, level: _Level, count_max: int) -> int:
         count = 0
@@ -441,9 +455,10 @@ class _KeyChoice(_Choice):
         return is_queue and self.consumer.config.ordering is not Ordering.NONE
 
     def _take_group(self, level: _Level, count_max: int) -> int:
-        """Takes either the next redelivery or a group that was already waiting when that became ready.
+        """In an SQS FIFO queue, takes either the next redelivery or the new messages of one message group.
 
-        The two alternate. Returns the number of messages.
+        The two alternate, but a group goes first only if it was already waiting when the redelivery became ready.
+        Returns the number of messages taken.
         """
         consumer, bit = self.consumer, 1 << level.number
         held = self.first_ready(level.number)
@@ -505,7 +520,10 @@ class _KeyChoice(_Choice):
         return count, True
 
     def _postpone(self, held: InFlightMessage, until_ms: int) -> None:
-        """Postpones a message that would have gone out of turn, such as a released one, as a retry of its key."""
+        """Postpones a redelivery whose key has used up its rate, such as that of a released message.
+
+        The message becomes an ordinary retry, which is due at `until_ms` and then waits for its key's turn.
+        """
         row = held.row
         count_failures(self.tx, self.topic, self.consumer, bool(row.nonce))
         later = replace(row, crashes=before_delivery(self.tx, self.topic, self.consumer, row))
@@ -560,7 +578,7 @@ class _Level:
 @dataclass(slots=True, kw_only=True)
 class _KeyLevel(_Level):
     turns: KeyTurns
-    """The source of new messages in place of `queues`."""
+    """The level's new messages come from these turns of keys, and `queues` stays empty."""
 
     @property
     def has_fresh(self) -> bool:
@@ -568,14 +586,17 @@ class _KeyLevel(_Level):
 
 
 class _AgedQueue(msgspec.Struct, frozen=True, gc=False):
-    """The redeliveries of a level with an age limit, oldest first. The subclasses have its new messages."""
+    """For the policy `aged`, the redeliveries of one level that has an age limit, oldest first.
+
+    The subclasses supply the level's new messages instead.
+    """
 
     choice: _Choice
     level: _Level
     limit_ms: int
 
     def enter(self, overdue: list[tuple[int, int, int]], position: int) -> None:
-        """Pushes (end of the limit, -level, position) to the heap if the first message is overdue."""
+        """If the first message is overdue, pushes (time since which it is overdue, -level, position) to the heap."""
         due_ms = self.due_ms()
         if due_ms is not None and due_ms <= self.choice.tx.log_time_ms:
             heappush(overdue, (due_ms, -self.level.number, position))
@@ -589,7 +610,7 @@ class _AgedQueue(msgspec.Struct, frozen=True, gc=False):
     def take(self, rival_ms: int) -> bool:  # noqa: ARG002
         """Takes the messages that are as old as the first. Returns whether any was delivered, dropped or blocked.
 
-        It may take further ones that were overdue before the log time `rival_ms`.
+        It may take further ones that became overdue before `rival_ms`, the log time at which the next queue did.
         """
         before = self.level.returned_count
         self.choice.take_returned(self.level, self.choice.room.count_left)

@@ -31,13 +31,19 @@ _LEVELS_PER_STEP = 4
 _READ_COST = 5
 """Reading the front of a queue takes as long as looking at this many consumers or levels in memory."""
 _HEAD_COST = 40
-"""Reading the batch at a cursor counts for more, because beside large batches it takes half a millisecond."""
+"""Reading the record batch at a cursor takes as long as looking at this many consumers or levels in memory.
+
+Among large batches, such a read takes half a millisecond.
+"""
 _HEAD_READS_MAX = 32
-"""One look at a consumer reads the batches at about this many cursors."""
+"""One check of a consumer reads the record batches at about this many cursors. The next check goes on from there."""
 
 
 def skip_undeliverable(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
-    """Skips as far as the entry has steps, the most urgent level first. Returns whether it got to the end."""
+    """Skips the undeliverable messages at the front of the consumer's queues, the most urgent level first.
+
+    Returns False if the entry's budget for skipping ran out.
+    """
     skips, levels = tx.skips, range(len(topic.config.levels) - 1, -1, -1)
     if skips.steps_left < 1:
         return False
@@ -91,12 +97,15 @@ def _refuse(_held: InFlightMessage, _level: int, _count_max: int) -> int:
 
 
 class Fronts:
-    """Tells whether `skip_undeliverable` has work for a consumer at one time. It changes nothing that is stored."""
+    """Checks whether a consumer's queues begin with undeliverable messages, which `skip_undeliverable` would skip.
+
+    It changes nothing that is stored.
+    """
 
     def __init__(self, state: State, reader: Reader, log_time_ms: int, elapsed_ms: int) -> None:
         self._state, self._reader, self._log_time_ms, self._elapsed_ms = state, reader, log_time_ms, elapsed_ms
         self.cost = 0
-        """What the answers have cost so far, in consumers and levels that were looked at."""
+        """The cost of the checks so far. One unit is a look at one consumer or level in memory."""
 
     def need_skipping(self, topic: TopicState, consumer: ConsumerState) -> bool:
         if self._state.cluster.version < SKIPPING_VERSION or self._state.is_paused(topic.name):
@@ -143,7 +152,9 @@ class Fronts:
             return False
         self.cost += _READ_COST
         if next_due(store.rows, topic, consumer, number, first) != first:
-            return True  # An Expire moves `first` on. Otherwise each look would step over more deleted keys.
+            # `first` names a deleted retry. Ask for an Expire to update it, or each check would step over more deleted
+            # rows.
+            return True
         held = stored_retry(store.rows, topic, consumer, *first[1:])
         return held is not None and is_gone(topic, held, self._log_time_ms)
 

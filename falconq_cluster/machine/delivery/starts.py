@@ -1,7 +1,8 @@
-"""The starts of a consumer, by which a lookup tells what the consumer skipped from what it did or lost (P25).
+"""Records where a consumer started and where seeks have moved it (P25).
 
-A new consumer has skipped all that was gone before it. A seek decides only about the messages that are still there, so
-it changes no outcome of one that was purged or dropped.
+A lookup of a job uses this to tell the messages that the consumer skipped from those that it processed or lost. A new
+consumer has skipped all that was gone before it. A seek decides only about the messages that are still there, so it
+changes no outcome of one that was purged or dropped.
 """
 
 from __future__ import annotations
@@ -14,16 +15,19 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 RANGES_MAX = 4
-"""A level remembers this many skipped ranges.
+"""For each partition and level, a consumer remembers this many ranges of offsets that it has skipped.
 
-For a message in an older range, a lookup reports why it was removed instead.
+For a message in an older range, a lookup reports why it was removed, and not that it was skipped.
 """
 
 
 def note_start(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, before: ConsumerState | None = None
 ) -> None:
-    """Records the cursors of a new consumer, or those to which a seek has moved the consumer `before`."""
+    """Records where a new consumer starts, or where a seek has moved it.
+
+    For a seek, `before` is the consumer as it was before the seek.
+    """
     if not tx.follows_jobs:
         return
     earlier, starts = {} if before is None else starts_of(tx.key_store.rows, topic, before), []
@@ -56,7 +60,10 @@ def _first_starts(tx: Transaction, topic: TopicState, before: ConsumerState) -> 
 
 
 def was_owed(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, position: tuple[int, int, int]) -> bool:
-    """Whether a seek has moved the consumer, and it first started at or before this (partition, level, offset)."""
+    """Whether the message at this (partition, level, offset) was meant for a consumer that a seek has since moved.
+
+    That is so if the consumer's very first start position was at or before the message.
+    """
     starts = _row(rows, topic, consumer).first_starts
     return starts is not None and not any(each[:2] == position[:2] and position[2] < each[2] for each in starts)
 
@@ -67,7 +74,10 @@ def _row(rows: BufferedRows, topic: TopicState, consumer: ConsumerState) -> Star
 
 
 def has_unknown_start(rows: BufferedRows, topic: TopicState, consumer: ConsumerState) -> bool:
-    """Whether the consumer may have skipped messages at its start or by a seek, before version 10 recorded which."""
+    """Whether it is unknown which messages the consumer has skipped.
+
+    Starts and seeks are recorded only from cluster version 10 on.
+    """
     return rows.get(keys.start_key(topic.number, consumer.number)) is None
 
 

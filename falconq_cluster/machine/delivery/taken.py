@@ -23,11 +23,15 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import JOINED_GAPS_VERSION
 
 PAGE_STEPS = 4
-"""Deleting a page costs as much as moving a cursor past this many record batches."""
+"""Deleting one stored page of the bitmap costs as much as moving a cursor past this many record batches."""
 
 
 class TakenBits:
-    """The bitmap of one consumer in one level of a partition."""
+    """Marks the messages beyond a consumer's cursor that are *taken*: already delivered out of order, or skipped.
+
+    The bitmap covers one level of one partition. A message's bit is its ordinal, the number of messages that entered
+    the level before it.
+    """
 
     __slots__ = ("_cursor", "_prefix", "_store")
 
@@ -76,7 +80,10 @@ class TakenBits:
 
 
 def bits_per_step(tx: Transaction, batch: RecordBatch, offset: int) -> int:
-    """Returns for how many messages of the batch, from the offset on, one step reads or writes the bitmap."""
+    """Returns how many of the batch's messages, from `offset` on, one step may read or mark in the bitmap.
+
+    A gap can stand for any number of removed messages, so a step covers only one page's worth of it.
+    """
     is_unbounded = batch.is_gap and tx.state.cluster.version >= JOINED_GAPS_VERSION
     return min(batch.end - offset, TAKEN_PAGE_BITS) if is_unbounded else batch.end - offset
 
@@ -84,7 +91,10 @@ def bits_per_step(tx: Transaction, batch: RecordBatch, offset: int) -> int:
 def pass_taken(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: PartitionState, number: int
 ) -> None:
-    """Moves the cursor of this level to its oldest undelivered message, or sets `is_behind` if the entry is full."""
+    """Moves the cursor of level `number` past trimmed messages and those that were already taken out of order.
+
+    If the entry's budget runs out first, this sets `cursor.is_behind`, and a later entry continues.
+    """
     level, cursor = partition.levels[number], consumer.cursors[partition.number][number]
     bits = TakenBits(tx.key_store, consumer, level, cursor)
     before = cursor.delivered_count, cursor.is_behind
@@ -121,6 +131,7 @@ def _pass_retained(tx: Transaction, level: LevelState, cursor: Cursor, bits: Tak
         count = (taken ^ taken + 1).bit_length() - 1
         bits.change(cursor.delivered_count, count, is_taken=False)
         cursor.move(batch, offset, count)
-        if batch.is_gap and level.settlements is not None:  # The cursor may have kept it apart from the gap before it.
+        # This gap may have stayed separate from the one before it only because the cursor stood between them.
+        if batch.is_gap and level.settlements is not None:
             level.settlements.note(tx.elapsed_ms, batch.base, batch.base + 1)
     return True

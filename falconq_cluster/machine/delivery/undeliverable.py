@@ -21,12 +21,15 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 ROW_STEPS = 4
-"""Skipping a record batch is one step. Writing a row, such as that of a key whose turn was wasted, is this many."""
+"""What writing one row costs from the budget for skipping, in which skipping one record batch costs 1.
+
+For example, a key's row is written even if its turn delivers nothing.
+"""
 DROP_STEPS = 5
 PULL_STEPS_MIN = 16
-"""Each pull gets at least this many steps, so it can skip undeliverable messages whatever ran before it."""
+"""Each pull may spend at least this much on skipping undeliverable messages, even if the entry's budget is used up."""
 TURN_SHARE = 8
-"""A turn may use 1/TURN_SHARE of the steps that are left."""
+"""One key's turn may use 1/TURN_SHARE of the entry's remaining budget for skipping undeliverable messages."""
 
 
 def is_gone(topic: TopicState, held: InFlightMessage, log_time_ms: int) -> bool:
@@ -38,7 +41,7 @@ def is_gone(topic: TopicState, held: InFlightMessage, log_time_ms: int) -> bool:
 def drop_gone(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage, steps_end: int = 0
 ) -> None:
-    """Drops a message that is gone, and then the following stored retries of its ordered key that are gone too."""
+    """Drops a retry that has expired or was trimmed, together with such retries that follow it in its ordered key."""
     held = recall(tx, topic, consumer, held)
     key = held.row.order_key[:KEY_HASH_BYTES]
     if consumer.retries and is_ranked(held.row.order_key) and len(consumer.in_flight.holders.of(key)) == 1:
@@ -50,7 +53,7 @@ def drop_gone(
 
 
 def drop_one(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> None:
-    """Drops a message in memory that is gone."""
+    """Drops a message in memory that has expired or was trimmed, and charges the budget for skipping."""
     if not drop_if_trimmed(tx, topic, consumer, held):
         drop_if_expired(tx, topic, consumer, held)
     if tx.skips_apart:

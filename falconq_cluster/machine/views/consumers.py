@@ -30,13 +30,14 @@ from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.storage.store import Reader
 
 LOOKUPS_MAX = 1_000
-"""One page looks up this many oldest messages, one for each level and partition, which takes about 10 ms.
+"""One page of the list of consumers makes at most this many lookups in the store, which take about 10 ms.
 
-A page always has at least one consumer.
+Each consumer needs one for each level and partition, to find its oldest message. A page always has at least one
+consumer.
 """
 DUE_COUNTED_MAX = 200
 _USED_SHARE = 8
-"""A use is recorded again after this fraction of the consumer's expiry time."""
+"""An empty pull is recorded as a use once 1/_USED_SHARE of the consumer's expiry time has passed since the last one."""
 
 
 class ConsumerView(msgspec.Struct, frozen=True, gc=False):
@@ -55,7 +56,7 @@ class ConsumerView(msgspec.Struct, frozen=True, gc=False):
     leased_count: int
     """Messages whose leases had not ended at the consumer's last operation."""
     returned_count: int
-    """Messages in flight that are not leased."""
+    """The number of unsettled messages that no worker holds, such as those that wait for a retry."""
     lost: list[int]
     """By level, messages that were trimmed before the consumer settled them."""
     later: LaterConsumerSettings = CONSUMER_DEFAULTS
@@ -66,14 +67,14 @@ class ConsumerView(msgspec.Struct, frozen=True, gc=False):
     error_positions: tuple[tuple[int, int] | None, ...] = ()
     """The partition and the offset of the last message with each error, if they are known."""
     pause: Pause | None = None
-    """Its end is a log time here, and may have passed."""
+    """The consumer's pause, which may be over. Unlike in the stored row, its `until_ms` is a log time."""
 
 
 class ConsumerViews:
     """Reads a state and its store."""
 
     def __init__(self, state: State, reader: Reader, ahead_ms: int) -> None:
-        """`ahead_ms` is `Machine.ahead_ms`."""
+        """`ahead_ms` is log time minus elapsed time, and converts stored elapsed times into log times."""
         self._state = state
         self._reader = reader
         self._ahead_ms = ahead_ms
@@ -149,7 +150,11 @@ class ConsumerViews:
         return None if found is None or consumer is None else lease_ms_of(found, consumer)
 
     def consumers_after(self, topic: str, after: str, limit: int) -> list[ConsumerView]:
-        """Up to `limit` consumers after this name, sorted by name; fewer if they have many levels, but at least one."""
+        """Returns up to `limit` consumers after this name, sorted by name.
+
+        If the topic has many partitions and levels, it returns fewer to bound the lookups, but at least one if there is
+        one.
+        """
         found = self._state.topics.get(topic)
         if found is None:
             return []

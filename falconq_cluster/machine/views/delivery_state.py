@@ -26,13 +26,16 @@ from falconq_cluster.machine.views.pauses import PauseView, PauseViews
 from falconq_cluster.storage.store import Reader
 
 RETURNED_MAX = 1_000
-"""With more messages in flight than this, the position among them is not counted."""
+"""If a consumer has more messages in flight than this, a redelivery's place in the queue is not counted."""
 COUNTED_MAX = 10_000
-"""Levels of partitions, and messages in flight, that one page of consumers may count: about 3 ms."""
+"""The budget for finding one message's place in the queues of all its consumers, which takes about 3 ms.
+
+Looking at one level of a partition, or at one message in flight, costs 1.
+"""
 CONSUMER_COST = 10
-"""Fixed cost of one consumer, in levels, beside its own levels."""
+"""What each consumer costs from the budget `COUNTED_MAX`, in addition to the levels that are looked at."""
 KEY_QUEUES_COST = 500
-"""The cost of finding a message in a consumer's key queues, in levels."""
+"""What finding a message in a consumer's key queues costs from the budget `COUNTED_MAX`."""
 
 
 class MessagePosition(msgspec.Struct, frozen=True, gc=False):
@@ -53,7 +56,7 @@ class Wait(msgspec.Struct, frozen=True, gc=False):
     It includes messages that will be skipped. In the message's own level, only its own partition counts.
     """
     waits_for: WaitsFor | None = None
-    """What its key or a rate makes it wait for."""
+    """What else holds the message back, such as its key's turn, a rate or a pause. It is None if nothing does."""
     pause: PauseView | None = None
 
 
@@ -140,7 +143,8 @@ class Waits:
         if not is_keyed(self._state, topic, consumer):
             partition = topic.partitions[position.partition]
             cursor = consumer.cursors_of(partition)[position.level]
-            # The first bound is too high if messages were removed between the cursor and this message.
+            # The difference from the cursor is too high if messages between it and this one were removed, so the number
+            # of the other undelivered messages caps it.
             count = min(
                 self._before_count - cursor.delivered_count, cursor.left_count(partition.levels[position.level]) - 1
             )

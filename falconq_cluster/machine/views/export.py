@@ -26,13 +26,13 @@ from falconq_cluster.machine.versions import RECORDED_MOVES_VERSION
 from falconq_cluster.storage.store import Change
 
 PAGE_ROWS_MAX = 800
-"""A page ends after this many rows and seeks together."""
+"""A page of the export ends once the rows read and the seeks made in the store add up to this number."""
 PAGE_BYTES_MAX = 1 << 20
 """A page ends after this many bytes were read, so one large record batch may make it longer."""
 CHANGED_MAX = 1_000_000
-"""The export fails if this many changed keys wait, which take about 150 MB."""
+"""The export fails if this many changed rows wait to be sent again. Their keys then take about 150 MB of memory."""
 _NO_ROW = b""
-"""This key marks a step of work that adds no row to the page."""
+"""`_unsent` yields this as the key of work that counts toward a page's limits but adds no row, such as a seek."""
 
 
 class Export:
@@ -47,10 +47,10 @@ class Export:
         """The names of the topics by their numbers, including those that were deleted since the start."""
         self._numbers = sorted(self._names)
         self._undescribed = dict.fromkeys(self._numbers)
-        """The topics that have changed since their own rows were sent."""
+        """The numbers of the topics whose description (`StagedTopic`) is unsent, or has changed since it was sent."""
         self._sizes: dict[int, int] = {}
         self.total_bytes = 0
-        """The size of the families' messages, as far as their topics were sent. The copy is somewhat larger."""
+        """The stored bytes of the topics whose descriptions were sent so far. The whole copy is somewhat larger."""
         self._scanned_to = b""
         self._changed: dict[bytes, None] = {}
         self.is_caught_up = False
@@ -77,9 +77,12 @@ class Export:
                     self._changed[key] = None
 
     def next_page(self, elapsed_ms: int) -> tuple[ImportRows, FinishImport | None]:
-        """Returns the next rows and, if they complete the copy of fenced families, the operation that follows them.
+        """Returns the next page of rows, and the `FinishImport` to send after it, or None if the copy is not final yet.
 
-        `elapsed_ms` is the present elapsed time. Raises: overloaded if the topics change faster than they are copied.
+        The copy is final once no rows are left and the families are fenced, which means that no shard accepts their
+        requests. `elapsed_ms` is the present elapsed time.
+
+        Raises: overloaded if the topics change faster than they are copied.
         """
         if len(self._changed) >= CHANGED_MAX:
             raise FalconQError("overloaded", "the topics change faster than they can be copied")
@@ -105,7 +108,10 @@ class Export:
         return page, self._last_step(elapsed_ms) if self.is_caught_up else None
 
     def _unsent(self) -> Iterator[Change]:
-        """Yields each row that the target lacks, and counts it as sent. Changes go first, because they take memory."""
+        """Yields each row that the target lacks, and counts it as sent.
+
+        Rows that have changed since they were sent go first, because remembering their keys takes memory.
+        """
         deletions = self._deletions() if self._undescribed else {}
         for number in list(islice(self._undescribed, PAGE_ROWS_MAX)):
             del self._undescribed[number]
@@ -124,7 +130,7 @@ class Export:
                 yield from self._scan(prefix)
 
     def _scan(self, prefix: bytes) -> Iterator[Change]:
-        """Makes one seek, and yields the rows up to the first one of another family's topic."""
+        """Continues the scan of one table with one seek, and yields rows until one is of a topic that stays here."""
         numbers, start = self._numbers, max(self._scanned_to, keys.topic_range(prefix, 0)[0])
         position, passed = bisect_left(numbers, keys.read_topic_number(start)), (keys.prefix_end(prefix), b"")
         if position < len(numbers):
@@ -143,7 +149,7 @@ class Export:
         return topic if topic is not None and topic.number == number else None
 
     def _deletions(self) -> dict[int, list[bytes]]:
-        """Returns the stored deletions of consumers and other parts of the topics, by topic number."""
+        """Returns, by topic number, the records of what is still to be erased, such as deleted consumers' rows."""
         found: dict[int, list[bytes]] = {}
         for deletion in self.machine.state.deletions.values():
             if deletion.topic in self._names and not deletion.is_topic:

@@ -31,12 +31,12 @@ from falconq_cluster.machine.views.jobs import JobFacts, JobState, JobViews
 from falconq_cluster.machine.views.reading import GAP_MAX, DeliveredMessage, RecordSlice
 
 STEP_COST = 3000
-"""Costs are in about microseconds."""
+"""One step of a list ends when it has cost this much. A unit of cost is roughly a microsecond."""
 SEEK_COST, BATCH_COST, JOB_COST, LISTED_COST = 30, 4, 6, 10
 BYTES_PER_COST = 1000
 
 LiveStatus = Literal["running", "retrying", "waiting", "delayed", "acked"]
-"""The last is listed by machine/views/succeeded_jobs.py."""
+"""The statuses by which jobs can be listed. `acked` jobs are listed by machine/views/succeeded_jobs.py."""
 ListPosition = tuple[int, ...]
 """Where a list goes on: (level, partition, offset), or the two parts of a delayed message's id. () is the start."""
 DELAYED_PARTS = 2
@@ -44,9 +44,9 @@ DELAYED_PARTS = 2
 
 class JobFilter(msgspec.Struct, frozen=True, gc=False):
     key: str | None = None
-    """The whole partition key."""
+    """If set, only jobs with exactly this partition key are listed."""
     error: str = ""
-    """A part of the error, in upper or lower case."""
+    """If set, only jobs whose error contains this text are listed. Case is ignored."""
 
     def admits_error(self, *texts: str | None) -> bool:
         return not self.error or any(self.error.casefold() in text.casefold() for text in texts if text)
@@ -56,7 +56,7 @@ class ListedJob(msgspec.Struct, frozen=True, gc=False):
     message: DeliveredMessage
     state: JobState
     facts: JobFacts = JobFacts()
-    """Only the list of jobs that have succeeded reads these."""
+    """The stored facts of a kept job. They are filled in only by the list of jobs that have succeeded."""
     has_message: bool = True
 
 
@@ -85,14 +85,17 @@ class _Batch:
 
 
 _Candidate = tuple[int, InFlightMessage | _Batch | None]
-"""An offset with its message in flight, or with its batch if it is undelivered.
+"""An offset to examine, with its unsettled message or, if it is undelivered, with its record batch.
 
-With None, the item only marks how far the search has come.
+With None instead, there is no job to list at that offset, and the item only advances the list's position.
 """
 
 
 class JobListStep:
-    """One step of a list. `run` fills `jobs`, and the state must not change meanwhile."""
+    """A bounded part of the work of listing a consumer's jobs.
+
+    `run` fills `jobs`; the state must not change meanwhile.
+    """
 
     def __init__(
         self, views: JobViews, topic: TopicState, consumer: ConsumerState, status: LiveStatus, wanted: JobFilter
@@ -171,7 +174,7 @@ class JobListStep:
         return state if state.status == self._status else None
 
     def _examine(self, batch: _Batch, position: tuple[int, int, int], state: JobState | None) -> None:
-        """Adds the job if it has the key. `state` is None if it is undelivered."""
+        """Lists the job if its partition key passes the filter. `state` is None if the job is undelivered."""
         if batch.batch.is_cancelled:
             return
         record = batch.record(position[2])

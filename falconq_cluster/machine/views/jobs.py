@@ -74,7 +74,10 @@ ORDER: tuple[Status, ...] = get_args(Status)
 """The overall status is the first of these that any consumer has. So it is `acked` only if no consumer has failed."""
 ENDED = frozenset(ORDER[ORDER.index("dead") :])
 REDRIVES_MAX = 100
-"""A lookup follows this many redrives. Beyond them the status is unknown, and the caller can go on from `id`."""
+"""A lookup follows a job through at most this many redrives.
+
+After more, the status is `unknown`, and the caller can continue with a lookup of the returned `JobState.id`.
+"""
 
 STATUS_OF_REMOVAL: dict[Removal, Status] = {
     Removal.SETTLED: "skipped",
@@ -84,7 +87,7 @@ STATUS_OF_REMOVAL: dict[Removal, Status] = {
     Removal.DROPPED: "dropped",
 }
 _DEATHS_READ_MAX = 5
-"""A message that is gone is looked for in the dead letters of this many consumers."""
+"""If a message has left its topic, its body is looked for in the dead letters of at most this many consumers."""
 STATUS_OF_ENDING: dict[Ending, Status] = {Ending.DEAD: "dead", Ending.CANCELLED: "cancelled"}
 _OVER_QUOTA = "the topic had used up its quota storedBytes, or the bytes of its retention"
 _DELETED = "the topic's outcomes were deleted"
@@ -96,7 +99,7 @@ class Forwarded(msgspec.Struct, frozen=True, gc=False):
     """What a job has forwarded for one consumer."""
 
     steps: Steps | None
-    """This is None if it has named only a final job."""
+    """The forwarded messages. This is None if the forward had only a final job and no steps."""
     links: Links
 
     @classmethod
@@ -105,7 +108,7 @@ class Forwarded(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def order(self) -> Sequence[int]:
-        """The places of its own steps, in the order of the forward."""
+        """The indexes within `steps` of those that this job has forwarded, in the order of the forward."""
         return self.links.order or range(0 if self.steps is None else self.steps.count)
 
     @property
@@ -122,16 +125,22 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     id: str
     """The id of the job's latest message, which is another one after a redrive."""
     position: MessagePosition | None = None
-    """The position of that message, unless it has ended."""
+    """The position of the job's latest message, unless the job has ended."""
     tries: int | None = None
-    """That message's `InFlightRow.try_count`, or None if it is not known."""
+    """The tries of the job's latest message, without released and postponed ones. It is None if that is not known."""
     deliveries: int = 0
-    """Its deliveries, also those that were given back. It is 0 unless the consumer has received and not settled it."""
+    """How often the latest message was delivered, including deliveries that were released or postponed.
+
+    It is 0 unless the consumer has received the message and not settled it.
+    """
     redrive_count: int = 0
     nonce: bytes = b""
-    """The end of the nonce of the last pull that leased it, which is its worker's tag."""
+    """The nonce of the pull that last leased the job, whose last bytes (the tag) identify the worker.
+
+    For a job that has ended, it is only the tag.
+    """
     worker: WorkerName | None = None
-    """That worker, if its name is stored."""
+    """The worker that last leased the job, if its name is stored."""
     started_ms: int = 0
     """The start of the running delivery, or of the last one of a job that has ended."""
     running_ms: int | None = None
@@ -151,13 +160,13 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """This is JSON, or empty."""
     forwarded: Forwarded | None = None
     postponed_for: str = ""
-    """Why its worker has made it `delayed`."""
+    """The reason that the worker gave for postponing the job."""
     successor: str = ""
     """The id of the unique job that has replaced it."""
     is_cancelling: bool = False
     """Whether it is running, and was cancelled."""
     is_abandoned: bool = False
-    """Whether it is skipped although it was meant for the consumer, which was moved past it or deleted."""
+    """Whether the job was meant for the consumer, but is `skipped` because of a seek or the consumer's deletion."""
     is_lease_expired: bool = False
     """Whether it is retrying or dead because its worker did not settle it in time."""
     dead_letter: tuple[str, str] | None = None
@@ -178,13 +187,13 @@ class JobFacts(msgspec.Struct, frozen=True, gc=False):
     published_ms: int = 0
     key: str | None = None
     job_id: str = ""
-    """The id of its publish, if a redrive has made this message."""
+    """If a redrive has made this message, the id with which the job was first published."""
     forwarded_by: tuple[str, str] | None = None
     """The topic and the id of the job of which it is a step."""
     first: JobRef | None = None
     """The first job of its flow, if it is a step."""
     awaited: Awaited | None = None
-    """The steps before it, if it is a final job."""
+    """If it is a final job, the steps that it waits for."""
 
 
 class JobView(msgspec.Struct, frozen=True, gc=False):
@@ -195,7 +204,7 @@ class JobView(msgspec.Struct, frozen=True, gc=False):
     keep_ms: int
     """This is 0 if the outcome is not kept."""
     last_position: MessagePosition
-    """Where the message with the id that was asked for is, or was before it was removed."""
+    """The position of the message with the requested id, or its last position if it was removed."""
     is_stored: bool
     expires_ms: int
     """The log time at which that message expires, or 0 if it does not or is delayed."""
@@ -230,7 +239,8 @@ class JobViews:
     ) -> JobView | None:
         """Returns the job, or None if nothing is known of this id.
 
-        `position` is what `MessageViews.locate` has found. An older one will do, since edits are followed by the id.
+        `position` is where a `Locator` has found the message. It may be outdated, because a message that an edit has
+        moved is found by its id.
         """
         message = self._message(topic, log_index, number, position)
         if message is None or not message.is_known:
@@ -280,7 +290,8 @@ class JobViews:
         if row.reason:
             ended_ms = row.until_ms + machine.ahead_ms
             return replace(state, status="dead", reason=row.reason, ended_ms=ended_ms, is_lease_expired=bool(row.nonce))
-        # A last delivery ends only with the entry that dead-letters it, because its ack may be on the way.
+        # A job's last allowed try counts as running even after its lease has run out, until an entry dead-letters it,
+        # because its ack may still be on the way.
         if row.nonce and (row.until_ms > self.elapsed_ms or row.is_last):
             if row.received is not None:
                 is_of_latest = machine.cluster.version >= STARTS_VERSION and not topic.is_queue(consumer.name)
@@ -306,7 +317,7 @@ class JobViews:
 
 
 class _Message:
-    """One id, and all that the state says about it."""
+    """Everything that the state and the store say about the message with one id."""
 
     def __init__(
         self, views: JobViews, topic: TopicState, log_index: int, number: int, position: MessagePosition | None
@@ -367,7 +378,8 @@ class _Message:
             if isinstance(found, DeadRow):
                 died, last_death, copy = message, found, found.copy
             else:
-                # A consumer that has replaced the one that failed gets the job only by a redrive to all.
+                # A consumer that skipped the original, such as the successor of the one that failed, still gets the job
+                # if it was redriven to all consumers.
                 is_taking_over = found.status == "skipped" and last_death is None and name in self._topic.consumers
                 copy = message._copy_for_all if is_taking_over else None
                 if copy is None:
@@ -387,7 +399,7 @@ class _Message:
         if state.status == "skipped" and (self._was_tried_by(name) or self._was_owed(name)):
             state = replace(state, is_abandoned=True)
         if row is None or last is None:
-            # Every delivery of a job with facts leaves a try.
+            # If the job's facts are stored, so is every delivery. No stored try then means that it never ran.
             return replace(state, tries=0) if state.tries is None and self.facts.published_ms else state
         if not 0 < state.ended_ms < last.started_ms or state.status not in ("acked", "dead", "cancelled"):
             worker = dict(row.workers).get(last.worker_tag)
@@ -397,7 +409,7 @@ class _Message:
         if not row.noted >> self._number % PAGE_SIZE & 1 or (value := self._machine.reader.get(key)) is None:
             return state
         notes = decode_row(value, NotesRow)
-        if not state.is_held:  # Otherwise the notes are of a run before a seek.
+        if not state.is_held:  # If the consumer holds the job, the stored progress is from before a seek.
             state = replace(state, progress=state.progress or notes.progress)
         if state.status == "acked":
             return replace(state, earlier_error=notes.error, forwarded=Forwarded.of(notes))
@@ -417,7 +429,10 @@ class _Message:
         return was_owed(self._views.store.rows, self._topic, consumer, (at.partition, at.level, at.offset))
 
     def _after_death(self, state: JobState, died: _Message, death: DeadRow) -> JobState:
-        """Completes the state of this redriven message. The job stays dead if the consumer will never try it."""
+        """Adds what is known of the job's last death to the state of this message, which a redrive has made.
+
+        The job stays dead if the consumer will never try this message.
+        """
         consumers, name = self._topic.consumers, state.consumer
         # Without any consumers, the message waits for the first one, as a new message does.
         is_deleted = name not in consumers and (bool(consumers) or state.status == "skipped")
@@ -433,7 +448,7 @@ class _Message:
 
     @cached_property
     def _copy_for_all(self) -> Stored | None:
-        """The latest message that a redrive has made of this one for all consumers."""
+        """The latest redriven copy of this message that is for all consumers, not only for the one that failed."""
         copies = sorted(
             (each.copy for each in self._deaths.values() if each.copy), key=attrgetter("log_index", "number")
         )
@@ -460,7 +475,7 @@ class _Message:
         return None
 
     def _own_state(self, name: str) -> JobState | DeadRow:
-        """Returns the state of this message, or the row of its death if a redrive has continued the job."""
+        """Returns this message's state for the consumer, or its `DeadRow` if it died and was then redriven."""
         consumer, batch, position = self._topic.consumers.get(name), self._batch, self._position
         if self._delayed is not None:
             return self._unreceived(name)
@@ -480,7 +495,8 @@ class _Message:
         if (skipped := self._skipped(name, consumer)) is not None:
             return JobState(consumer=name, status=skipped, id=self.id)
         if consumer is None and self._topic.consumers and (name in self._deaths or self._was_tried_by(name)):
-            # A deleted consumer will never go on. Without any others, the message waits for the first one.
+            # The consumer was deleted, so it will never finish the job. But if the topic has no consumers at all, this
+            # branch is not taken, and the message waits for the first new one.
             if self._run is None:
                 return JobState(consumer=name, status="unknown", id=self.id)
             is_passed = True
@@ -490,19 +506,22 @@ class _Message:
         if self._run is not None or not is_passed:
             state = self._unreceived(name)
             return _as_skipped(state) if is_passed else state
-        # A cursor passes expired messages too.
+        # The cursor is past the message. That proves an ack only if the message can't have been skipped as expired.
         has_expired = batch is not None and batch.is_expired(self._highest_ms(batch))
         return JobState(consumer=name, status="unknown" if has_expired else "acked", id=self.id)
 
     def _highest_ms(self, batch: RecordBatch) -> int:
-        """Returns a log time that was not exceeded since the batch entered its level, although time may step back."""
+        """Returns an upper bound for log time since the batch entered its level, even if the clock was set back."""
         clock, passed_ms = self._machine.state.clock, self._views.passed_ms
         if 0 < clock.set_back_index < (batch.entered_index or self._log_index):
             return passed_ms
         return max(passed_ms, clock.set_back_ms + clock.offset_ms)
 
     def _ended(self, name: str, consumer: ConsumerState | None) -> JobState | DeadRow | None:
-        """Returns what the consumer is recorded to have made of the message."""
+        """Returns how the job ended for the consumer, as far as that is recorded, or else None.
+
+        If the job died and was redriven, this returns its `DeadRow`.
+        """
         dead = self._deaths.get(name)
         if self._run is not None:
             end = self._end_in(self._ends.get(name))
@@ -576,7 +595,8 @@ class _Message:
             return "skipped"
         if consumer is None or known is None or position is None or index_of(consumer.number) < self._log_index:
             return None
-        # A step back of the clock may have revived the message, and only a kept outcome tells whether it ran then.
+        # If the clock was set back, an expired message may have become deliverable again. Only a kept outcome tells
+        # whether it ran then.
         is_sure = self._run is not None or not self._machine.state.clock.offset_ms
         if is_sure and self._removal[0] == "expired" and self._removal[1] <= consumer.created_ms:
             return "skipped"
@@ -585,7 +605,7 @@ class _Message:
         start = self._start(consumer, position)
         if not any(first <= position.offset < end for first, end in start.skipped):
             return None
-        # Without a kept outcome, only the cursor showed an acknowledgement, and a seek has replaced that.
+        # The consumer may have acknowledged it before a seek, but without a kept outcome nothing records that.
         return "unknown" if self._run is None and position.offset < start.received_to else "skipped"
 
     def _start(self, consumer: ConsumerState, at: MessagePosition | Stored) -> LevelStart:
@@ -685,7 +705,8 @@ def _of_death(consumer: str, dead: DeadRow) -> JobState:
 def rank_of(state: JobState) -> int:
     """Returns a rank by which the lowest of several states is the overall one.
 
-    An abandoned job ranks before `acked`, because it is no success.
+    A job that its consumer should have run but has skipped (`is_abandoned`) ranks before `acked`, because it is no
+    success.
     """
     return 2 * ORDER.index("acked") - 1 if state.is_abandoned else 2 * ORDER.index(state.status)
 

@@ -27,9 +27,12 @@ from falconq_cluster.storage.store import Reader
 
 KEYS_SHOWN_MAX = 50
 EXAMINED_MAX = 500
-"""Keys among which the largest are chosen: about 5 ms."""
+"""The search for the keys with the largest backlog examines at most this many keys, which takes about 5 ms."""
 COUNTED_MAX = 50
-"""Keys, and also pages of one key, over which the messages ahead of one are counted."""
+"""Bounds the work of counting the messages ahead of one message.
+
+The count is given only if at most this many keys take turns, and at most this many pages of its key's queue are read.
+"""
 
 WaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate", "pause"]
 KeyWaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate", "pause", "retry"]
@@ -44,7 +47,10 @@ class KeyView(msgspec.Struct, frozen=True, gc=False):
     """The partition of its newest message."""
     waiting_count: int
     in_flight_count: int | None
-    """None unless the key is ordered or has a limit, because only then are they counted."""
+    """The key's unsettled messages.
+
+    They are counted only if the key is ordered or has a limit; otherwise this is None.
+    """
     waits_for: KeyWaitsFor
     oldest_ms: int
     """Log time of its oldest message."""
@@ -74,7 +80,10 @@ class KeysView(msgspec.Struct, frozen=True, gc=False):
 def deliverable_count(
     reader: Reader, topic: TopicState, consumer: ConsumerState, index: KeyIndex, level_min: int
 ) -> int:
-    """Returns an upper bound for the new messages that the keys could deliver now, or 0 if all keys are full."""
+    """Returns an upper bound for the number of new messages that the key queues could deliver now.
+
+    It is 0 if all messages are sorted into key queues and no key may deliver.
+    """
     key_count = sum(ring.count for ring in index.rings[level_min:])
     if index.ordering is Ordering.NONE:
         count = key_count * (index.in_flight_max or index.count)
@@ -97,7 +106,11 @@ def largest_keys(
     limit: int,
     returned: Iterable[DeliveredMessage] = (),
 ) -> KeysView:
-    """Returns up to `limit` keys with the largest backlog. The `returned` messages may hold their keys back."""
+    """Returns up to `limit` keys with the largest backlog.
+
+    `returned` are messages that wait for another try. Their keys are examined too, since such a message may block its
+    key.
+    """
     index = current_index(state, topic, consumer)
     if not is_keyed(state, topic, consumer):
         return KeysView([], is_keyed=False)
@@ -112,7 +125,8 @@ def largest_keys(
     by_size = reader.scan_keys(*keys.consumer_range(keys.KEY_SIZE, topic.number, index.number))
     names = [name[-keys.KEY_HASH_BYTES :] for name in islice(by_size, EXAMINED_MAX)]
     if len(names) < limit:
-        # Small keys are not listed by size. Each is in a ring, or is parked by a message or by a timer.
+        # The index by size omits keys with few messages. Such a key either takes turns, or is held back by an unsettled
+        # message or by a throttle timer, so look in those places.
         is_by_partition = index.ordering is Ordering.PARTITION
         held = (
             partition_hash(e.partition) if is_by_partition else key_hash(None if e.key is None else e.key.encode())
@@ -138,7 +152,7 @@ def with_returned(
     *,
     is_by_partition: bool,
 ) -> KeysView:
-    """Adds the messages that wait for their next try, which have left their keys' queues."""
+    """Returns the view with the retrying and postponed messages added, which the counts of the key queues leave out."""
     by_name: dict[object, KeyView] = {each.partition if is_by_partition else each.key: each for each in view.keys}
     for at, message in enumerate((*retrying, *postponed)):
         key, name = (None, message.partition) if is_by_partition else (message.key, message.key)

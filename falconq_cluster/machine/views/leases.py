@@ -1,8 +1,8 @@
 """A view of leases: what each worker of a consumer holds.
 
 Rules:
-- The messages of one pull, or of one event stream, are held by the same one.
-- A nonce settles messages, so only a digest of it is shown.
+- All messages of one pull, or of one event stream, have the same holder.
+- Whoever knows a lease's nonce can settle its messages, so only a digest of the nonce is shown.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class HolderView(msgspec.Struct, gc=False):
     is_stream: bool
     partition: int
     offset: int
-    """With `partition`, its first message."""
+    """`partition` and `offset` are the lowest position among the holder's messages."""
     until_ms: int
     """Log time at which the first of its leases ends."""
     running_ms: int | None = None
@@ -46,14 +46,14 @@ class LeasesView(msgspec.Struct, frozen=True, gc=False):
 
 
 class LeaseGroup(NamedTuple):
-    """One leased message, or the members of a lease run with the position of the first."""
+    """One leased message, or `size` messages that were leased together. The position is that of the first."""
 
     nonce: bytes
     partition: int
     offset: int
     size: int
     started_ms: int
-    """Elapsed time, or 0 if it is not known, as before cluster version 10."""
+    """The elapsed time at which the lease began, or 0 if it is not known, as before cluster version 10."""
 
 
 def running_leases(in_flight: InFlight, elapsed_ms: int) -> Iterator[list[LeaseGroup]]:

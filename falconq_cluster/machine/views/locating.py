@@ -21,7 +21,10 @@ from falconq_cluster.machine.views.job_lists import BATCH_COST, BYTES_PER_COST, 
 from falconq_cluster.machine.views.messages import MessageViews, kept_run
 
 DENSE_OFFSETS = 16
-"""A stretch with at most this many offsets for each wanted id is read in order, this many batches at a time."""
+"""A range of offsets is read in order, and not bisected, if it has at most this many offsets for each wanted id.
+
+Each such read covers at most this many record batches.
+"""
 
 Id = tuple[int, int]
 
@@ -80,7 +83,8 @@ class Locator:
                 entered = (batch.entered_index, batch.entered_id) if batch.log_index else None
                 log_index, first_id = entered or (header.log_index, header.first_id)
                 start = bisect_left(ids, (log_index, first_id))
-                # A gap says nothing about later ids, and a batch that entered late has used up none of its entry's.
+                # Two kinds of batch cover no ids in this search: a gap (removed messages), and a batch that entered the
+                # level later than it got its ids, as after a delay.
                 id_count = 0 if batch.is_gap or entered else batch.record_count
                 end = bisect_left(ids, (log_index, first_id + id_count))
                 for each in () if batch.is_cancelled else ids[start:end]:

@@ -27,7 +27,10 @@ class DeliveryState(msgspec.Struct, frozen=True, gc=False):
     """The delivery state of a message, for one consumer or overall. All times are log times, or 0."""
 
     state: MessageState | Status
-    """This is the job's status if the message is gone or has expired. `acked` includes a message that was skipped."""
+    """The message's state, or the job's status if the message is gone or has expired.
+
+    A retained message that the consumer has skipped is also shown as `acked`.
+    """
     deliveries: int | None
     """This is None once the message is settled and the number is forgotten."""
     due_ms: int = 0
@@ -36,7 +39,7 @@ class DeliveryState(msgspec.Struct, frozen=True, gc=False):
 
 
 class MessageStates:
-    """Derives the delivery states of a job that was followed in this loop iteration."""
+    """Derives a message's delivery states from its `JobView`, which must have been made in this loop iteration."""
 
     def __init__(
         self, views: JobViews, topic: TopicState, job: JobView, message_id: tuple[int, int], log_time_ms: int
@@ -59,7 +62,7 @@ class MessageStates:
         return DeliveryState(shown, _deliveries(job, state), due_ms, job.lease_ends_ms, wait)
 
     def of_all(self) -> DeliveryState:
-        """Returns the overall state, with the shortest wait, the earliest time and the most known deliveries."""
+        """Returns the state over all consumers, with the shortest wait, earliest due time and most deliveries."""
         together, view = self._job.together, self.view
         if view is not None and view.due_ms:
             return DeliveryState("delayed", 0, view.due_ms)
@@ -90,12 +93,12 @@ class MessageStates:
         ready = [each for each in jobs if self._latest_state(each) == "ready"]
         if not ready or any(each.status == "running" for each in jobs):
             return NO_WAIT
-        self._waits.clear()  # The overall count has a budget of its own.
+        self._waits.clear()  # Start with new `Waits`, whose budget for counting is unused.
         waits, consumers = self._waits_of(ready[0]), self._topic.consumers
         return NO_WAIT if waits is None else waits.shortest(consumers[e.consumer] for e in ready if e.id == ready[0].id)
 
     def _waits_of(self, job: JobState) -> Waits | None:
-        """Returns None unless the job's latest message is in a level."""
+        """Returns the `Waits` of the job's latest message, or None if that message is delayed, gone or expired."""
         views, topic = self._views, self._topic
         if job.id not in self._stored and job.position is not None:
             log_index, number = map(int, job.id.split("."))

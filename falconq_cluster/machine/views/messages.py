@@ -69,7 +69,10 @@ class MessageViews:
         return MessageView(next(read_messages(value, only)), 0, batch.expires_ms, header.before_count + skipped)
 
     def waits(self, topic: TopicState, view: MessageView, pauses: PauseViews) -> Waits:
-        """The message must not be delayed."""
+        """Returns a `Waits` that finds the message's place in its consumers' queues.
+
+        The message must not be delayed.
+        """
         message = view.message
         position = MessagePosition(message.partition, message.level, message.offset)
         return Waits(
@@ -92,7 +95,10 @@ class MessageViews:
         return frozenset(map(keys.read_dead_lettered_consumer, self._reader.scan_keys(start, stop)))
 
     def known(self, topic: TopicState, log_index: int, number: int) -> MessagePosition | None:
-        """The position of a message whose id is in a key: it is or was delayed, or was moved."""
+        """Returns the message's position if a row stores it under the message's id, or else None.
+
+        Only a message that is or was delayed, or that an edit has moved, has such a row.
+        """
         waiting = find_waiting(self._last_key, topic, log_index, number)
         if waiting is not None:
             row = decode_row(self._get(keys.delayed_key(waiting)), DelayedRow)
@@ -131,13 +137,19 @@ class MessageViews:
         return next(self._members(waiting, number), None)
 
     def latest_of(self, topic: str, unique_key: str) -> list[tuple[int, int]]:
-        """Returns the ids of the key's latest job, and of one that was left to run before it. Both may be gone."""
+        """Returns the ids of the unique key's latest job and, if one is recorded, of its previous job.
+
+        Either job may have left the topic.
+        """
         value = self._reader.get(keys.unique_key(self._state.topics[topic].number, unique_key))
         rows = () if value is None else (row := decode_row(value, UniqueRow), row.of_earlier())
         return [(each.log_index, each.number) for each in rows if each is not None]
 
     def positions_of_key(self, topic: TopicState, unique_key: str) -> Iterator[tuple[tuple[int, int], MessagePosition]]:
-        """Yields the id of the key's latest job with each position that it may have."""
+        """Yields (id, position) for each position at which the unique key's latest job may be.
+
+        The key's row does not store the priority level, so there may be one candidate for each level.
+        """
         if (value := self._reader.get(keys.unique_key(topic.number, unique_key))) is None:
             return
         row = decode_row(value, UniqueRow)
@@ -164,7 +176,7 @@ class MessageViews:
             yield from self._members(waiting, waiting.first_id)
 
     def _members(self, waiting: Waiting, first: int) -> Iterator[MessageView]:
-        """The messages of a delayed group, from the one with this number on."""
+        """Yields the delayed messages that are stored together in one row, from the id number `first` on."""
         row = decode_row(self._get(keys.delayed_key(waiting)), DelayedRow)
         expires_ms = waiting.due_ms + row.ttl_ms if row.ttl_ms else 0
         records = iter_records(row.records[skip_records(row.records, 0, first - waiting.first_id) :])
@@ -184,7 +196,8 @@ class MessageViews:
 
 def kept_run(reader: Reader, topic: TopicState, log_index: int, number: int) -> JobRun | None:
     """Returns what is known of this one message, if its outcome is kept."""
-    if not topic.outcomes.message_count and not topic.outcomes.next_ms:  # A page without stored messages has a timer.
+    # No kept job is in the topic, and no outcome waits to be deleted, so there is no row to read.
+    if not topic.outcomes.message_count and not topic.outcomes.next_ms:
         return None
     value = reader.get(keys.job_key(keys.JOBS, topic.number, log_index, number >> PAGE_BITS))
     return None if value is None else decode_row(value, JobsRow).job(number)

@@ -15,7 +15,7 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.storage.store import Reader
 
 EXAMINED_MAX = 500
-"""The paused keys are looked for among this many rows, which include those of keys that have only used a rate."""
+"""At most this many rows are read to find the paused keys. Keys that only have a rate's usage have such rows too."""
 
 
 class PauseView(msgspec.Struct, frozen=True, gc=False):

@@ -30,7 +30,10 @@ class QuotaUsage:
         return self._topics.matching(patterns)
 
     def generations(self, name: str) -> list[Generation]:
-        """The topic's generations of keys that are not over; in an idle cluster no command drops the others."""
+        """Returns the topic's unexpired generations, which are groups of idempotency keys that are erased together.
+
+        Expired ones must be filtered out here, because in an idle cluster no command drops them.
+        """
         topic = self._topics.get(name)
         known = () if topic is None else self._machine.state.dedupe.generations(topic.number)
         return [each for each in known if each.until_ms > self.elapsed_ms]

@@ -49,17 +49,23 @@ Searched = dict[tuple[int, int], int]
 """Caches the offset that a search by time has found, by (topic number, partition)."""
 
 GAP_MAX = 16
-"""Largest gap, in messages, that a scan reads through: starting another scan costs as much as 16 record batches."""
+"""A scan reads past up to this many unwanted messages, because a new scan costs as much as 16 record batches."""
 READINGS_MAX = 16
-"""Levels whose readings are kept for the next pull; each holds a record batch."""
+"""At most this many open `Reading`s, one for each level, are kept for the next pull. Each holds a record batch."""
 POSITIONS_MAX = 4096
-"""Record batches for which a node remembers where its last read ended: about 1 MB."""
+"""A node remembers where its last read ended for at most this many record batches, which takes about 1 MB."""
 SKIPPED_MAX = 2_000
-"""Cancelled record batches and gaps that one peek passes in long stretches: about 3 ms."""
+"""One step of a peek passes at most this many record batches without messages, which takes about 3 ms.
+
+These are cancelled batches and gaps. Only those in stretches of `STRETCH_MIN` or more count.
+"""
 SEARCHED_LEVELS_MAX = 16
-"""Levels in which one step of a peek searches for a time."""
+"""One step of a peek searches about this many levels for the offset at a given time."""
 STRETCH_MIN = 8
-"""A stretch with fewer cancelled batches and gaps than this is not remembered, and is read again each time."""
+"""A peek remembers where a stretch of cancelled batches and gaps ends only if it has at least this many.
+
+Shorter ones are read again each time.
+"""
 STRETCHES_MAX = 20_000
 _NO_OFFSET = (1 << 64) - 1
 _BEFORE_ALL, _NO_BATCH = RecordBatch(0, 0, 0, 0), RecordBatch(_NO_OFFSET, 1, 0, 0)
@@ -67,7 +73,7 @@ _BEFORE_ALL, _NO_BATCH = RecordBatch(0, 0, 0, 0), RecordBatch(_NO_OFFSET, 1, 0, 
 
 
 class ReadUnfinishedError(Exception):
-    """A peek has searched as much as one step may. The same peek continues where it stopped."""
+    """A peek has done as much work as one step may. The caller repeats it, and it continues where it stopped."""
 
 
 class DeliveredMessage(msgspec.Struct, frozen=True, gc=False):
@@ -107,7 +113,7 @@ class RecordSlice(msgspec.Struct, frozen=True, gc=False):
         return self.shown(iter_records(self.records))
 
     def shown(self, records: Iterable[Record]) -> Iterator[DeliveredMessage]:
-        """These records, at the positions of the slice."""
+        """Yields these records as messages, with the ids and offsets of this slice."""
         for index, record in enumerate(map(as_json, records)):
             yield DeliveredMessage(
                 f"{self.log_index}.{self.first_id + index}",
@@ -132,10 +138,10 @@ class Reading:
         """The current batch."""
         self._value, self._header = b"", _NO_HEADER
         self._positions = positions
-        """(prefix, base offset) of a partly read batch -> (offset, first byte) of the record after the last one read.
+        """Maps the (prefix, base offset) of a partly read batch to the (offset, first byte) of its next record.
 
-        Turns return to a batch for one message at a time, and must not walk over its earlier records again. A split
-        does not move the records of the part that keeps the base offset.
+        When keys take turns, reads return to a batch for one message at a time, and this saves walking over its earlier
+        records again. The values stay valid if the batch is split, because its first part keeps its records in place.
         """
 
     def read(self, wanted: Range) -> list[RecordSlice]:
@@ -236,7 +242,10 @@ class StoredMessages:
         return found
 
     def kept_offsets(self, name: str, ranges: Sequence[Range | LeaseRange]) -> dict[int, set[int]]:
-        """Returns, by partition, the offsets in the pages of these ranges whose messages have their outcomes kept."""
+        """Returns, by partition, the offsets of the kept jobs in these ranges.
+
+        Whole stored blocks (pages) of offsets are read, so the result may also have offsets near the ranges.
+        """
         topic = self._machine.state.topics[name]
         found: dict[int, set[int]] = {}
         if not topic.outcomes.message_count:
@@ -297,9 +306,10 @@ class StoredMessages:
         """Up to `count` messages from `offset` on, published at `at_ms` or later.
 
         In offset order, ties by partition (None is all partitions); or in the order in which a new consumer would
-        receive them. Partitions up to `after_partition` begin one offset later: a page goes on after any message.
-        With `searched`, which the caller keeps for its next try, the search for `at_ms` takes several steps.
-        Empty for an unknown topic or partition. Raises: RecordError, ReadUnfinishedError.
+        receive them. Partitions up to `after_partition` begin one offset later, so that a page can continue right after
+        the last message of the previous one. If `searched` is given, the search for `at_ms` may stop early, and the
+        caller repeats the call with the same dict. Empty for an unknown topic or partition. Raises: RecordError,
+        ReadUnfinishedError.
         """
         self._skips_left = SKIPPED_MAX
         topic = self._machine.state.topics.get(name)
@@ -345,7 +355,10 @@ class StoredMessages:
         return [(partition, found[topic, partition.number]) for partition in asked]
 
     def _in_offset_order(self, levels: list[tuple[int, LevelState, int, int]]) -> Iterator[RecordSlice]:
-        """Merges levels by offset. Each is read only when its turn may have come: there may be thousands."""
+        """Merges the levels' messages by offset.
+
+        There may be thousands of levels, so each is first read when its lowest possible offset is next.
+        """
         opened: dict[tuple[int, int], tuple[RecordSlice, Iterator[RecordSlice]]] = {}
         sources = {(number, level): (state, start) for level, state, number, start in levels}
         # (offset of the level's next message, or a lower bound until it is read, partition, level)

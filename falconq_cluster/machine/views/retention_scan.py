@@ -23,7 +23,7 @@ from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
 from falconq_cluster.machine.views.settled_scan import SettledScan
 
 _LEVELS_PER_LOOK = 8
-"""Levels that take as long to check as one cursor."""
+"""Checking this many levels costs one unit of a scan's budget, as checking one cursor does."""
 _LevelId = tuple[int, int]
 
 
@@ -39,14 +39,17 @@ class RetentionScanner:
         elapsed_ms: int,
         finds_settled: bool = True,
     ) -> None:
-        """With `finds_settled`, the scan takes the record of recent settlements, so its result must be proposed."""
+        """With `finds_settled`, the scan also looks for settled messages behind unsettled ones.
+
+        That uses up the levels' lists of recent settlements, so the caller must propose the result.
+        """
         self.machine, self.topic = machine, topic
         self.is_over = False
         """Whether the topic exceeds a limit of age or size that an ApplyRetention enforces."""
         self.is_full = False
-        """Whether it exceeds its size with its settled messages, so that a DropOverflow is due."""
+        """Whether a DropOverflow is due, because the topic is over its size limit if settled messages count too."""
         self.awaits_entry = False
-        """Whether it needs room, and any entry would let the next scan remove expired messages."""
+        """Whether the topic's expired messages can be removed only after another entry has advanced the log time."""
         self._version, self._appended = topic.version, (0, 0)
         self.is_done = False
         self._index, self._limits = machine.id_index, machine.limits
@@ -55,12 +58,15 @@ class RetentionScanner:
         self._trimmed: dict[_LevelId, int] = {}
         """Maps each level that has something to erase to the base offset below which it is trimmed."""
         self._kept: dict[_LevelId, list[tuple[int, int]]] = {}
-        """Maps levels to the (start, stop) base offsets of the trimmed batches that attempts need."""
+        """For each level, the (start, stop) offsets of trimmed batches that must stay, as a pull may be repeated."""
         self._erasable: list[tuple[int, int, int]] = []
         self.gaps: list[LevelGaps] = []
-        """What can be erased after batches that attempts need."""
+        """The trimmed ranges that can be erased although they lie behind batches that a repeated pull may need."""
         self._acked: dict[int, dict[int, int]] = {}
-        """partition -> level -> lowest offset that a consumer needs; without levels that have nothing to trim."""
+        """Maps partition and level to the lowest offset that any consumer needs.
+
+        Levels with nothing to trim are absent.
+        """
         self._held: list[tuple[str, int, int]] = []
         self.settled = SettledScan(machine, topic, self._index, list(topic.consumers.values()), elapsed_ms)
         self._finds_settled = finds_settled
@@ -156,7 +162,7 @@ class RetentionScanner:
                 yield 1 + len(attempt.row.ranges)
 
     def _see_gaps(self, level_id: _LevelId, kept: list[tuple[int, int]]) -> None:
-        """Finds what lies between and after the sorted spans, beyond what earlier commands have erased."""
+        """Adds to `gaps` the trimmed offsets between and after the sorted `kept` spans, unless already erased."""
         room = self._limits.trim_keys_max // 2 - sum(len(level.gaps) for level in self.gaps)
         gaps, start, end = [], max(self._level(level_id).swept_to, kept[0][1]), self._trimmed[level_id]
         for first, stop in [*kept, (end, end)]:

@@ -33,22 +33,22 @@ from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, OWN_TIMES_VERS
 
 WAIT_MS = 1000
 _NOTES_MAX = 5_000
-"""The settlements of a level that one scan takes. Sorting them takes about a millisecond."""
+"""One scan handles at most this many noted settlements for each level. Sorting them takes about a millisecond."""
 _CHUNK_COUNT = 1_000
 """The number of messages that are checked for one consumer in one step. A single batch may have more."""
 _COST_MAX = 50_000
-"""A scan ends when its chunks have cost this much, so that what it has found does not wait long."""
+"""A scan ends when reading its record batches has cost this much, so that what it has found is removed soon."""
 _BATCH_COST, _SEEK_COST = 4, 40
 _PIECE_KEYS = 4
 _SPANS_PER_COST = 8
 _NEVER_MS = 1 << 62
 
 _Span = tuple[int, int]
-"""The (start, stop) of base offsets."""
+"""A (start, stop) range of offsets, which selects the record batches that begin in it."""
 
 
 def _joined(noted: list[_Span]) -> list[_Span]:
-    """Returns the spans with the last one first, and as one where they overlap or are near."""
+    """Merges the spans that overlap or lie close together, and returns all in descending order."""
     spans: list[_Span] = []
     for start, stop in sorted(noted):
         if spans and start <= spans[-1][1] + NEAR_COUNT:
@@ -66,7 +66,7 @@ class _Candidate:
     settled: int
     """Bit i is set while no consumer was found to need the batch's message i."""
     is_expired: bool = False
-    """Whether its messages may go although a consumer has not passed them."""
+    """Whether the batch has expired, so that its messages may be removed even if a consumer has not reached them."""
 
     def keep(self, offset: int, count: int) -> None:
         """Marks messages as needed. They may begin before the batch, and end after it."""
@@ -77,12 +77,18 @@ class _Candidate:
 
 @dataclass(slots=True)
 class _Naming:
-    """Collects the batches of one level that a command is to replace, with the gaps that touch their settled ends."""
+    """Collects the batches of one level whose settled messages a command is to replace by gaps (placeholders).
+
+    It also lists the existing gaps next to those messages, so that the command joins them.
+    """
 
     budget: Budget
     batches: list[tuple[bytes, bytes]] = field(default_factory=list)
     _end_count: int = -1
-    """The level's message count up to the end of the last gap, which may be one that the command will make."""
+    """The number of the level's messages up to the end of the last gap, whether that is stored or still to be made.
+
+    A batch whose `before_count` equals this follows that gap directly.
+    """
     _gap: _Candidate | None = None
     """The last gap, if it is already stored and is not in `batches` yet."""
 
@@ -129,7 +135,7 @@ class SettledScan:
     has_more: bool = False
     """Whether the scan has left settlements unchecked that are due to be checked."""
     budget: Budget = field(init=False)
-    """What a command would have left after removing `found`."""
+    """The budget of work that one command would have left after removing the messages in `found`."""
     unseen: tuple[int, int] = 0, 0
     """The number and the size of all messages in the levels that the scan has not finished."""
     search: Search | None = None
@@ -176,7 +182,8 @@ class SettledScan:
 
     def _take_search(self, *, is_urgent: bool) -> Search | None:
         """Continues the topic's search, or begins one if it is time."""
-        # An entry that is on its way may still lease what has expired by this node's reading of the time.
+        # Use the last entry's log time, and not this node's clock: an entry on its way may still lease a message that
+        # has expired by that clock.
         topic, term, now_ms = self.topic, self.machine.applied_term, self.machine.log_time_ms
         search = topic.search
         if (
@@ -233,7 +240,10 @@ class SettledScan:
             level.expiries.note(start, stop, min(at_ms for _, at_ms in expiring))
 
     def _passed_to(self, partition: PartitionState, number: int) -> int:
-        """Returns an offset from which nothing is settled: that of the slowest cursor without taken messages."""
+        """Returns an offset from which on no message has been settled by all consumers.
+
+        It is that of the slowest cursor. Cursors whose consumers have taken messages out of order give no such bound.
+        """
         end = partition.next_offset
         for consumer in self.consumers:
             cursors = consumer.cursors.get(partition.number, [])
@@ -251,9 +261,13 @@ class SettledScan:
         expired: list[_Span],
         bounds: tuple[int, int],
     ) -> Iterator[int]:
-        """`bounds` are the lowest offset and the latest time of the settlements that need a look."""
+        """Finds the removable messages of one level, adds them to `found`, and yields the cost of each step.
+
+        `bounds` is (lowest offset, latest time): settlements below that offset or after that time are not examined.
+        """
         level, (least, due_ms), budget = partition.levels[number], bounds, self.budget
-        # The slowest consumer notes the messages beyond its cursor again when it settles them.
+        # Settlements beyond the slowest consumer's cursor can be dropped: they are noted again when that consumer
+        # settles those messages.
         spans, noted_count = self._take_spans(settlements, (least, self._passed_to(partition, number)), due_ms)
         spans = _joined([*spans, *expired])
         is_partial = noted_count >= _NOTES_MAX and bool(settlements.recent)
@@ -292,7 +306,7 @@ class SettledScan:
             self.found.append(SettledBatches(*names, partition.number, number, naming.batches))
 
     def _take_spans(self, settlements: Settlements, within: _Span, due_ms: int) -> tuple[list[_Span], int]:
-        """Returns the spans to look at, and the number of settlements that this has taken."""
+        """Removes the due settlements from their list. Returns their spans, cut to `within`, and how many they were."""
         noted, recent, count = settlements.unvisited, settlements.recent, len(settlements.unvisited)
         least, end = within
         while recent and count < _NOTES_MAX and (recent[0][0] <= due_ms or recent[0][2] <= least):
@@ -337,7 +351,11 @@ class SettledScan:
     def _see_consumer(
         self, consumer: ConsumerState, partition: PartitionState, number: int, chunk: list[_Candidate]
     ) -> int:
-        """Marks what the consumer needs. This is one step, because a message must not change its state meanwhile."""
+        """Marks the messages of the chunk that the consumer still needs, and returns the cost.
+
+        It does not yield, so that no message can move, for example from flight to the stored retries, between its
+        checks.
+        """
         cursors, level, cost = consumer.cursors.get(partition.number, []), partition.levels[number], len(chunk)
         if number >= len(cursors):
             for each in chunk:

@@ -21,14 +21,14 @@ class QueueView(msgspec.Struct, frozen=True, gc=False):
 
     row: QueueRow
     number: int
-    """The number that its receipts name."""
+    """The number that identifies the queue's topic in SQS receipt handles."""
     levels: tuple[str, ...]
     is_fifo: bool
     has_delayed: bool
     retention_ms: int
     """The topic's retention, or 0 if it has no limit of time."""
     created_index: int = 0
-    """The log index from which the topic has had its name, or a lower one."""
+    """The log index at which the topic was created, or a lower one."""
 
     def message_id(self, native_id: str) -> str:
         return message_id(self.row.id_seed, native_id)

@@ -53,19 +53,19 @@ from falconq_cluster.machine.views.jobs import (
 )
 
 WORK_MAX = 1000
-"""One loop iteration does this much work, which takes about 5 ms."""
+"""A walk through steps does at most this much work in one iteration of the event loop, which takes about 5 ms."""
 _FOLLOW_WORK, _PAGE_WORK, _CONSUMER_WORK, _NOTES_WORK = 20, 10, 10, 4
 _FOLLOWED_MAX = 1000
-"""A walk remembers this many forwards, so that it passes those that several jobs share only once."""
+"""A walk remembers this many forwards, so that it visits the steps of a forward only once if several jobs share it."""
 _MOVED = "its topic has moved to another shard than the first step's, so look this step up by its own topic and id"
 _DELETED = "its topic was deleted"
 _FORGOTTEN = "its keepOutcomeMs is over, which counts from the end of each step, or its outcome was deleted"
 RowT = TypeVar("RowT", bound=Row)
 
 Path = tuple[tuple[int, int], ...]
-"""The position of a step in each forward, from the first job on.
+"""The way from a flow's first job to a step: the position of each step on that way within its forward.
 
-Equal neighbours are stored as one (position, repeat count) pair.
+Successive equal positions are stored as one (position, repeat count) pair.
 """
 
 
@@ -81,12 +81,12 @@ class Branch:
     steps: Steps
     order: Sequence[int]
     first: int = 0
-    """The position of its first step among all that their job has forwarded."""
+    """The position of the branch's first step among all the steps that their parent job has forwarded."""
     above: Path = ()
     depth: int = 0
     is_final: bool = False
     joint: Joint | None = None
-    """The nearest final job that takes the place of these steps, or of one that they descend from."""
+    """The nearest final job that waits for these steps, or for a step that they descend from."""
     is_shared: bool = False
     done_count: int = 0
 
@@ -106,16 +106,16 @@ class Branch:
 
 
 class Walk:
-    """A position among some jobs and all that descends from them."""
+    """The state of a depth-first walk through some jobs and all the steps that descend from them."""
 
     def __init__(self, steps: Steps | None, order: Sequence[int] = ()) -> None:
         self._branches = [] if steps is None else [Branch(steps, order or range(steps.count))]
-        """The last one has the next step."""
+        """The stack of unfinished branches. The last one has the next step to visit."""
         self._followed: dict[Forwarded, None] = {}
 
     @property
     def branch(self) -> Branch | None:
-        """This has the next step. It is None at the end."""
+        """The branch that has the next step to visit, or None at the end of the walk."""
         return self._branches[-1] if self._branches else None
 
     def copy(self) -> Walk:
@@ -124,14 +124,14 @@ class Walk:
         return other
 
     def skip(self, count: int) -> None:
-        """Passes steps of the present branch, without their own steps."""
+        """Moves past `count` steps of the present branch, without visiting what they have forwarded."""
         branch = self._branches[-1]
         branch.done_count += count
         if branch.done_count >= len(branch.order):
             self._branches.pop()
 
     def descend(self, forwards: Sequence[Forwarded]) -> None:
-        """Passes the next step, and goes on with what that has forwarded."""
+        """Moves past the next step, and continues the walk with the steps that it has forwarded."""
         parent, later, first = self._branches[-1], [], 0
         path, depth = parent.path, parent.depth + 1
         for each in forwards:
@@ -160,7 +160,7 @@ class Walk:
 
 
 class Seen(NamedTuple):
-    """The next step of a walk, or several with one status that have forwarded nothing."""
+    """What a walk has found: one step, or `step_count` successive steps with the same status that forwarded nothing."""
 
     branch: Branch
     state: JobState
@@ -184,17 +184,23 @@ class Seen(NamedTuple):
 
 
 class _Skimmed(NamedTuple):
-    """What the rows of their pages tell of some steps. Each integer has a bit for each step."""
+    """What the stored outcome rows show of some steps, without a lookup of each.
+
+    Each integer has a bit for each step.
+    """
 
     ended: dict[Status, int]
     open: int
     """The steps with no recorded end. An expiry, a purge or a consumer's start may still have ended them."""
     noted: int
-    """These may have forwarded."""
+    """The steps that have a `NotesRow`, and so may have forwarded further steps."""
 
 
 class StepViews:
-    """Reads steps within one loop iteration. In each topic that has the `consumer`, only that one counts."""
+    """Reads the statuses of steps, and is valid for one iteration of the event loop.
+
+    In a topic that has a consumer named `consumer`, only that consumer's status counts. Elsewhere all consumers count.
+    """
 
     def __init__(self, jobs: JobViews, consumer: str | None = None) -> None:
         self._jobs, self._consumer = jobs, consumer
@@ -204,7 +210,7 @@ class StepViews:
         self.may_guess = False
         """Whether a step without a recorded end may be reported as waiting without a lookup.
 
-        That is safe once any step is known to wait.
+        The guess can't change the overall status once any step is known to wait.
         """
         self._skimmed: dict[Steps, _Skimmed] = {}
         self._has_succeeded: dict[JobRef, bool] = {}
@@ -236,7 +242,7 @@ class StepViews:
         return Seen(branch, job.together, 1, job, forwards)
 
     def is_handled(self, seen: Seen) -> bool:
-        """Whether these steps have failed, and a final job that takes their place has succeeded all the same."""
+        """Whether these steps have failed, but a final job that waited for them has succeeded all the same."""
         joint = seen.branch.joint if seen.has_ended and seen.state.status != "acked" else None
         while joint is not None:
             if joint.final not in self._has_succeeded:
@@ -302,7 +308,7 @@ class StepViews:
         names = {self._consumer or ""} if self._consumer in topic.consumers else {*topic.consumers, *ends, *tries}
         self.work += _PAGE_WORK + len(jobs.runs) // 4 + _CONSUMER_WORK * len(names)
         if any(self._may_be_deleted(topic, name, log_index, ends.get(name)) for name in names):
-            return _Skimmed({}, 0, 0)  # What a deleted consumer has done counts only in some cases.
+            return _Skimmed({}, 0, 0)  # Leave these steps to full lookups, which know when a deleted consumer counts.
         sure = jobs.members & ~self._replayed(topic, jobs)
         ended: dict[Status, int] = dict.fromkeys(("acked", "dead", "cancelled"), sure if names else 0)
         settled = failed = noted = 0
@@ -322,7 +328,7 @@ class StepViews:
         return _Skimmed(ended, still_open, noted)
 
     def _may_be_deleted(self, topic: TopicState, name: str, log_index: int, row: EndsRow | None) -> bool:
-        """Whether these ends may be those of a deleted consumer, even if a new one has taken its name."""
+        """Whether the outcomes in `row` may be those of a deleted consumer, even if a new one has taken its name."""
         if (consumer := topic.consumers.get(name)) is None:
             return True
         if row is None or index_of(consumer.number) < log_index:
@@ -330,7 +336,7 @@ class StepViews:
         return self._state.clock.set_back_index >= log_index or any(e.at_ms <= consumer.created_ms for e in row.ends)
 
     def _replayed(self, topic: TopicState, jobs: JobsRow) -> int:
-        """Returns the members whose ends a seek may have made obsolete."""
+        """Returns a bitmask of the row's jobs whose recorded ends may be outdated, since a seek may rerun them."""
         members = 0
         for consumer in topic.consumers.values():
             starts = starts_of(self._jobs.store.rows, topic, consumer)

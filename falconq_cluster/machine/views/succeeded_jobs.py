@@ -26,7 +26,10 @@ _OTHERS_MAX = 8
 
 
 class SucceededJobsStep(JobListStep):
-    """Its positions are the two parts of an id. The list goes on with the ids below it."""
+    """A bounded part of the work of listing the jobs that have succeeded.
+
+    A list position is the (log index, number) of an id, and the list goes on with the ids below it.
+    """
 
     def _search(self, start: ListPosition) -> Iterator[ListPosition]:
         below = (start[0], min(start[1], keys.NUMBER_MAX)) if start else (keys.INDEX_MAX, keys.NUMBER_MAX)
@@ -39,7 +42,7 @@ class SucceededJobsStep(JobListStep):
                 yield log_index, page << PAGE_BITS
 
     def _pages(self, log_index: int, number: int) -> Iterator[tuple[int, int]]:
-        """Yields the pages in which any consumer has settled a job, from that of this id down."""
+        """Yields the pages (blocks of consecutive ids) in which any job has ended, from this id's page down."""
         first = keys.topic_range(keys.JOB_ENDS, self._topic.number)[0]
         stop: bytes | None = keys.job_key(keys.JOB_ENDS, self._topic.number, log_index, (number >> PAGE_BITS) + 1)
         while stop is not None:

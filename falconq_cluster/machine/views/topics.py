@@ -41,7 +41,10 @@ from falconq_cluster.machine.views.reading import StoredMessages, partitions_of
 from falconq_cluster.machine.views.sqs_queues import QueueViews
 
 MANY_DELAYED = 5_000
-"""This exceeds the single delayed publishes that five nodes can have under way, at 8 commands of 122 each."""
+"""A margin below the limits of delayed messages that publishes in progress can't use up.
+
+Five nodes can each have 8 commands under way, with 122 single delayed publishes in each, which is 4,880.
+"""
 
 
 class TopicView(msgspec.Struct, frozen=True, gc=False):
@@ -160,7 +163,7 @@ class Views(StoredMessages):
     def claim_of_forward(
         self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim
     ) -> Claim:
-        """Credits the claim of a forward that settles these leases."""
+        """Returns the forward's claim to room, with the room added that it frees by settling these leases."""
         if (topic := self._topic(name)) is None:
             return claim
         reader, settles = self._reader, (topic, consumer, leases)
@@ -204,14 +207,14 @@ class Views(StoredMessages):
         return MessageViews(self._machine.state, self._reader)
 
     def flow_tasks(self, start: bytes) -> Iterator[bytes]:
-        """Yields the keys of the tasks of flows, from this one on."""
+        """Yields the store keys of the leader's pending work on flows (`FlowTaskRow`), from `start` on."""
         return self._reader.scan_keys(start, keys.prefix_end(keys.FLOW_TASK))
 
     def flow_task(self, key: bytes) -> FlowTaskRow | None:
         return None if (value := self._reader.get(key)) is None else decode_row(value, FlowTaskRow)
 
     def holdings(self, elapsed_ms: int) -> QuotaUsage:
-        """Views of keys and messages in flight at this elapsed time, for the current applied index."""
+        """Returns views of the remembered idempotency keys and the messages in flight at this elapsed time."""
         return QuotaUsage(self._machine, self._reader, elapsed_ms)
 
     def consumer_exists(self, name: str, consumer: str) -> bool:
@@ -285,7 +288,7 @@ class Views(StoredMessages):
         return self._reader.get(schedule_key(SCHEDULE_MESSAGE, self.state.topics[name].number, schedule))
 
     def full_by(self, name: str, consumer: str, level_min: int) -> tuple[int, int] | None:
-        """(leased messages, their limit) when the limit alone keeps the consumer's next messages back; else None."""
+        """Returns (leased count, in-flight limit) if that limit keeps the consumer's messages back, or else None."""
         topic = self._topic(name)
         state = None if topic is None else topic.consumers.get(consumer)
         if topic is None or state is None or state.is_paused:
