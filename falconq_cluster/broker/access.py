@@ -23,7 +23,7 @@ class AccessTokens(AsyncEngine):
     _tokens: Mapping[str, Token]
     _now_ms = 0
     _read_ms = 0
-    """When `_now_ms` was read."""
+    """The monotonic time at which `_now_ms` was read from the cluster's clock."""
 
     def tokens(self) -> Mapping[str, Token]:
         """Returns all tokens by name. The result is the same object until a token is created or revoked."""
@@ -46,7 +46,8 @@ class AccessTokens(AsyncEngine):
     def now_ms(self) -> int:
         """Returns the cluster's time, by which tokens expire. It may be 100 ms old, and is 0 if unknown."""
         if self._engine.freeze.is_frozen:
-            return 0  # The time of a backup would make expired tokens valid again.
+            # A frozen node's clock stands at the time of its backup, which would make expired tokens valid again.
+            return 0
         monotonic_ms = self._engine.clock.monotonic_ms()
         if not self._now_ms or monotonic_ms - self._read_ms >= READING_MS:
             self._now_ms, self._read_ms = self._engine.raft.log_time_ms(), monotonic_ms

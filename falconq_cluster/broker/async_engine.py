@@ -1,4 +1,4 @@
-"""The engine for code that awaits: callbacks become results, and a cancelled wait cancels what it began."""
+"""Makes the callbacks of `BrokerEngine` awaitable. Cancelling an `await` cancels the work that it began."""
 
 from __future__ import annotations
 
@@ -80,9 +80,10 @@ class AsyncEngine:
         return refusal is None
 
     async def latest(self, find: Callable[[], T | None]) -> T | None:
-        """Returns what `find` sees after a brief refresh. If that fails and nothing is found, it awaits `confirm`.
+        """Briefly tries to catch up with the leader, and then returns the result of `find`.
 
-        Raises: as `confirm`.
+        If catching up fails and `find` returns None, it waits for `confirm` and calls `find` again. Raises: as
+        `confirm`.
         """
         if not await self.refresh_briefly() and find() is None:
             await self.confirm()

@@ -147,7 +147,7 @@ class Broker:
     ) -> PublishResult:
         """Returns once each message is on the disks of a majority or has failed.
 
-        Raises an error that applies to all.
+        An error that applies to all messages is raised instead of returned.
         """
         result: PublishResult | FalconQError = await self._waits.result_of(
             lambda done: self.begin_publish(batch, account=account, deadline_ms=deadline_ms, done=done, wrap=wrap)
@@ -175,7 +175,7 @@ class Broker:
         return _unwrapped(result)
 
     async def _delivered(self, begin: Callable[[Callable[[Pulled], None]], Cancellable], wait: Wait | None) -> Pulled:
-        """Awaits a pull. Its messages hold room in the response budget while its handler waits for the work budget."""
+        """Awaits a pull. Until the handler resumes, the pulled messages count toward the limit on unread responses."""
         held_bytes = 0
 
         def hold(done: Callable[[Pulled], None], result: Pulled) -> None:
@@ -195,9 +195,9 @@ class Broker:
                 self._pulls.written(held_bytes)
 
     async def find_first_try(self, parts: Sequence[PullRequest]) -> list[PullRequest]:
-        """Returns the parts of a retried pull whose first try holds leases.
+        """Takes a retried pull as one request per topic, and returns those for which the first try holds leases.
 
-        Each `count` is the number of those leases.
+        The `count` of each returned request is the number of those leases.
         """
         await self.confirm_read(parts[0].deadline_ms)
         return retried_pulls.holding(self._engine, parts)
@@ -205,7 +205,7 @@ class Broker:
     async def _leases_of_first_try(self, parts: Sequence[PullRequest]) -> list[Deliveries]:
         """Renews the leases that the first try of a pull holds, and returns their messages.
 
-        An error is raised for the whole pull, because its next retry finds all the leases again.
+        If one topic fails, the whole pull fails. Nothing is lost, because the next retry finds all the leases again.
         """
         if not (parts := await self.find_first_try(parts)):
             return []
@@ -237,7 +237,8 @@ class Broker:
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
         """Opens or resumes an event stream; its parts come for as long as they are read.
 
-        Returns None if another client's stream has replaced the resumed one. What was seen is still acknowledged.
+        Returns None if another client's stream has replaced the resumed one. The deliveries up to `request.seen` are
+        acknowledged even then.
         """
         await self.confirm_absence(request.topic)
         known_topic(self._engine.views(), request.topic)
@@ -305,7 +306,7 @@ class Broker:
         return await self._messages.change(request)
 
     async def cancel_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> int:
-        """Cancels a message that was never delivered; returns the log index from which on it never will be."""
+        """Cancels a message that was never delivered, and returns the log index of the cancellation."""
         return await self._messages.cancel(topic, message, deadline_ms=deadline_ms)
 
     def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int]:
@@ -329,7 +330,8 @@ class Broker:
             raise keeps_too_long(keep_ms, self._engine.limits)
         operation = topic_operation(operation, request.later, self._engine.views().version)
         homes, named = self._engine.homes, request.given.dead_letter_topic or ""
-        # The machine would refuse it too, but only after a family has moved to bring the two topics together.
+        # Refuse an unsuitable dead-letter topic of another shard here. The state machine would refuse it too, but only
+        # after a family had been moved to bring the two topics into one shard.
         if named and (target := await homes.elsewhere(named)) and (target.is_ordinary or target.queue_attributes):
             text = f"'deadLetterTopic' is {named!r}, an SQS queue or a topic that has held ordinary messages"
             raise FalconQError("bad_request", f"{text}; name a new topic or an existing dead-letter topic")
@@ -430,7 +432,10 @@ class Broker:
         return await self._consumer_set(operation, deadline_ms)
 
     async def _consumer_set(self, operation: ConsumerOperation, deadline_ms: int) -> ConsumerInfo:
-        """Proposes the operation; returns the consumer as it is then, or as soon after as the work budget allows."""
+        """Proposes the operation, and returns the consumer as it is afterwards.
+
+        The consumer is read when the operation is applied, or a little later if the work budget is spent.
+        """
 
         def begin(done: Callable[[ConsumerInfo | FalconQError], None]) -> Cancellable:
             report = partial(self.work.run, "consumers", lambda outcome: done(self._consumer_after(operation, outcome)))
@@ -493,7 +498,10 @@ class Broker:
         return self._messages.delayed(topic, after, limit)
 
     unfit = property(attrgetter("_raft.unfit"))
-    """Why clients should use another node, or None if this one is fit (P30). Each request reads it twice."""
+    """Why this node can't serve clients, or None if it can (P30).
+
+    It uses `attrgetter` for speed, because each request reads it twice.
+    """
 
     async def confirm_absence(self, topic: str) -> None:
         """Catches up with the leader if the topic is missing here. Raises: not_ready, no_leader, overloaded."""
@@ -516,7 +524,8 @@ class Broker:
     async def wait_index(self, index: int, deadline_ms: int) -> None:
         """Returns once this node has applied `index`. Raises: FalconQError (index_not_reached, overloaded).
 
-        With shards, the index may be of another log. The node then waits for everything that was acknowledged.
+        In a cluster with shards, the index may belong to another shard's log. So there the node ignores it, and waits
+        until it has applied every write that was acknowledged before.
         """
         if self._engine.views().state.directory.layout is None:
             waits = self._engine.index_waits

@@ -25,7 +25,7 @@ from falconq_cluster.machine.views.topics import Views
 
 PARTITIONS_READ_MAX = 16
 ERROR_JOBS_MAX = 20
-"""A page of consumers has job ids for about this many errors, because each id takes the read of a record batch."""
+"""A page of consumers looks up the job ids of about this many errors, because each lookup reads a record batch."""
 
 
 def set_operation(request: ConsumerRequest, offsets: tuple[int, ...], version: int) -> SetConsumer:
@@ -95,7 +95,7 @@ def _error_job_ids(views: Views, topic: str, view: ConsumerView) -> list[str | N
 
 
 def _at(views: Views, topic: str, view: ConsumerView, elapsed_ms: int) -> ConsumerView:
-    """Counts the leases that have expired since the consumer's last operation as returned."""
+    """Returns the view with expired leases counted as `returned`, although no operation has recorded their expiry."""
     leased_count = views.state.topics[topic].consumers[view.name].in_flight.leased_count_at(elapsed_ms)
     return replace(
         view, leased_count=leased_count, returned_count=view.returned_count + view.leased_count - leased_count
@@ -118,8 +118,8 @@ async def offsets_at(views: Callable[[], Views], topic: str, start: Start | None
     """Returns the offset of a time in each partition; empty when `start` is not a time.
 
     Each partition is searched in its own loop iteration, since there may be hundreds of them with many levels. That is
-    safe: messages published after a time stay after it. If the topic is replaced by another of the same name meanwhile,
-    the search starts over.
+    safe, because messages that are published meanwhile get higher offsets. If the topic is replaced by another of the
+    same name meanwhile, the search starts over.
     """
     if start is None or start.kind is not StartKind.TIME:
         return ()

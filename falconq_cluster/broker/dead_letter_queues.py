@@ -44,13 +44,13 @@ def is_dead_letter_queue(state: State, topic: TopicState) -> bool:
 
 
 def undeleted_count(state: State, queue: TopicState) -> int:
-    """Counts the queue's visible and hidden messages, whose sum does not depend on the time."""
+    """Counts the messages that no client has deleted. Whether they are visible or hidden now does not matter."""
     counts = QueueViews(state).counts(queue.name, queue.consumers[SQS_CONSUMER].in_flight.now_ms)
     return counts.visible + counts.hidden
 
 
 def move_failure(queue: TopicState) -> str | None:
-    """Explains why the queue's latest move task has stopped early, if it has."""
+    """Explains why the latest redrive from this queue (an SQS move task) has stopped early, or returns None."""
     return _FAILURES.get(queue.sqs.tasks[0].status) if queue.sqs is not None and queue.sqs.tasks else None
 
 
@@ -72,7 +72,7 @@ def queue_summary(state: State, name: str) -> QueueSummary | None:
 
 
 def with_queue(state: State, topic: TopicInfo) -> TopicInfo:
-    """Adds the topic's queue and that queue's dead letters."""
+    """If the topic is an SQS queue, adds the queue's settings and counts the messages of its dead-letter queue."""
     summary, target = queue_summary(state, topic.topic), dead_letter_queue_of(state, topic.topic)
     if summary is None:
         return topic
@@ -83,8 +83,8 @@ def with_queue(state: State, topic: TopicInfo) -> TopicInfo:
 def stored_after(views: Views, queue: TopicState, after: tuple[int, int], count: int) -> Iterator[DeliveredMessage]:
     """Yields up to `count` stored messages after this (offset, partition), and skips no undeleted message.
 
-    Before the first undelivered message, it reads only messages in flight, because a single one of them may keep
-    millions of deleted messages stored.
+    Below the first undelivered offset, it reads only the messages that are in flight or wait for a retry. A scan there
+    would be slow, because one undeleted message can keep millions of deleted ones in the store.
     """
     name, partitions = queue.name, range(len(queue.partitions))
     undelivered = min(views.next_offset(name, SQS_CONSUMER, partition) or 0 for partition in partitions)
@@ -107,7 +107,7 @@ def stored_after(views: Views, queue: TopicState, after: tuple[int, int], count:
 
 
 def is_undeleted(views: Views, queue: TopicState, message: DeliveredMessage) -> bool:
-    """Whether the queue still holds this stored message."""
+    """Whether this stored message is still in the queue, which means that no client has deleted or redriven it."""
     log_index, number = map(int, message.id.split("."))
     place = MessagePosition(message.partition, message.level, message.offset)
     if views.messages.at(queue, (log_index, number), place, 0) is None:

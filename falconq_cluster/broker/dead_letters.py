@@ -1,7 +1,7 @@
 """Reads pages of dead letters, and turns redrives into log operations.
 
-A message that was published directly to a dead-letter topic is listed too, without a reason. The dead letters of an
-SQS queue follow those of its topic.
+A message that was published directly to a dead-letter topic is listed too, without a reason. For an SQS queue, the list
+has the messages of its dead-letter topic first, and then those of its dead-letter queue.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from falconq_cluster.machine.views.reading import DeliveredMessage, ReadUnfinish
 from falconq_cluster.machine.views.topics import Views
 
 SKIPPED_MAX = 200
-"""The messages of a dead-letter queue that one page may read without listing them."""
+"""One page may read and skip this many messages of an SQS dead-letter queue, such as deleted ones."""
 FILTERED_MAX = 400
-"""One step examines this many dead letters for a filter: about 3 ms."""
+"""A filtered page examines this many dead letters before it lets other work run. That takes about 3 ms."""
 _DIGITS_MAX = 19
 _START = (0, -1)
 
@@ -82,7 +82,7 @@ async def dead_letter_page(engine: BrokerEngine, waits: AsyncEngine, request: De
 
 
 def dead_letter_step(views: Views, request: DeadLettersRequest, *, bytes_max: int, index: int) -> DeadLetterPage:
-    """Reads as much of a page as one step may. Raises: topic_not_found, ReadUnfinishedError."""
+    """Reads as much of a page as fits into one loop iteration. Raises: topic_not_found, ReadUnfinishedError."""
     topic = known_topic(views, request.topic)
     name, queue = dead_letter_topic(topic.name, topic.config), dead_letter_queue_of(views.state, topic.name)
     letters, following, count = ([], None, 0) if request.is_in_queue else _topic_page(views, name, request, bytes_max)

@@ -7,8 +7,8 @@ Rules:
 - Everything runs on one thread, with callbacks only.
 - A result is reported in the loop iteration that applies its command, before the next entry is applied (P13).
 - Commands are created and sent in a later loop iteration, so that operations that arrive together share one.
-- A node that is unfit ends every wait that needs the leader, and refuses new ones (P10, P30).
-- No method that consensus calls raises because of a submitter's defect.
+- A node that can't serve (it is *unfit*) ends every wait that needs the leader, and refuses new ones (P10, P30).
+- A bug in a submitter's callback never raises into the Raft code that calls the engine.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class BrokerEngine:
         self.disk_mark_bytes = 0
         """The free space below which this node's disk is low."""
         self.on_entry: Callable[[Applied], None] | None = None
-        """This is called with every applied entry, because a move that reads this node's store must see all changes."""
+        """A callback for every applied entry. A move of topics to another shard sets it to see all changes."""
         self.metrics = BrokerMetrics() if metrics is None else metrics
         self.outbox = Outbox(
             raft=raft,
@@ -139,7 +139,7 @@ class BrokerEngine:
         self._gathering = Gathering(clock, self._gathered)
         self._viewed: tuple[Machine, Reader] | None = None
         self.before_commands: list[Callable[[], None]] = []
-        """Called just before commands are made, so that whoever holds operations back can still submit them."""
+        """These are called just before commands are made, so that operations that were held back can still join."""
 
     @property
     def raft(self) -> RaftView:
@@ -156,7 +156,7 @@ class BrokerEngine:
 
     @property
     def is_open(self) -> bool:
-        """Whether this node has an epoch, and so can write."""
+        """Whether this node's session is open. Only then can it write, since commands carry the session's number."""
         return self._opening.is_open
 
     def views(self) -> Views:
@@ -222,7 +222,10 @@ class BrokerEngine:
         return None if (unfit := self._raft.unfit) is None else self._limits.turned_away(unfit)
 
     def thaw(self) -> None:
-        """Lets log time advance again on a frozen node. Call this before a request that may write reads the time."""
+        """Resumes log time on a node that is frozen, which means that it shows a backup without changing it.
+
+        A request that may write must call this before it reads the time.
+        """
         if self.freeze.is_frozen:
             self.freeze.thaw()
             self.upkeep.consider()
@@ -238,7 +241,7 @@ class BrokerEngine:
     ) -> Waiter:
         """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused.
 
-        The `claim` says whether it is accepted work (machine/room.py).
+        `claim` says how far the operation may go beyond limits on room, as a forward may (machine/room.py).
         """
         if self._leaderless.is_too_long:
             raise self._limits.no_leader("there is no leader with a quorum; nothing was applied")
@@ -249,7 +252,7 @@ class BrokerEngine:
                 raise FalconQError("not_ready", "this node is starting, catching up or stopping; ask another one")
             self.thaw()
             self._disks_low = self._raft.disks_low()
-            self._turn_soon()  # That turn batches all that is submitted by then, and resets `_disks_low`.
+            self._turn_soon()  # `_turn` or `collect` then batches all that was submitted, and resets `_disks_low`.
         if operation.adds_messages:
             if self._disks_low:
                 self._check_disks(operation, claim)
@@ -268,7 +271,7 @@ class BrokerEngine:
         return waiter
 
     def _check_disks(self, operation: ClientOperation, claim: Claim) -> None:
-        """Raises: disk_low if the disks, which are low, have no room for the operation."""
+        """Checks an operation while disks are low. Raises: disk_low if they are too full even for its claim."""
         if members := self._raft.disks_low(disk_depth_allowed(self.views(), operation, claim, self.disk_mark_bytes)):
             raise disk_low(members)
 
@@ -308,13 +311,14 @@ class BrokerEngine:
     def _batch_waiting(self) -> None:
         for submit_held in self.before_commands:
             submit_held()
-        # Without log time operations can't get an expiry; during an opening the next epoch is not known.
+        # Make commands only once this node's session is open, because each command carries the session's number (its
+        # epoch). The log time must be known too, because the operations' deadlines are computed from it.
         if self._opening.is_open and self._raft.log_time_ms() > 0 and not self._gathering.is_waiting:
             self.outbox.batch_waiting()
             self._watch_progress()
 
     def _watch_progress(self) -> None:
-        """Resends commands that make no progress: a frame may be lost silently."""
+        """Starts a timer that resends commands if none is applied in time, because a message may be lost silently."""
         if self._resend_timer is None and self.outbox.outstanding_count:
             self._stuck_at = self.outbox.lowest_outstanding
             self._resend_timer = self.clock.call_later(self._resend_ms, self._check_progress)
@@ -364,7 +368,8 @@ class BrokerEngine:
                 self.outbox.partitions_changed(event.topic)
         if header is None:
             self._observe_leadership()
-            # This is a new leader's no-op. That leader has dropped all earlier frames, so they are sent again.
+            # An entry without a header is a new leader's no-op. That leader has dropped what it was sent before, so
+            # send the session's opening and the read queries again.
             self._opening.propose()
             self.freshness.leadership_changed()
             self.linearizable.leadership_changed()
@@ -382,7 +387,7 @@ class BrokerEngine:
     def _report(self, sequence: int, applied: Applied) -> None:
         """Reports the results of this node's command.
 
-        Its pulls mostly read neighbouring messages, so they share scans.
+        The command's pulls mostly read neighbouring messages, so `views.readings` lets them share reads of the store.
         """
         views = self.views()
         views.readings = {}
@@ -414,7 +419,8 @@ class BrokerEngine:
         self._opening.propose()
         self.freshness.leadership_changed()
         self.linearizable.leadership_changed()
-        # Upkeep may have been unable to start when the no-op was applied, if new commands were still forbidden then.
+        # Try to start upkeep again, because the leader may not have been allowed to append commands yet when its no-op
+        # was applied.
         self.upkeep.consider()
         self._leaderless.observe(self._raft.leader)
         self._turn_soon()
@@ -450,7 +456,7 @@ class BrokerEngine:
                 self._ask_to_resend(node)
 
     def _ask_to_resend(self, node: str) -> None:
-        """Asks an origin to resend its commands, because this node dropped them until it was ready to lead."""
+        """Asks a member to resend its commands, which this node has dropped while it was not yet ready to lead."""
         expected = self._queue.expected(node)
         if expected is not None and node != self._raft.node_id:
             self._raft.send(node, Expected(self._queue.term, *expected))
@@ -478,7 +484,7 @@ class BrokerEngine:
             case ReadIndex():
                 self.linearizable.reply_received(frame)
             case _:
-                pass  # For consensus.
+                pass  # Raft handles all other frames.
 
     def _forwarded(self, peer: str, frame: Forward) -> None:
         if not self._raft.is_leader or not has_header(frame.command, Header(peer, frame.epoch, frame.sequence)):
@@ -491,7 +497,10 @@ class BrokerEngine:
             self._raft.send(peer, Expected(self._queue.term, frame.epoch, expected))
 
     def _expected(self, peer: str, frame: Expected) -> None:
-        """Resends from the sequence that the leader expects, unless that was done in this term and connection."""
+        """Resends commands from the sequence number that the leader expects.
+
+        This is done once for each number, until the leader or a connection changes.
+        """
         if peer != self._raft.leader or frame.term != self._raft.term or frame.epoch != self.outbox.epoch:
             return
         if frame.sequence > self._rewound_to:
@@ -499,7 +508,7 @@ class BrokerEngine:
             self._rewind(frame.sequence)
 
     def snapshot_installed(self) -> None:
-        """Ends the operations that the snapshot skipped, and opens a new epoch (P9)."""
+        """Gives an unknown outcome to the operations that the snapshot may contain, and opens a new session (P9)."""
         if not self._is_running:
             return
         machine = self._state()[0]

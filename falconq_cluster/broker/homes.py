@@ -15,7 +15,7 @@ class Target(msgspec.Struct, frozen=True):
 
 
 class Homes:
-    """This class serves a cluster without shards. With shards, `Placer` in shards/placement.py replaces it."""
+    """The default for a cluster without shards, which does nothing. With shards, `Placer` replaces it."""
 
     async def place(self, topic: str, beside: str, deadline_ms: int) -> None:
         """Chooses a home for a topic that is about to be created. `beside` is its dead-letter topic, or ""."""
@@ -23,7 +23,7 @@ class Homes:
     async def elsewhere(self, topic: str) -> Target | None:
         """Describes a topic of another shard.
 
-        Returns None if the topic is in this shard, or its home does not describe it.
+        Returns None if the topic is in this shard, or if its own shard returns no description of it.
         """
         del topic
         return None

@@ -42,21 +42,24 @@ class BrokerLimits:
     operation_bytes_max: int = OPERATION_BYTES_MAX
     command_operations_max: int = _DEFAULTS.command_operations_max
     command_keys_max: int = 980
-    """Keys that a command may write, of the 1,000 that P12 allows; the rest is for its own records."""
+    """A command's operations may write this many keys in the store.
+
+    P12 allows 1,000, and the rest is left for the command's own bookkeeping.
+    """
     outstanding_commands_max: int = _DEFAULTS.outstanding_commands_max
     outstanding_bytes_max: int = _DEFAULTS.outstanding_bytes_max
     waiting_operations_max: int = _DEFAULTS.waiting_operations_max
     waiting_bytes_max: int = _DEFAULTS.waiting_bytes_max
     publish_wait_ms_max: int = _DEFAULTS.publish_wait_ms_max
     merge_count_max: int = _DEFAULTS.merge_count_max
-    """Messages in one record batch; reading one message reads its whole batch."""
+    """A record batch has at most this many messages, because reading one message reads its whole batch."""
     merge_bytes_max: int = _DEFAULTS.merge_bytes_max
     pull_bytes_max: int = _DEFAULTS.pull_bytes_max
-    """Message bytes in one response; one message always fits."""
+    """A response has at most this many bytes of messages, but always at least one message."""
     body_bytes_max: int = _DEFAULTS.body_bytes_max
     """The size that a pull assumes for each message when it reserves room for its response."""
     unread_bytes_max: int = _DEFAULTS.unread_bytes_max
-    """Bytes of responses that clients have not read, or that proposed pulls may produce."""
+    """The limit on the bytes of responses that clients have not read yet, or that proposed pulls may produce."""
     request_work_ms_max: int = _DEFAULTS.request_work_ms_max
     polls_max: int = _DEFAULTS.polls_max
     polls_per_topic_max: int = _DEFAULTS.polls_per_topic_max
@@ -70,16 +73,19 @@ class BrokerLimits:
     schedule_bytes_max: int = _DEFAULTS.schedule_bytes_max
     schedule_late_ms_max: int = _DEFAULTS.schedule_late_ms_max
     schedule_hold_ms_max: int = _DEFAULTS.schedule_hold_ms_max
-    """After log time has gone back, a schedule skips the times that have already run, if they span at most this."""
+    """After log time has gone back, a schedule does not repeat runs that it has already made.
+
+    If skipping them would silence it for longer than this, it repeats them after all.
+    """
     token_schedules_max: int = _DEFAULTS.token_schedules_max
     token_publishes_per_second: int = _DEFAULTS.token_publishes_per_second
     token_bytes_per_second: int = _DEFAULTS.token_bytes_per_second
     token_stored_bytes_max: int = _DEFAULTS.token_stored_bytes_max
-    """These limit a token's schedules and their runs, unless it has quotas of its own; 0 is no limit."""
+    """The four `token_*` fields limit the schedules of a token without quotas of its own. 0 means no limit."""
     index_waits_max: int = _DEFAULTS.index_waits_max
     workers_max: int = _DEFAULTS.workers_max
     searches_max: int = 1_000
-    """Requests that search for a message by its id, or are queued to do so."""
+    """At most this many requests may search for a message by its id, or wait for their turn to do so."""
     election_timeout_max_ms: int = _DEFAULTS.election_timeout_max_ms
     """The longest silence of a leader before an election.
 
@@ -90,12 +96,11 @@ class BrokerLimits:
     fresh_wait_ms: int = _DEFAULTS.fresh_wait_ms
     expiry_allowance_ms: int = _DEFAULTS.expiry_allowance_ms
     resend_ms: int = _DEFAULTS.resend_ms
-    """Outstanding commands without progress are resent after this time, which then doubles, up to 8 times its
-    length."""
+    """Commands are sent again if none was applied in this time. The time then doubles, up to 8 times this value."""
     open_retry_ms: int = _DEFAULTS.open_retry_ms
     stream_heartbeat_ms: int = _DEFAULTS.stream_heartbeat_ms
     trim_interval_ms: int = _DEFAULTS.trim_interval_ms
-    """Shortest time between two commands that erase trimmed or deleted data: clients come first."""
+    """The shortest time between two commands that erase removed data, which leaves the log free for clients."""
     expire_interval_ms: int = 1_000
     """How often the leader scans for consumers with something to expire."""
     retention_interval_ms: int = 500
@@ -103,7 +108,7 @@ class BrokerLimits:
     reserve_percent: int = _DEFAULTS.reserve_percent
     auto_create: bool = _DEFAULTS.auto_create
     capacity: Capacity = field(default_factory=Capacity)
-    """Capacity limits that this node's commands carry."""
+    """The limits on what the cluster stores. This node sends them in its commands, for the machine to enforce."""
     retention_default_ms: int = _DEFAULTS.retention_default_ms
 
     def no_leader(self, text: str) -> FalconQError:
@@ -111,7 +116,7 @@ class BrokerLimits:
         return FalconQError("no_leader", text, details={"retryAfterMs": self.election_timeout_max_ms})
 
     def turned_away(self, unfit: Unfit) -> FalconQError:
-        """The refusal of a request by a node that is unfit."""
+        """Returns the error for a request to a node that can't serve at present."""
         if unfit.is_cut_off:
             return self.no_leader("this node reaches no majority of the members; nothing was done, so try another node")
         return FalconQError("not_ready", f"this node can't serve, and did nothing, so try another one; {unfit.reason}")
@@ -176,7 +181,7 @@ class BrokerMetrics:
     left_out_result_count: int = 0
     """The results of jobs that were not stored for lack of room.
 
-    The leader counts those over a topic's limits, and the node that got the acknowledgement counts all others.
+    The leader counts those that exceeded a topic's limits, and the node that got the acknowledgement counts all others.
     """
     dead_letter_count: int = 0
     """Messages dead-lettered while this node was the leader."""
@@ -186,18 +191,18 @@ class BrokerMetrics:
     """Runs of schedules while this node was the leader."""
     unknown_outcome_count: int = 0
     expired_count: int = 0
-    """Operations whose deadline passed before they got a sequence."""
+    """Operations whose deadline passed before they were put into a command."""
     resubmitted_count: int = 0
-    """Operations whose command was not applied before its epoch ended."""
+    """Operations that were proposed again, because this node's session ended before their command was applied."""
     fresh_round_count: int = 0
     linearizable_count: int = 0
     """Linearizable reads requested."""
     read_round_count: int = 0
-    """Queries to the leader for those reads; concurrent reads share one."""
+    """Queries to the leader for linearizable reads. Concurrent reads share one query."""
     topics: TopicCounts = field(default_factory=TopicCounts)
 
     def count_appended(self, result: Result, config_of: Callable[[str], TopicConfig | None]) -> None:
-        """Counts the messages of an append, and its repeats; any other result counts nothing."""
+        """Counts an append's messages as published, duplicate or merged. Results of other operations are ignored."""
         if isinstance(result, AppendedKeyed):
             self.duplicate_count += sum(isinstance(each, Duplicate) for each in result.others.values())
             if result.appended is None:
@@ -225,7 +230,7 @@ class BrokerMetrics:
     def count_delivered(
         self, consumer: tuple[str, str], ranges: Sequence[Range], result: Result, config: TopicConfig | None
     ) -> None:
-        """Counts the messages of an answered pull of (topic, consumer); the topic has these settings."""
+        """Counts the messages that a pull has delivered to this (topic, consumer). `config` is the topic's."""
         of_topic = self.topics.of(consumer[0])
         counts: dict[int, int] = {}
         for found in ranges:

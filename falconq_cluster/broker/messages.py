@@ -32,7 +32,7 @@ T = TypeVar("T")
 STALE = frozenset(("topic_not_found", "consumer_not_found", "message_not_found", "unknown_priority"))
 """These refusals may be wrong on a node that lags behind."""
 RETRIES_AT_ONCE = 100
-"""A job that is retried for more consumers than this is retried in several steps."""
+"""When a job is retried for many consumers, at most this many operations are proposed at a time."""
 
 
 class Messages:
@@ -52,7 +52,8 @@ class Messages:
         changed = None
         async with self._advising(topic, message, deadline_ms):
             try:
-                # Propose the change even if it changes nothing, so that this node then knows all earlier failures.
+                # Propose the change even if it changes nothing. Once it is applied, this node has also applied every
+                # earlier failure of the job, and so knows whether the job waits for a retry.
                 changed = await self._change(request)
             except FalconQError as error:
                 # A redriven job may be retrying under another id.
@@ -176,7 +177,7 @@ class Messages:
         """
 
         async def propose() -> T | FalconQError:
-            """Returns the machine's refusals instead of raising them: a stale state is not their cause."""
+            """Returns the machine's refusals instead of raising them, so that `_retry_if_stale` does not retry them."""
             proposed = operation(message, await self._find(topic, message, deadline_ms))
 
             def result_of(applied: ProposalResult) -> T | FalconQError:
@@ -198,7 +199,7 @@ class Messages:
         return result
 
     async def _retry_if_stale(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Retries with a fresh state when something is missing in this one. Raises: FalconQError."""
+        """Calls `ask`, and calls it again after catching up if it reports something missing. Raises: FalconQError."""
         try:
             return await ask()
         except FalconQError as error:
@@ -224,7 +225,7 @@ class Messages:
         return [] if job is None else [state for state in job.consumers if state.status == "retrying"]
 
     async def _retry_now(self, topic: str, states: Sequence[JobState], deadline_ms: int) -> None:
-        """Ends the waits of these retries. One that has started or ended meanwhile needs nothing."""
+        """Makes these waiting retries due now. A retry that has started or ended meanwhile is not an error."""
         number = self._engine.views().state.topics[topic].receipt_number
         operations = [
             RetryJobs(NO_DEADLINE, topic, number, each.consumer, [(each.position.partition, each.position.offset)])

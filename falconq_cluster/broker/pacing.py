@@ -19,13 +19,15 @@ T = TypeVar("T")
 
 
 class _Turn(asyncio.Future[None]):
-    """A future whose task continues within `take`.
+    """A future whose waiting task resumes synchronously, inside the call of `take`.
 
-    With a plain future the task would continue in the next iteration, and the budget could not know how many to wake.
+    With a plain future the task would resume in the next loop iteration. The work budget could then not measure its
+    time, and would not know how many more tasks to wake.
     """
 
     def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
-        self._wake, self._wake_context = wake, copy_context() if context is None else context  # Empty ones are falsy.
+        # Compare with None, because an empty `Context` is falsy.
+        self._wake, self._wake_context = wake, copy_context() if context is None else context
         super().add_done_callback(wake, context=self._wake_context)
 
     def take(self) -> None:
@@ -37,7 +39,10 @@ class _Turn(asyncio.Future[None]):
 
 @types.coroutine
 def paced(budget: WorkBudget, kind: str, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
-    """Awaits the coroutine. A cancellation reaches it at once, so that a pull whose client is gone takes nothing."""
+    """Awaits the coroutine, and pauses it while the work budget is spent.
+
+    A cancellation is passed on without a pause, so that a pull whose client is gone takes no messages.
+    """
     error: BaseException | None = None
     while True:
         if budget.is_spent and (error is None or isinstance(error, Exception)):
@@ -47,7 +52,7 @@ def paced(budget: WorkBudget, kind: str, coroutine: Coroutine[Any, Any, T]) -> G
                 yield from turn
             except BaseException as interruption:  # noqa: BLE001  # The coroutine gets it.
                 error = interruption
-            del turn  # It refers to the task, whose exception would refer to this frame and close a cycle.
+            del turn  # Avoid a reference cycle: `turn` refers to the task, whose exception refers to this frame.
         began_ns = budget.now_ns()
         try:
             awaited = coroutine.send(None) if error is None else coroutine.throw(error)

@@ -27,9 +27,13 @@ from falconq_cluster.machine.versions import LATER_SETTINGS_VERSION, WORK_QUEUES
 
 
 def topic_operation(operation: SetTopic, later: LaterTopicSettings, version: int) -> SetTopic:
-    """Returns an operation that sets the later settings as well. `version` is the cluster's."""
+    """Returns an operation that also sets `later`, the settings that newer releases added.
+
+    `version` is the cluster's.
+    """
     if version < WORK_QUEUES_VERSION:
-        later = replace(later, is_work_queue=None)  # Older clusters get only the settings that it implies.
+        # Older clusters don't know this flag, and get only the settings that a work queue implies.
+        later = replace(later, is_work_queue=None)
     later = later.without_defaults(version)
     if max(version, later.since) < LATER_SETTINGS_VERSION:
         return _topic_before_v12(operation, later)
@@ -37,7 +41,10 @@ def topic_operation(operation: SetTopic, later: LaterTopicSettings, version: int
 
 
 def consumer_operation(operation: SetConsumer, later: LaterConsumerSettings, version: int) -> SetConsumer:
-    """Returns an operation that also sets the consumer's later settings. `version` is the cluster's."""
+    """Returns an operation that also sets `later`, the consumer's settings that newer releases added.
+
+    `version` is the cluster's.
+    """
     later = later.without_defaults(version)
     if max(version, later.since) < LATER_SETTINGS_VERSION:
         return _consumer_before_v12(operation, later)

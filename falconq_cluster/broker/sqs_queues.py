@@ -51,7 +51,10 @@ class QueueService(AsyncEngine):
         return self._engine.views().state
 
     def check_beside(self, topic: str, other: str) -> None:
-        """Raises: other_shard unless this shard serves the other topic too. The relay then brings the two together."""
+        """Raises: other_shard unless this shard serves both topics.
+
+        On that error, the gateway's relay brings the two topics into one shard.
+        """
         state = self.state
         if (refused := misplaced(state, topic) or not_beside(state, topic, other)) is not None:
             raise FalconQError(refused.code, refused.detail, details=dict(refused.details))
@@ -59,7 +62,8 @@ class QueueService(AsyncEngine):
     async def target_attributes(self, topic: str, target: str) -> Mapping[str, str] | None:
         """Returns the attributes of the queue that is to get a topic's messages, or None if there is no such queue.
 
-        The target's own shard is asked, so that a request can be refused before `check_beside` makes a family move.
+        If the target is in another shard, that shard is asked. An invalid request can then be refused before a family
+        is moved to bring the two topics into one shard.
         """
         if (found := await self._engine.homes.elsewhere(target)) is not None:
             return found.queue_attributes
@@ -77,7 +81,7 @@ class QueueService(AsyncEngine):
         return self.views.counts(topic, self._engine.raft.elapsed_ms())
 
     async def set_queue(self, topic: str, if_version: int, config: QueueConfig, *, deadline_ms: int) -> int | None:
-        """Returns None if the queue does not have this version."""
+        """Creates or updates the queue, and returns the log index, or None if its version is not `if_version`."""
         if if_version == NO_QUEUE:
             await self._engine.homes.place(topic, config.dead_letter_topic, deadline_ms)
         result = await self.propose(SetQueue(NO_DEADLINE, topic, if_version, config), deadline_ms)
@@ -93,7 +97,9 @@ class QueueService(AsyncEngine):
         """
         while (found := self._engine.views().state.topics.get(topic)) is not None:
             current_ms = found.config.retention.ms
-            # The machine sets the retention of a queue's own topic, but only when the attribute changes.
+            # If the queue created its topic, the state machine sets the topic's retention, but only when the queue's
+            # attribute changes. If the attribute already has this value, restore the topic's retention here, even if
+            # that shortens it.
             is_restored = (
                 found.sqs is not None and found.sqs.owns_topic and found.sqs.config.retention_ms == retention_ms
             )
@@ -126,12 +132,13 @@ class QueueService(AsyncEngine):
         return await self._apply(CancelMove(NO_DEADLINE, topic, task_id), deadline_ms)
 
     async def is_lost(self, topic: str, receipt: Receipt, message_id: str) -> bool:
-        """Whether a restore has lost the receipt's message, so that its offset may be another one's. Raises: not_ready.
+        """Whether the receipt's message was lost in a restore, so that another message may now have its offset.
 
-        A standard queue accepts the receipt of any earlier receive, so the machine knows a message by its offset alone.
+        The state machine can't tell. A standard queue accepts the receipt of any earlier receive, so the machine
+        identifies a message by its offset alone. Raises: not_ready.
         """
         if not self.state.imports.id_shift:
-            return False  # Fast path: no other log has served a topic of this shard.
+            return False  # Fast path: no topic was ever moved or restored into this shard.
         if self._is_ahead(topic, receipt):
             await self.confirm()
         if self._is_ahead(topic, receipt):

@@ -31,5 +31,5 @@ class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     quotas: Quotas = NO_QUOTAS
     may_replace: bool = False
     may_reinstate: bool = False
-    """`may_replace` and `may_reinstate` have the same meaning as in `SetToken`."""
+    """`may_replace` lets the token replace one of the same name. `may_reinstate` allows a secret that was revoked."""
     deadline_ms: int

@@ -14,13 +14,13 @@ HISTORY_MS = 15 * 60_000
 RATE_WINDOW_MS = 30_000
 """Current rates are means over this time."""
 SILENCE_MS = 60_000
-"""A consumer has no workers after this time without a pull, and is stalled after this time without progress."""
+"""A consumer counts as `no_workers` after this time without a pull, and as `stalled` after it without progress."""
 FAILURES_MIN = 5
-"""Fewer failed deliveries don't make a consumer `failing`."""
+"""A consumer needs at least this many failed deliveries to count as `failing`."""
 LONG_WAIT_MS = 60_000
-"""A wait for room needs attention after this time. Shorter ones are the usual back-pressure of a pipeline."""
+"""Writes that have waited this long for room in a topic need attention. Shorter waits are normal back-pressure."""
 NEARLY_FULL = 0.8
-"""A topic needs attention from this fill level on."""
+"""A topic needs attention once it has used this share of a limit on its size."""
 
 Status = Literal[
     "failing",
@@ -87,7 +87,7 @@ class Series:
     """Messages that wait for their first delivery or for a retry."""
     in_flight: int = 0
     incomplete_until_ms: int = 0
-    """The history lacks some of this series until this wall time, because too many others were busy."""
+    """Until this wall time, the history lacks counts of this topic or consumer, because too many others were busy."""
     room_wait: RoomWait | None = None
     """The longest wait for room, among the consumer's forwards or among the writes into the topic."""
 
@@ -101,16 +101,19 @@ class ConsumerActivity(Series):
     deliverable: int = 0
     """The part of the backlog that a worker could take now."""
     new_dead_letters: int = 0
-    """The dead letters that the consumer has made within `HISTORY_MS`, and since its topic last had no dead letters."""
+    """The dead letters that the consumer has made within `HISTORY_MS`.
+
+    Those from before the last moment at which its topic had no dead letters don't count.
+    """
     oldest_job: tuple[int, int] | None = None
     running_ms: int = 0
-    """The partition and the offset of the job that has run longest, and for how long."""
+    """`oldest_job` is the (partition, offset) of the job that has run longest, and this is how long it has run."""
     pulled_ms: int | None = None
     """Wall time at which a worker last pulled or waited, on any node; None if none ever did."""
     catch_up_ms: int | None = None
     """Time until the backlog is gone at the current rates; None unless it is `catching_up` or `rate_limited`."""
     has_pause: bool = False
-    """Whether it or one of its keys is paused for a time."""
+    """Whether the consumer or one of its partition keys is paused for a limited time."""
 
     @property
     def needs_attention(self) -> bool:
@@ -128,18 +131,18 @@ class TopicActivity(Series):
     delayed: int = 0
     dead_letters: int = 0
     dead_letter_counts: Mapping[str, int] | None = None
-    """Its dead letters by the topic or SQS queue that holds them, which several topics may share."""
+    """The number of this topic's dead letters in each dead-letter topic or SQS queue, which other topics may share."""
     is_sqs_queue: bool = False
     is_work_queue: bool = False
     fill: float | None = None
-    """The used share of its tightest limit that refuses publishes; None without such a limit."""
+    """The used fraction of the topic's fullest limit that refuses publishes, or None without such a limit."""
     lost_dead_letters: int = 0
     new_lost_messages: int = 0
     """The messages that retention has dropped within `HISTORY_MS`, although somebody still needed them."""
     attention: tuple[TopicAttention, ...] = ()
     consumers: Sequence[ConsumerActivity] = ()
     attention_count: int = 0
-    """Consumers that need attention."""
+    """The number of the topic's consumers that need attention."""
     skipping_schedules: Sequence[tuple[str, int]] = ()
     """The schedules that need attention, each with the number of runs that it has skipped in a row."""
 
@@ -152,7 +155,7 @@ class Interval(NamedTuple):
     duration_ms: int
     total: Flow
     flows: Mapping[SeriesName, Flow]
-    """A series in which nothing moved is absent."""
+    """The messages that moved, by topic and consumer. Those for which nothing moved are absent."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

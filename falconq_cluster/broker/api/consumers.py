@@ -43,9 +43,12 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Log index of the state shown."""
     is_new: bool = False
     error_job_ids: Sequence[str | None] = ()
-    """The id of the last job with each of `view.errors`, if it is retained.
+    """For each error in `view.errors`, the id of the last job that had it, or None if that job is no longer stored.
 
-    Later consumers of a long list get no ids.
+    In a long list of consumers, this is filled only for the first ones.
     """
     oldest_returned_ms: int | None = None
-    """Log time at which the oldest message that waits for redelivery was published. It is None in a list."""
+    """The log time at which the oldest message that waits for redelivery was published.
+
+    Lists of consumers leave this None.
+    """

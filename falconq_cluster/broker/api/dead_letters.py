@@ -54,7 +54,7 @@ class RedriveInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     count: int
     index: int
     dead_letter_queue: str | None = None
-    """The topic of the SQS dead-letter queue, whose messages `count` leaves out."""
+    """The topic of the SQS dead-letter queue, if there is one. `count` does not include that queue's messages."""
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -95,7 +95,7 @@ class DeadLetterPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The `is_in_queue` of the next page."""
     dead_letter_queue: str | None = None
     redrive_failure: str | None = None
-    """Why the latest move task of the dead-letter queue has stopped early."""
+    """Why the latest redrive from the SQS dead-letter queue (a move task, in SQS terms) has stopped early."""
     scanned_count: int = 0
 
     def holder_of(self, letter: DeadLetter) -> str:

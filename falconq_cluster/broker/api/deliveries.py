@@ -54,11 +54,14 @@ class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
     first_ms: int = 0
     """In an SQS queue, the log time of the first delivery."""
     keeps_outcome: bool = False
-    """Whether their publisher has asked for their outcomes. Only a pull or a stream sets this."""
+    """Whether the publisher has asked the cluster to keep these jobs' outcomes. Only a pull or a stream sets this."""
     progress: bytes = b""
     """The last progress of an earlier delivery, as JSON."""
     crashes: Crashes | None = None
-    """The crashes of earlier deliveries. This is set only for a worker that runs suspected jobs alone."""
+    """The worker crashes during earlier deliveries of the job.
+
+    This is set only for a worker that runs a job alone when the job is suspected of causing crashes.
+    """
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -76,7 +79,7 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     reason: str | None = None
     """Why a consumer got no messages. It is one of `REASONS`."""
     lease_ids: Sequence[str] = ()
-    """A few ids that together settle all leases."""
+    """A few lease ids, each for a range of offsets, that together cover all leases of this result."""
     ordering: str | None = None
     """This is `key` or `partition` if an ordered consumer has leased the messages."""
     stream: bytes = b""
@@ -84,7 +87,10 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     first_number: int = 0
     """In an event stream, the number of the first delivery. The others follow it."""
     partition: int | None = None
-    """The single partition of a consume, peek or replay. Without one, the offsets and `cursor` are None too."""
+    """The partition of a consume, peek or replay that reads only one.
+
+    If this is None, the offsets and `cursor` below are None too.
+    """
     start_offset: int | None = None
     """For a consume, the lowest offset that was undelivered before it. For a peek, the offset at which it began."""
     next_offset: int | None = None

@@ -11,7 +11,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.job_lists import JobFilter, ListedJob, ListPosition, LiveStatus
 
 STEPS_MAX = 10
-"""A page of jobs, or a filtered page of dead letters, takes at most this many steps."""
+"""A page of jobs or of filtered dead letters is read in at most this many parts, with other work in between."""
 SELECTION_MAX = 400
 """One request acts on at most this many jobs or dead letters."""
 
@@ -44,7 +44,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     deadline_ms: int
     check_topic: Callable[[str], None]
     check_queue: Callable[[str], None]
-    """These get a dead-letter topic or an SQS dead-letter queue, and raise if the caller may not redrive from it."""
+    """Both checks raise if the caller may not redrive from the given dead-letter topic or SQS dead-letter queue."""
 
 
 class FailedJob(msgspec.Struct, frozen=True):
@@ -61,4 +61,4 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     holder: str | None = None
     destination: str | None = None
-    """The last redrive took its dead letter from this topic, and moved it to that one."""
+    """The request's last redrive moved its dead letter from the topic `holder` to the topic `destination`."""

@@ -1,4 +1,4 @@
-"""Requests and results about a single message. A result shows one log index, however long the search took."""
+"""Requests and results about a single message. A result shows the state at a single log index."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class LookupRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     limit: int = CONSUMERS_SHOWN
     """The maximum number of consumers in the result."""
     deadline_ms: int
-    """The time that the request waits for the job's end is added to this."""
+    """The deadline apart from waiting. The time that the request waits for the job's end extends it."""
     wait_ms: int = 0
     wait: Wait | None = None
     token_quota: TokenQuota | None = None
@@ -64,7 +64,7 @@ class KeysRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     topic: str
     keys: Sequence[str]
     seen: frozenset[str]
-    """The wait lasts until a key has a message whose version is not among these."""
+    """The `KeyMessage.version`s that the caller knows. The request waits until a key's message has another one."""
     deadline_ms: int
     wait_ms: int = 0
     wait: Wait | None = None
@@ -76,7 +76,7 @@ class KeyMessage(msgspec.Struct, frozen=True, gc=False):
 
     message: DeliveredMessage
     version: str
-    """A digest of its id and content."""
+    """A digest of the message's id and content."""
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -87,9 +87,9 @@ class ChangeRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     priority: str | int | None = None
     """A level's name or its position."""
     delay_ms: int | None = None
-    """Time from the update until the message enters its level."""
+    """The time from the update until the message becomes due."""
     due_ms: int | None = None
-    """Log time at which it enters its level; never together with `delay_ms`."""
+    """The log time at which the message becomes due. It is never given together with `delay_ms`."""
     deadline_ms: int
 
 
@@ -109,11 +109,14 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     topic: str
     id: str
     message: bytes = b"null"
-    """JSON text, as published. Once it is gone, this and the headers come from its dead letter or redriven copy."""
+    """The JSON text, as published.
+
+    If the original is gone, it and the headers come from the job's dead letter or redriven copy.
+    """
     has_message: bool = False
     """Whether the message is still stored. If it is not, `message` is `null` and the headers are None."""
     job_id: str
-    """The id of the job's publish."""
+    """The id that the job got when it was first published."""
     published_ms: int | None = None
     forwarded_by: tuple[str, str] | None = None
     priority: str
@@ -123,7 +126,7 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """None while it is delayed."""
     partition: int
     timestamp_ms: int | None
-    """Log time at which it entered its level; None while it is delayed."""
+    """The log time at which the message became available to consumers, or None while it is delayed."""
     headers: bytes | None = None
     partition_key: str | None = None
     job: JobReport
@@ -135,7 +138,7 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     expires_ms: int | None
     """The log time at which the message expires. None means never, or not known yet."""
     consumers: Sequence[tuple[JobReport, DeliveryState]] = ()
-    """The requested consumer, or a page sorted by name; empty before the message has entered its level."""
+    """The job's state for the requested consumer, or for a page of consumers by name. It is empty while delayed."""
     has_more: bool = False
     """Whether consumers follow this page."""
     index: int

@@ -29,7 +29,10 @@ class Producer(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Unique(msgspec.Struct, frozen=True, gc=False):
-    """These are the fields of `AppendUnique`."""
+    """A message's unique key, and what happens if a job with that key still waits.
+
+    With `replaces`, the message takes that job's place, unless the job was first due `replace_within_ms` ago or more.
+    """
 
     unique_key: str
     replaces: bool
@@ -46,18 +49,18 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The time to live counts from when the message becomes available. 0 means no limit."""
     due_ms: int = 0
     expires_ms: int = 0
-    """These two replace `delay_ms` and `ttl_ms` with times in ms since 1970."""
+    """`due_ms` and `expires_ms` are alternatives to `delay_ms` and `ttl_ms`, as times in ms since 1970."""
     keep_outcome_ms: int = 0
     """The job's outcome is kept for this long after it has ended. 0 means not at all."""
     idempotency_key: str | None = None
-    """The message's own key. An atomic batch ignores it."""
+    """The message's own idempotency key. An atomic batch ignores it."""
     producer: Producer | None = None
-    """A producer deduplicates by sequence, and excludes an idempotency key."""
+    """Retries are recognised by the producer's sequence number. This can't be combined with an idempotency key."""
     expected_last_offset: int | None = None
-    """The message is appended only if this is the last offset of `partition`, or -1 and the partition is empty."""
+    """The message is appended only if this is the last offset of `partition`. -1 requires an empty partition."""
     unique: Unique | None = None
     ignores_content: bool = False
-    """Any message with the same idempotency key counts as a retry. Otherwise a different one is refused."""
+    """Whether a different message with the same idempotency key counts as a retry, instead of being refused."""
 
 
 NO_OPTIONS = Options()
@@ -75,7 +78,7 @@ class PublishBatch(msgspec.Struct):
     errors: dict[int, FalconQError] = {}
     """The messages that the parser refused, by index."""
     idempotency_key: str | None = None
-    """An atomic batch is deduplicated by this key. Otherwise each message gets a key that is derived from it."""
+    """An atomic batch is deduplicated by this key. In any other batch, each message gets a key derived from it."""
     traceparent: str | None = None
     tracestate: str | None = None
     """The trace context is stored among each message's headers. A retry may have another one."""
@@ -90,7 +93,7 @@ class PublishBatch(msgspec.Struct):
     leases: Sequence[tuple[int, int, bytes]] = ()
     """The leases that the batch settles, if it is a forward."""
     claim: Claim = NEW_WORK
-    """The publisher derives the claim from `uses_reserve` and the batch's source."""
+    """How far the batch may go beyond limits on room. `Publisher` derives it from `uses_reserve` and `source`."""
 
     def add(
         self,
@@ -178,7 +181,10 @@ class Published(msgspec.Struct, frozen=True, gc=False):
     level: int | None = None
     """The number of the priority."""
     uniqueness: Uniqueness | None = None
-    """Only a message with a unique key has this, and it is alone in its range."""
+    """Whether the publish created a job or met a waiting one. It is None for a message without a unique key.
+
+    A message with a unique key is always alone in its `PublishedRange`.
+    """
 
 
 class PublishedRange(msgspec.Struct, frozen=True, gc=False):

@@ -30,7 +30,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     wait_ms: int = 0
     """How long to wait for a message before responding without one. The deadline also ends the wait."""
     wait: Wait | None = None
-    """It shortens the wait of a request that was relayed or routed again."""
+    """For a request that was relayed or routed again, this shortens `wait_ms` and can end the wait early."""
     is_consume: bool = False
     """A consume takes no leases and no redeliveries. It moves the consumer's cursors and reports them."""
     partition: int | None = None
@@ -44,27 +44,36 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     attempt: str = ""
     """A retry with the same attempt id gets the same messages. Only a consume or an auto-commit can have one."""
     worker: str = ""
-    """The worker that makes the attempt. With a worker, attempt ids are increasing numbers."""
+    """The id of the worker that sends `attempt`. If it is given, the worker's attempt ids are increasing numbers."""
     worker_info: WorkerInfo | None = None
     """The worker, if it has named itself."""
     is_isolating: bool = False
     """Whether the worker runs a job alone when that job is suspected of a crash (machine/delivery/crashes.py)."""
     pull_id: str = ""
-    """A secret id that the client has chosen. The nonce of the leases is derived from it."""
+    """A secret id that the client has chosen for this pull.
+
+    The random part (nonce) of the lease ids derives from it.
+    """
     is_retry: bool = False
     """Whether this is a retry. If an earlier try with this `pull_id` has leased messages, they are returned again."""
     stream: StreamTag | None = None
     """The event stream that receives the messages."""
     follows_ack: bool = False
-    """Leases were settled just before, so this node can't know yet what there is to deliver."""
+    """Whether the same request has just settled leases.
+
+    The pull is then proposed even if this node sees no message, because the settlement may not be applied yet.
+    """
     may_create: bool = True
     """Whether the pull may create a missing consumer."""
     waits_for_room: bool = False
-    """At a limit on messages in flight, the pull waits for room, and is refused only when its wait is over."""
+    """If true, a pull that meets a limit on messages in flight waits, and is refused only when its wait is over."""
     token_quota: TokenQuota | None = None
     """The quotas of the caller's token, if it has any."""
     is_revoked: Callable[[str], bool] | None = None
-    """Called before messages are taken, because the token may have been revoked while the request waited."""
+    """Tells whether the caller has lost access to a topic.
+
+    It is called before messages are taken, because the token may have been revoked while the request waited.
+    """
     deadline_ms: int
 
     @property
@@ -78,16 +87,16 @@ class TopicsPullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     consumers: Sequence[tuple[str, str]]
     """Distinct (topic, consumer) pairs. Messages of earlier pairs go first."""
     is_fair: bool = False
-    """The pairs are shuffled for each request."""
+    """Whether `consumers` is shuffled for each request, so that no topic always goes first."""
     only_watches: bool = False
-    """Whether the pull only watches and takes nothing.
+    """Whether the pull only waits until there may be messages, and takes none.
 
-    A consumer that may have messages gets no `reason` in the result.
+    In the result, `reason` is None for each consumer that may have messages.
     """
     options: PullRequest
     """Pull options for all topics. `count` and `bytes_max` are totals; `topic` and `consumer` are ignored."""
 
     def part(self, topic: str, consumer: str) -> PullRequest:
-        """Returns the pull from one topic. It has an id of its own, so that no lease id occurs in two topics."""
+        """Returns the pull from one topic. It gets its own `pull_id`, so that no lease id occurs in two topics."""
         pull_id = self.options.pull_id and f"{self.options.pull_id}/{topic}/{consumer}"
         return replace(self.options, topic=topic, consumer=consumer, pull_id=pull_id, wait=None)

@@ -21,7 +21,7 @@ class ResponseBudget:
     unread_bytes: int = 0
     """Responses that are built and wait to be sent or read."""
     reserved_bytes: int = 0
-    """Room that is held for proposed pulls, each for about one commit."""
+    """The bytes that are reserved for the responses of proposed pulls, until those pulls are applied."""
 
     @property
     def has_room(self) -> bool:
@@ -29,12 +29,12 @@ class ResponseBudget:
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether clients that do not read must give way to others."""
+        """Whether unread responses fill three quarters of the budget. Stalled clients are then disconnected sooner."""
         return self.unread_bytes >= self.bytes_max - self.bytes_max // 4
 
     @property
     def is_overdrawn(self) -> bool:
-        """Whether responses that were admitted earlier have gone so far beyond the budget that further ones are cut."""
+        """Whether unread responses exceed the budget by an eighth, in which case further responses are cut off."""
         return self.unread_bytes >= self.bytes_max + self.bytes_max // 8
 
     def check(self) -> None:

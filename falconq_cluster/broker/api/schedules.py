@@ -25,7 +25,7 @@ def keeps_skipping(row: ScheduleRow) -> bool:
 
 
 class AwaitedJob(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The unsettled job for which a schedule skips its runs."""
+    """The unsettled job of an earlier run, because of which a schedule skips its runs."""
 
     job_id: str | None = None
     consumer: str | None = None
@@ -39,7 +39,7 @@ class OwnerQuotas(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     quotas: Quotas
     topics: tuple[str, ...]
-    """The patterns of the topics to which it may publish, over which its stored bytes are summed."""
+    """The patterns of the topics to which the token may publish. Its quota of stored bytes covers these topics."""
 
     @classmethod
     def of(cls, quotas: Quotas, roles: Sequence[str]) -> OwnerQuotas:
@@ -54,7 +54,7 @@ class ScheduleAccount(msgspec.Struct, frozen=True, gc=False):
     quotas: OwnerQuotas | None
     """This is None for the admin token, to which not even the default quotas apply."""
     is_limited: bool
-    """Whether it has any quota, of its own or by default."""
+    """Whether the token has any quota, of its own or by default."""
 
 
 class MessageTemplate(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -32,8 +32,11 @@ class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     kind: ActionKind
     lease_id: str
     ms: int = 0
-    """NACK: delay before redelivery, AS_RETRIED for the topic's setting; EXTEND: new duration of the lease, from now
-    on; RELEASE: for how long the message is postponed."""
+    """A duration, whose meaning depends on `kind`.
+
+    For NACK, it is the delay before redelivery, or `AS_RETRIED` for the topic's setting. For EXTEND, it is the lease's
+    new duration from now. For RELEASE, it is how long the message is postponed.
+    """
     priority: str | int | None = None
     """NACK: the level in which it is redelivered; None keeps its level."""
     reason: str = ""
@@ -60,9 +63,12 @@ class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     actions: list[LeaseAction]
     deadline_ms: int
     has_details: bool = False
-    """Whether any action has details."""
+    """Whether any action has a result, a `result_error`, a traceback or progress."""
     has_later_kinds: bool = False
-    """Whether any action needs cluster version 12, as the kinds from ALONE on and the reason of a RELEASE do."""
+    """Whether any action needs cluster version 12.
+
+    That is so for `ALONE` and the later kinds, and for a `RELEASE` with a reason.
+    """
 
 
 class FailedAction(msgspec.Struct, frozen=True, gc=False):
@@ -83,4 +89,4 @@ class Settled(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     cancelled: Sequence[str] = ()
     """The ids of the leases that are still valid, although their jobs were cancelled."""
     unpaused: Sequence[str] = ()
-    """The leases that were postponed, although their keys could not be paused."""
+    """The leases that asked to pause their partition key in vain. Their jobs were postponed all the same."""

@@ -10,7 +10,7 @@ from falconq_cluster.machine.views.sqs_queues import QueueCounts
 
 
 class QueueSummary(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The settings that apply to a queue's clients instead of those of its topic."""
+    """An SQS queue's own settings. For SQS clients they apply instead of the settings of the queue's topic."""
 
     name: str
     is_fifo: bool
@@ -32,6 +32,6 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     owns_topic: bool
     counts: QueueCounts
     sources: Sequence[str]
-    """The topics of the queues whose dead-letter queue this is, as far as the caller may see them."""
+    """The topics of the queues that send their dead letters to this queue, as far as the caller may see them."""
     index: int | None = None
     is_new: bool = False

@@ -20,7 +20,7 @@ class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
     check_topic: Callable[[str], None]
     """It raises if the caller may not learn about the steps in this topic."""
     is_awaited: bool = False
-    """Whether the request is for the steps that this final job has waited for, instead of the job and its own steps."""
+    """If true, `job` is a final job, and the request is for the steps that it awaits instead of its own steps."""
     start: Path | None = None
     """The first step of a page. None asks for all steps, as far as one response holds them."""
     limit: int | None = None
@@ -36,7 +36,7 @@ class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     depth: int
     position: int
     is_last: bool
-    """Whether it has forwarded nothing, and no final job takes its place."""
+    """Whether this step ends its chain: it has forwarded nothing, and no final job follows in its place."""
     is_final: bool
     is_shared: bool
     partition_key: str | None = None
@@ -62,7 +62,7 @@ class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobSteps(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Some steps, each after its parent, and the status of all."""
+    """Some steps of a flow, each listed after its parent, and the overall status of all the flow's steps."""
 
     status: Status
     has_ended: bool

@@ -32,7 +32,7 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether the stream ends periodically, so that its client acknowledges what it has seen by resuming."""
     level_min: str | int | None = None
     token_quota: TokenQuota | None = None
-    """`level_min` and `token_quota` mean what they do in `PullRequest`."""
+    """`level_min` is the least urgent priority to deliver, and `token_quota` has the quotas of the caller's token."""
     worker_info: WorkerInfo | None = None
     deadline_ms: int
     """Deadline for opening the stream."""
@@ -42,14 +42,18 @@ class StreamEnd(msgspec.Struct, frozen=True, gc=False):
     """The end of an event stream."""
 
     reason: str
-    """`draining`: the node stops, reconnect to another one; `replaced`: another stream took over, or the consumer was
-    deleted; `deleted`: the topic was deleted; `resume`: reconnect, which acknowledges what was delivered."""
+    """Why the stream ends.
+
+    With `draining`, the node is stopping, and the client should reconnect to another one. With `replaced`, another
+    stream has taken over, or the consumer was deleted. With `deleted`, the topic was deleted. With `resume`, the client
+    should reconnect, which acknowledges what was delivered.
+    """
     last: SeenDelivery | None = None
     """For `replaced`, the last delivery, by which the node recognizes the client if it reconnects."""
 
 
 class StreamFull(msgspec.Struct, frozen=True, gc=False):
-    """An event stream delivers nothing more until a lease of its consumer is settled."""
+    """The notice that an event stream delivers nothing more until a lease of its consumer is settled."""
 
     leased_count: int
     in_flight_max: int

@@ -45,7 +45,7 @@ class InFlightQuota(Protocol):
     """Room for messages in flight in the topics from which a token may consume."""
 
     async def refresh(self, count: int) -> None:
-        """Learns of acknowledgements through other nodes, unless there is room for `count` messages anyway."""
+        """If `count` messages don't seem to fit, catches up with the leader to see other nodes' acknowledgements."""
 
     def reserve(self, topic: str, consumer: str, *, count: int, level_min: int) -> int:
         """Holds room for a pull of 1 to `count` messages; returns their number. Raises: quota_exceeded."""
@@ -62,4 +62,4 @@ class TokenQuota:
     keys: KeyQuota | None = None
     in_flight: InFlightQuota | None = None
     polls_count: int = 0
-    """Its polls that wait at this node."""
+    """The number of the token's long polls that wait at this node."""

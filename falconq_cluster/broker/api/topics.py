@@ -16,7 +16,7 @@ class TopicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_change: bool
     """Whether the topic must exist. Omitted settings keep their values, or take their defaults in a new topic."""
     if_version: int = 0
-    """As in `machine.commands.topics.SetTopic`."""
+    """The version that the topic must have. 0 is no condition, -1 means that it must exist, and -2 that it must not."""
     given: TopicSettings = msgspec.field(default_factory=TopicSettings)
     later: LaterTopicSettings = LaterTopicSettings()
     deadline_ms: int
@@ -39,14 +39,14 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Messages in its dead-letter topic, and in its SQS dead-letter queue."""
     retained_count: int = 0
     retained_bytes: int = 0
-    """Both are totals over all levels and partitions."""
+    """`retained_count` and `retained_bytes` are totals over all priorities and partitions."""
     delayed_count: int = 0
     outcome_bytes: int = 0
     lost_dead_letter_count: int = 0
     may_drop_dead_letters: bool = False
     """Whether its dead-letter topic drops letters for their age or size."""
     fill: float | None = None
-    """The used share of its tightest limit that refuses publishes, or None if it has none."""
+    """The used fraction of the topic's fullest limit that refuses publishes, or None without such a limit."""
     later: LaterTopicSettings = TOPIC_DEFAULTS
     queue: QueueSummary | None = None
     """None unless the topic is an SQS queue."""

@@ -21,7 +21,7 @@ class Wait:
     def left_ms(self, wait_ms: int) -> int:
         """Returns the time that is left of `wait_ms`.
 
-        This is at least 1 unless `wait_ms` is 0, so a long poll stays one.
+        The result is at least 1 unless `wait_ms` is 0, so that the request is still treated as a long poll.
         """
         return min(wait_ms, 1 if self.is_cut_short else max(wait_ms - self.waited_ms, 1))
 

@@ -38,16 +38,22 @@ class WorkBudget:
         self._clock = clock
         self._ns_max = ms_max * 1_000_000
         self._carried_ns_max = self._ns_max // 8
-        """Spent time below this carries over to the next iteration, so a quiet node needs no callback per request."""
+        """While less time than this is spent, the budget is not renewed, so a quiet node needs no callback for that."""
         self._spent_ns = 0
         self.is_spent = False
-        """Whether work must wait. It is true whenever a piece waits, except while the waiting ones run."""
+        """Whether new work must wait for a later iteration.
+
+        It is true whenever pieces are queued, except while `_renew` runs one of them.
+        """
         self._is_renewal_due = False
         self._queues: defaultdict[str, _Queue] = defaultdict(_Queue)
         self._waiting: list[_Queue] = []
         """The queues that have pieces."""
         self._least_used_ns = 0
-        """A queue that gets its first piece starts at this used time or more, so it can't save up time while empty."""
+        """The `used_ns` of the queue that ran last.
+
+        An empty queue is raised to this when it gets a piece, so that it gains no advantage from having been idle.
+        """
 
     def run(self, kind: str, piece: Callable[..., object], *arguments: object) -> None:
         """Calls `piece(*arguments)` now if the budget allows it, and otherwise in a later iteration."""
@@ -99,5 +105,6 @@ class WorkBudget:
         spent_ns, began_ns, self.is_spent = self._spent_ns, self.now_ns(), False
         piece()
         took_ns = self.now_ns() - began_ns
-        self._spent_ns = spent_ns + took_ns  # This replaces what the piece has reported itself.
+        # The piece may have called `spend` itself. Overwriting the sum avoids counting that time twice.
+        self._spent_ns = spent_ns + took_ns
         queue.used_ns += took_ns

@@ -1,8 +1,8 @@
 """Workers that name themselves, and how their leases lead back to them.
 
-A lease stores only the nonce of its pull. So the last bytes of that nonce are the worker's *tag*, which is a hash of
-its id, and the log carries nothing more. The other 88 bits stay secret. An event stream keeps its whole nonce random,
-and the last bytes of that nonce become another tag of its worker.
+A lease does not store its worker, only the random bytes (the nonce) of its pull. So a pull replaces the last bytes of
+its nonce with the worker's *tag*, a hash of the worker's id. The other 88 bits stay secret. The nonce of an event
+stream stays wholly random, and nodes remember its last bytes as a further tag of the worker.
 """
 
 from __future__ import annotations

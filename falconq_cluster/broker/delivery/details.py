@@ -1,8 +1,8 @@
 """Prepares the results and tracebacks of a settlement for the log.
 
 A job whose acknowledgement fails runs again. So a result that can't be stored is replaced by a sentence that says why.
-A result may use the whole reserve of low disks. The results of one request fit into one operation, because
-`body_bytes_max` is smaller than that.
+When disks are low, results are still stored until the disks' whole reserve is used. The results of one request always
+fit into one operation, because `body_bytes_max` is below an operation's maximum size.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from falconq_cluster.machine.room import Depth
 
 
 def details_of(actions: Sequence[LeaseAction], engine: BrokerEngine) -> list[bytes]:
-    """Returns `SettleWithDetails.details` for the items with these actions."""
+    """Returns the bytes to store for each action: its result, why it has none, its progress, or its traceback."""
     limits, disks_low = engine.limits, engine.raft.disks_low(Depth.LAST_RESERVE)
     details: list[bytes] = []
     for action in actions:

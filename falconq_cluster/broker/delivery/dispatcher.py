@@ -9,10 +9,10 @@
 - New messages wake only as many polls as they can serve, so that a thousand polls don't become a thousand operations.
 - A pull is held back while outstanding pulls may already read enough to fill one loop iteration, or to fill the
   response budget. A pull that is refused has taken no message.
-- Polls that wait for room among the messages in flight try again one at a time: when their consumer has changed, and
-  at intervals, because other consumers and topics use the same room.
+- Polls that wait for room among the messages in flight try again one at a time: when their consumer has changed, and at
+  intervals, because other consumers and topics use the same room.
 - Polls that a delivery rate keeps back wait for a timer, and propose nothing until then.
-- A node that is unfit refuses polls, because a client would come back to it after an empty response.
+- A node that can't serve (it is *unfit*) refuses polls, because after an empty response the client would ask it again.
 """
 
 from __future__ import annotations
@@ -57,17 +57,23 @@ HEARD: frozenset[type[e.Event]] = frozenset(
 )
 """The events that concern waiting polls."""
 POLLS = "polls"
-"""The work budget's name for the work of polls. They need the budget, because one entry or reply may wake thousands."""
+"""The kind under which polls queue in the `WorkBudget`. They use it because one log entry may wake thousands."""
 READ_COUNT_MAX = 2_000
-"""Messages that outstanding large pulls may read together, which takes about 10 ms if one entry holds them all."""
+"""The large pulls in progress may read this many messages together. In a single entry that takes about 10 ms."""
 SMALL_COUNT = 16
 """Pulls of at most this many messages do not count toward `READ_COUNT_MAX`."""
 RETURN_MS_MIN, RETURN_MS_MAX = 10, 1_000
-"""Bounds of the wait for a due redelivery, because this node's estimate of log time may be ahead or unknown."""
+"""The shortest and longest timer for a consumer's next redelivery.
+
+The timer is bounded because this node's estimate of log time may be ahead or unknown.
+"""
 ROOM_CHECK_MS = 250
-"""The interval at which a poll that waits for room tries again."""
+"""A poll that has met a limit on messages in flight tries again at this interval."""
 CONTINUE_MS_MAX = 2_000
-"""A pull that the machine cuts short is proposed again for up to this long, even if it may not wait."""
+"""A pull that hit the state machine's work limit before it found a message is proposed again for up to this long.
+
+This holds even for a request that asked not to wait.
+"""
 LONG_POLLS = "longPolls"
 """The name of the quota in error responses."""
 
@@ -93,7 +99,7 @@ class Dispatcher:
         """Pulls that wait for outstanding ones to finish, oldest first."""
         self._held_deadlines: Deadlines[Poll] = Deadlines(engine.clock, self._held_too_long)
         self._read_count = 0
-        """The sum of the weights of proposed pulls."""
+        """The sum of `Poll.weight` over the proposed pulls, which estimates how many messages they will read."""
         self._to_wake: dict[ConsumerName, None] = {}
         self._is_wake_due = False
         self._return_ms: dict[ConsumerName, int] = {}
@@ -115,7 +121,10 @@ class Dispatcher:
         return poll
 
     def take_pulling(self) -> set[ConsumerName]:
-        """Returns the consumers that have pulled since the last call, or wait now. Empty pulls never reach the log."""
+        """Returns the consumers that have pulled since the last call, or wait now.
+
+        The log can't tell this, because pulls that find nothing are not proposed.
+        """
         pulling, self._pulling = self._pulling, set()
         pulling.update(self._waiting)
         return pulling
@@ -135,7 +144,10 @@ class Dispatcher:
             poll.until_ms = 0
 
     def cancelled(self, poll: Poll) -> None:
-        """Removes the poll. Its pull is withdrawn unless it is part of a command, so that it takes no messages."""
+        """Removes a cancelled poll.
+
+        Unless its pull is already in a command, the pull is withdrawn and takes nothing.
+        """
         self._leave(poll)
         if poll in self._held_back:
             self._release(poll)
@@ -152,7 +164,8 @@ class Dispatcher:
         """Proposes the poll if there is something to deliver; otherwise refreshes this node's state, then waits."""
         if poll.done is None:
             return
-        self._engine.thaw()  # A poll that waits proposes nothing, but its messages must become due.
+        # A frozen node must resume log time even for a poll that only waits, or no message would become due.
+        self._engine.thaw()
         views = self._engine.views()
         if self._is_misplaced(poll, views):
             return
@@ -297,14 +310,15 @@ class Dispatcher:
         elif poll.done is not None:
             views, raft = self._engine.views(), self._engine.raft
             found = poll.deliveries(views, None, raft.applied_index)
-            # The rate may have allowed a delivery in the moment since the poll has looked for one.
+            # The rate limit may have ended only after the poll last looked for a message. So report `rate_limited` if
+            # the limit applied a moment ago.
             is_limited = views.is_rate_limited(*poll.consumer, raft.elapsed_ms() - RETURN_MS_MAX)
             if is_limited and isinstance(found, Deliveries) and found.reason == EMPTY:
                 found = replace(found, reason=RATE_LIMITED)
             poll.finish(found)
 
     def _turn_away(self, poll: Poll) -> None:
-        """Ends a poll of a node that is unfit."""
+        """Ends a poll because this node can't serve clients at present."""
         if poll.request.follows_ack or (refusal := self._engine.refusal()) is None:
             self._finish_empty(poll)  # The acknowledgements were applied, and an error would hide their results.
         else:
@@ -312,7 +326,7 @@ class Dispatcher:
             poll.finish(refusal)
 
     def _refuse(self, poll: Poll, error: FalconQError) -> None:
-        """Ends the poll with the error, unless it only lacks room and may wait for that."""
+        """Ends the poll with the error. If a limit on messages in flight caused it, the poll may wait instead."""
         lacks_room = error.code.code == "leases_full" or IN_FLIGHT in error.details
         if lacks_room and poll.request.waits_for_room and poll.done is not None:
             poll.no_room = error
@@ -323,12 +337,16 @@ class Dispatcher:
     # Pulling.
 
     def _propose(self, poll: Poll) -> None:
-        """Proposes the pull, or holds it back until there is room. A `Watch` is not proposed, but finishes here."""
+        """Proposes the pull, or holds it back while earlier pulls use up the limits on reads or on response bytes.
+
+        A `Watch` takes no messages, so it is finished here without a proposal.
+        """
         if isinstance(poll, Watch):
             poll.found(self._engine.raft.applied_index)
             return
         count, poll.no_room = poll.request.count, None
-        # An `is_at_once` pull keeps its full count, because what it finds depends on the operations before it.
+        # Estimate the read from the messages that are available now. An `is_at_once` pull keeps its full count, because
+        # operations that are not applied yet may give it more.
         if (
             count > SMALL_COUNT
             and not poll.is_at_once
@@ -344,7 +362,7 @@ class Dispatcher:
             self._submit(poll)
 
     def _must_hold_back(self, poll: Poll) -> bool:
-        """Returns whether the pull lacks room that a proposed pull will free when it finishes."""
+        """Returns whether the pull must wait for proposed pulls that use up the response budget or `READ_COUNT_MAX`."""
         if self.responses.reserved_bytes and not self.responses.has_room:
             return True
         return bool(poll.weight and self._read_count) and self._read_count + poll.weight > READ_COUNT_MAX
@@ -401,7 +419,8 @@ class Dispatcher:
         results = result.results if isinstance(result, LeasedEach) else [result] * len(polls)
         delivered = self._read(dict(zip(polls, results, strict=True)), applied.index)
         for poll, own in zip(polls, results, strict=True):
-            # This comes first, since a pull over several topics continues at once and needs the rest of its quota.
+            # Free the poll's quota before finishing it, because a pull over several topics goes on to its next topic at
+            # once and needs that quota.
             self._forget(poll)
             try:
                 if poll in delivered:
@@ -428,7 +447,7 @@ class Dispatcher:
             self._wait(poll, is_first=True)
 
     def _may_continue(self, poll: Poll) -> bool:
-        """Returns whether a pull that was cut short may find a message, and has time to try again."""
+        """Returns whether a pull that hit the machine's work limit may still find a message, and has time to retry."""
         engine, now_ms = self._engine, self._engine.clock.monotonic_ms()
         if poll.continues_until_ms is None:
             poll.continues_until_ms = now_ms + min(CONTINUE_MS_MAX, (poll.request.deadline_ms - now_ms) // 2)
@@ -436,14 +455,15 @@ class Dispatcher:
         return has_time and poll.available_count(engine.views(), engine.raft.elapsed_ms()) > 0
 
     def _read(self, results: Mapping[Poll, Result | FalconQError], index: int) -> dict[Poll, Deliveries | FalconQError]:
-        """Reads the messages of all polls that have got some and are not cancelled."""
+        """Reads from the store the messages that the operation has delivered, for each poll that is not cancelled."""
         served = {poll: each for poll, each in results.items() if poll.done is not None and ranges_of(each)}
         if not served:
             return {}
         engine, first = self._engine, next(iter(served))
         result = cast("Result", served[first]) if len(served) == 1 else joined(cast("list[Leased]", [*served.values()]))
         whole = first.deliveries(engine.views(), result, index)
-        # Free the reservation one iteration later. By then the callers have their results and count those bytes.
+        # Free the reserved response bytes one iteration later. By then the callers have their results, and count the
+        # real size in the response budget.
         engine.clock.call_later(0, partial(self.written, sum([poll.reserved_bytes for poll in served])))
         for poll in served:
             poll.reserved_bytes = 0
@@ -527,14 +547,14 @@ class Dispatcher:
             self.work.run(POLLS, self._turn_away, poll)
 
     def _topic_deleted(self, topic: str) -> None:
-        """Fails the topic's polls, because a new topic of the same name would be a different one."""
+        """Fails the topic's waiting polls, so that they don't take messages from a later topic of the same name."""
         for consumer in list(self._by_topic.get(topic, ())):
             for poll in self._polls_of(consumer):
                 self._leave(poll)
                 poll.finish(FalconQError("topic_not_found", f"topic {topic!r} was deleted while the request waited"))
 
     def _unlinked(self, consumer: ConsumerName) -> None:
-        """Ends the waiting polls of a deleted consumer, which would otherwise create it again."""
+        """Ends the waiting polls of a deleted consumer, because their pulls would create the consumer again."""
         if not self._engine.views().consumer_exists(*consumer):
             for poll in self._polls_of(consumer):
                 self._finish_empty(poll)
@@ -574,7 +594,11 @@ class Dispatcher:
         )
 
     def _watch_returns(self, consumer: ConsumerName) -> None:
-        """Sets a timer for the consumer's next redelivery, allowed delivery or check for room, while polls wait."""
+        """Sets a timer to wake the consumer's waiting polls, if it has any.
+
+        It fires when a redelivery is due, when a delivery rate allows the next message, or when polls that met a limit
+        on messages in flight should try again.
+        """
         before_ms = self._return_ms.pop(consumer, None)
         if before_ms is not None:
             self._returns.remove(consumer, before_ms)

@@ -1,4 +1,4 @@
-"""Turns a forward into the operation that the cluster's version has for it."""
+"""Turns a forward into an operation that the cluster's current version supports."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ def _check_count(count: int) -> None:
 
 
 def key_of(leases: Sequence[Lease]) -> str:
-    """Returns the idempotency key for results of these leases. Its leading space keeps it apart from clients' keys."""
+    """Returns the idempotency key of a forward of these leases. Its leading space keeps it apart from clients' keys."""
     names = ",".join(sorted(lease_id(*lease) for lease in leases))
     return f" {blake2b(names.encode(), digest_size=NONCE_BYTES).hexdigest()}"
 
@@ -144,7 +144,8 @@ class Settlement:
             for offset in offsets:
                 self.items.append(SettleItem(kind, partition, offset, nonce, action.ms, priority, action.reason))
                 self._action_indexes.append(position)
-            # A valid request names a lease at most twice: singly, and in a range.
+            # Bound the work also for overlapping ranges. A valid request names a lease at most twice, once singly and
+            # once in a range, so `named_count` may reach twice the limit.
             _check_count(max(len(self.items), named_count - COUNT_MAX))
         if len(self.items) > 1 and all(action.kind is _ACK for action in request.actions):
             # Sort the items, because the machine acknowledges a run of neighbouring offsets at the cost of one.

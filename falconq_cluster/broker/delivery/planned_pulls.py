@@ -1,8 +1,9 @@
-"""Turns polls into operations, so that a consumer's pulls of one message share one.
+"""Turns polls into operations. Polls of one consumer that each ask for a single message share one operation.
 
 Workers that take one message at a time would otherwise cost every node an operation for each message. The first such
-poll proposes a pull. Until that pull is part of a command, each further one only adds its nonce, which makes it a
-`LeaseEach`. The messages are read together, and dealt out in the order in which the polls have joined.
+poll proposes a pull. While that pull waits for a command, further polls join it by adding the nonces for their leases,
+and the operation becomes a `LeaseEach`. The messages are read together, and handed to the polls in the order in which
+they joined.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.room import NEW_WORK, Claim
 
 POLLS_MAX = 128
-"""This many polls share an operation, which leaves room in its command for their acknowledgements."""
+"""At most this many polls share an operation, so that their workers' acknowledgements fit into the same command."""
 
 
 class _PlannedPull:
@@ -45,7 +46,7 @@ class PullPlanner:
     """Proposes the pulls of one node."""
 
     def __init__(self, engine: BrokerEngine, done: Callable[[Sequence[Poll], ProposalResult], None]) -> None:
-        """`done` gets the polls of each operation with its result, unless all of them were withdrawn."""
+        """`done` is called with the polls and the result of each operation, unless all its polls were withdrawn."""
         self._engine = engine
         self._done = done
         self._planned: dict[Poll, _PlannedPull] = {}
@@ -68,7 +69,8 @@ class PullPlanner:
                 self._widen(planned)
             planned.polls.append(poll)
             planned.nonces.append(poll.nonce)
-            # Each worker's acknowledgement must come before its pull.
+            # Move the shared pull to the end of the outbox, so that it follows the acknowledgement that this worker may
+            # just have sent.
             self._engine.join(planned.waiter, LEASE_BYTES, goes_last=True)
         self._planned[poll] = planned
 

@@ -78,23 +78,27 @@ class Poll(Pending[Deliveries | FalconQError]):
         self.until_ms = min(engine.clock.monotonic_ms() + request.wait_left_ms, request.deadline_ms)
         """When an empty response is due."""
         self.continues_until_ms: int | None = None
-        """The time until which a pull that was cut short is proposed again. It is None until it is first cut short."""
+        """Until this time, a pull that hit the machine's work limit is proposed again. None means it has not hit it."""
         self.may_create = request.may_create
-        """False once the poll has waited for an existing consumer, which it must not bring back after a deletion."""
+        """Whether the poll may create its consumer.
+
+        This turns false once the poll has waited on an existing consumer, so that it can't undo that consumer's
+        deletion.
+        """
         self.awaits_topic = False
         """Whether the poll waits for its topic to be created."""
         self.no_room: FalconQError | None = None
-        """The refusal that the poll got, while it waits for room among the messages in flight."""
+        """While the poll waits at a limit on messages in flight, this is the error to return if its wait runs out."""
         self.is_fresh = False
         """Whether the node has confirmed, since the request arrived, that its state is up to date."""
         self.level_min = 0
         """The number of the request's least urgent level, once it is validated."""
         self.nonce = b""
-        """The nonce of its leases. A consume has none."""
+        """The random bytes that are part of each of the poll's lease ids. A consume has none."""
         self.weight = 0
         """The messages that a large pull is expected to read, times `cost`. It is 0 for a small pull."""
         self.reserved_bytes = 0
-        """The room that the proposed operation holds in the response budget."""
+        """The bytes that the proposed pull has reserved in the node's budget for unread responses."""
 
     @property
     def is_at_once(self) -> bool:
@@ -114,7 +118,7 @@ class Poll(Pending[Deliveries | FalconQError]):
     def waiting_key(self) -> Hashable:
         """The key of the poll's queue.
 
-        Polls that lack room have a queue for each token, since each has its own quota.
+        Polls that wait at a limit on messages in flight are queued by token, because each token has its own quota.
         """
         if self.no_room is None:
             return self.queue_key
@@ -142,7 +146,7 @@ class Poll(Pending[Deliveries | FalconQError]):
         return True
 
     def error_if_replaced(self, _nonce: bytes) -> FalconQError | None:
-        """Returns the error that ends the poll if the event stream with this nonce has replaced its own."""
+        """Returns an error if the poll belongs to an event stream that the stream with this nonce has replaced."""
         return None
 
     def sharing_key(self) -> Hashable | None:
@@ -215,7 +219,8 @@ class ConsumePoll(Poll):
         count = sum(views.pending(*self.consumer, self.queue_key))
         if count and views.has_rates(*self.consumer):
             count = min(count, views.leasable_count(*self.consumer, 0, elapsed_ms))
-        # With messages in flight the consume is refused, and only the log can tell whether their leases are over.
+        # A consume is refused while the consumer has messages in flight. Return at least 1 then, so that it is
+        # proposed, because only the state machine can tell whether those leases have expired.
         return count or int(views.consumers.has_in_flight(*self.consumer))
 
     def competes_with(self, other: Poll) -> bool:
@@ -322,8 +327,8 @@ class LeasePoll(Poll):
 class Watch(LeasePoll):
     """Waits until a pull may get a message, but takes nothing itself.
 
-    Its result has no messages, and no reason if there may be some. The caller must then pull at once, so that those
-    messages count as taken before other polls are woken.
+    Its result never has messages, and its `reason` is None if some may be available. The caller must then pull at once,
+    so that those messages count as taken before other polls are woken.
     """
 
     __slots__ = ()

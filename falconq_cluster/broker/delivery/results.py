@@ -101,9 +101,9 @@ def _with_crashes(delivered: DeliveredSlice, consumer: ConsumerState) -> Deliver
 def _marked(
     delivered: DeliveredSlice, kept: Collection[int], progress: Mapping[tuple[int, int], bytes]
 ) -> list[DeliveredSlice]:
-    """Marks the messages at the `kept` offsets and adds their progress.
+    """Sets `keeps_outcome` for the messages at the `kept` offsets, and adds each message's progress.
 
-    The slice is split where its messages differ.
+    The slice is split wherever neighbouring messages differ in either.
     """
     stored, first, start, parts = delivered.stored, 0, 0, []
     if stored.count == 1:
@@ -128,7 +128,8 @@ def joined(results: Sequence[Leased]) -> Leased:
         [found] = result.ranges
         partition, level, batch_offset, offset, _ = astuple(found.messages)
         common = partition, level, batch_offset, found.delivery_count, found.acquired_count, found.first_ms
-        if following == (common, offset) and found.acquired_count == 1:  # Redeliveries differ in their histories.
+        # Redeliveries are not merged, because each has its own history, such as progress and crashes.
+        if following == (common, offset) and found.acquired_count == 1:
             last = ranges[-1].messages
             ranges[-1] = replace(found, messages=replace(last, count=last.count + 1))
         else:
@@ -138,7 +139,10 @@ def joined(results: Sequence[Leased]) -> Leased:
 
 
 def dealt_out(whole: Deliveries, nonces: Sequence[bytes]) -> list[Deliveries]:
-    """Gives each nonce the next message of a `joined` result. Its records were validated when they were read."""
+    """Splits the merged result of a shared pull into one result per nonce, with one message each, in order.
+
+    The records need no check here, because they were validated when they were read.
+    """
     parts: list[Deliveries] = []
     for delivered in whole.slices:
         stored, end = delivered.stored, 0
@@ -192,7 +196,7 @@ def peeked(
     )
     if partition is None:
         return page
-    if order == "delivery":  # A single offset can't say where the next page would start.
+    if order == "delivery":  # In this order, no offset can mark the next page's start.
         return replace(page, partition=partition, start_offset=start)
     next_offset = found[-1].offset + found[-1].count if found else start
     has_more = page.count == request.batch or _has_message(views, name, partition, next_offset)

@@ -1,10 +1,12 @@
 """Gives a retried pull the leases of its first try, whose response was lost.
 
-A client may name its pull with a random id, from which the nonce of the leases follows. So any node can find them, and
-nothing more is stored. The id is hashed, because a lease id shows its nonce and must not reveal other leases' messages.
+A client may give its pull a random id. The nonce that is stored with each lease is a hash of that id, so any node can
+find the leases again. It is a hash because lease ids show the nonce, and whoever knew the pull's id could fetch all its
+messages.
 
-The node first learns of everything that is committed, and then extends what it finds, so that the client has a whole
-lease time. A first try that is committed even later is not found; its leases expire, as they would without an id.
+The node first learns of everything that is committed, and then extends the leases that it finds, so that the client has
+a whole lease time. A first try that is committed even later is not found; its leases expire, as they would without an
+id.
 
 A delivery rate counted the first try at its own time, so handing out its messages later could exceed the rate. The node
 therefore releases the leases of a consumer with a rate, and the retry goes on as an ordinary pull.
@@ -36,9 +38,10 @@ def nonce_of(pull_id: str) -> bytes:
 
 
 def holding(engine: BrokerEngine, parts: Sequence[PullRequest]) -> list[PullRequest]:
-    """Returns the parts of a pull whose first try holds leases. Each `count` is the number of those leases.
+    """Takes a retried pull as one request per topic, and returns those for which the first try holds leases.
 
-    The counts are capped at the pull's limit in total, because several earlier tries may have leased more.
+    The `count` of each returned request is the number of those leases. Together the counts never exceed the pull's
+    limit, although several earlier tries may have leased more.
     """
     found, left_count = [], parts[0].count
     for part in parts:
@@ -86,7 +89,8 @@ def _held(engine: BrokerEngine, request: PullRequest) -> list[InFlightMessage]:
     if topic is None or consumer is None:
         return []
     nonce, now_ms = nonce_of(request.pull_id), engine.raft.elapsed_ms()
-    # The first try may have gone to a node of an earlier release, which adds no tag.
+    # Also try the nonce without the worker's tag, because the first try may have gone to a node of an earlier release,
+    # which adds no tag.
     nonces = [nonce] if request.worker_info is None else [request.worker_info.tagged(nonce), nonce]
     nonce = next((each for each in nonces if any(consumer.in_flight.with_nonce(each))), nonce)
     held = [

@@ -32,7 +32,10 @@ from falconq_cluster.machine.format.rows import TopicRow
 
 Done = Callable[[Settled | FalconQError], None]
 DETAILED_COUNT_MAX = COUNT_MAX // 2
-"""Requests with details share an operation up to this many leases, because each result is another key (P12)."""
+"""Requests with results, tracebacks or progress share an operation only up to this many leases.
+
+Each of those writes one more key in the store, and the keys of one command are limited (P12).
+"""
 
 
 class _SharedSettlement:
@@ -43,7 +46,7 @@ class _SharedSettlement:
 
     def __init__(self, items: list[Any]) -> None:
         self.items = items
-        """The operation's own list of leases, ranges or receipts."""
+        """The list of leases, ranges or SQS receipts inside the operation. Adding to it changes the operation."""
         self.count = 0
         """The number of leases or receipts."""
         self.members: list[tuple[int, Callable[[ProposalResult], None]]] = []
@@ -78,7 +81,8 @@ class Settler:
                 raise FalconQError("unknown_field", text)  # Clients then act as they do with an earlier node.
             has_kept = version >= SettleJobs.since and topic.outcomes.message_count > 0
             ranges = as_ranges(request) if version >= AckRanges.since else None
-            # Only a `SettleJobs` names the worker, which a kept outcome needs.
+            # Don't use the compact `AckRanges` for kept jobs. Their outcomes record the worker, and only `SettleJobs`
+            # carries its name.
             if ranges is not None and not (has_kept and views.keeps_any(request.topic, ranges.ranges)):
                 acknowledged = partial(self._acknowledged, request, topic, done)
                 self._share(ranges, ranges.ranges, ranges.count, request.deadline_ms, acknowledged)
@@ -93,7 +97,8 @@ class Settler:
 
     def _operation(self, request: SettleRequest, settlement: Settlement, version: int, *, has_kept: bool) -> Settle:
         fields = NO_DEADLINE, request.topic, request.consumer, settlement.items.copy()
-        # Until all members can store details, a settlement succeeds without them.
+        # Use a plain `Settle` if there is nothing more to store. Also use it while some members can't store results or
+        # tracebacks, which are then dropped.
         if not (request.has_details or request.has_later_kinds or has_kept) or version < SettleWithDetails.since:
             return Settle(*fields)
         details = details_of(settlement.actions, self._engine)
@@ -181,7 +186,7 @@ class Settler:
             metrics.count_acked(operation.topic, timeouts.count(DELETE))
 
     def _acknowledged(self, request: SettleRequest, topic: TopicRow, done: Done, applied: ProposalResult) -> None:
-        """Reports acknowledgements that travelled as ranges. Their leases are listed only if some have failed."""
+        """Reports the result of an `AckRanges`. The ranges are expanded to single leases only if something failed."""
         result = applied.result
         if isinstance(result, LeaseSettled) and not result.failed:
             done(Settled(ok_count=result.ok_count, failed=[], index=applied.index))

@@ -1,13 +1,14 @@
 """Event streams: a consumer's messages, pushed for as long as the client reads (P20).
 
 Rules:
-- A stream opens before it delivers anything, and then settles what earlier streams had in flight.
-- Delivered messages stay leased while the stream runs: leases are extended long before they expire. When it breaks they
-  expire, unless the client resumes the stream earlier.
-- Temporary errors do not end a stream; messages lost in them are redelivered. A node that is cut off sends
-  its client to another one.
+- Before a stream delivers anything, it settles the messages that earlier streams had in flight.
+- Delivered messages stay leased while the stream runs: leases are extended long before they expire. If the stream
+  breaks, the leases expire, unless the client resumes it in time.
+- Temporary errors do not end a stream; messages lost in them are redelivered. A node that is cut off sends its client
+  to another one.
 - An end has a reason, which tells the client whether to reconnect.
-- An auto-acked stream ends by itself: only a client that resumes has certainly seen what was written to it.
+- An auto-acked stream ends periodically, so that its client resumes it. Only that proves which messages the client has
+  received, and acknowledges them.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ DRAINING, REPLACED, RESUME = "draining", "replaced", "resume"
 ENDS = {"lease_lost": REPLACED, "topic_not_found": "deleted"}
 """The error codes that end a stream, each with the reason that the client gets."""
 MAY_HAVE_DELIVERED = frozenset({"unknown_outcome", "internal"})
-"""These errors end the stream, because the id of a later event would acknowledge messages that nobody has seen."""
+"""After these errors a pull may have leased messages that the client never got.
+
+The stream must end, because resuming from a later event's id would acknowledge those messages.
+"""
 RESUME_COUNT = 500
 """An auto-acked stream ends after this many deliveries, which is half of a topic's default `maxInFlight`."""
 
@@ -97,7 +101,7 @@ class Stream:
         self._held: dict[tuple[int, int], None] = {}
         """(partition, offset) of delivered messages that may not be settled yet."""
         self._extend_ms = 0
-        """When their leases are extended next."""
+        """The monotonic time at which the leases of the messages in `_held` are extended next."""
 
     async def open(self) -> bool:
         """Opens the stream and settles what earlier streams had in flight; returns False if it was replaced for good.
@@ -154,7 +158,7 @@ class Stream:
                 await self._tolerate_errors(self._extend())
 
     def _fullness(self) -> StreamFull | None:
-        """Returns the notice to send if only unsettled leases keep messages back."""
+        """Returns a `StreamFull` if messages wait only because too many leases are unsettled, and otherwise None."""
         request, views = self._request, self._engine.views()
         was_full, self._is_full = self._is_full, False
         try:

@@ -25,13 +25,16 @@ from falconq_cluster.machine.format.records import RECORD_BYTES_MIN
 
 SEED_BYTES = 8
 TAKE_MS = 25
-"""Other polls are woken this long after a watch has found messages, in case the watching node never pulls them."""
+"""After a pull with `only_watches` has found messages, other polls for them are woken this much later.
+
+The node that asked is expected to pull the messages itself, but may never do so.
+"""
 
 
 class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
     """A pull over several topics.
 
-    Its result has the consumers that got messages, or else all consumers with reasons.
+    Its result lists the consumers that got messages. If none did, it lists all consumers, each with the reason.
     """
 
     __slots__ = (
@@ -84,9 +87,9 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._error: FalconQError | None = None
         """The last error of a topic that has messages but could not be pulled from."""
         self._taken_bytes = 0
-        """The size of `_taken`, which counts as an unread response while other topics are pulled from."""
+        """The size of `_taken`. It counts toward the node's limit on unread responses until the pull ends."""
         self._existing: set[ConsumerName] = set()
-        """The consumers that this pull has waited for or pulled from. It must not create them again."""
+        """The consumers that this pull has seen to exist. If one is deleted, the pull must not create it again."""
         self._look(is_fresh=False)
 
     def finish(self, result: Sequence[Deliveries] | FalconQError) -> None:
@@ -143,12 +146,13 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._results[consumer] = result
         if self._is_looking:
             return
-        is_refused = isinstance(result, FalconQError) and result.code.code != "not_ready"  # not_ready only means stale.
+        # `not_ready` only means that this node may lag behind the leader, so it is not a refusal.
+        is_refused = isinstance(result, FalconQError) and result.code.code != "not_ready"
         if is_refused or _may_deliver(result):
-            # Look at all topics again, because one that must go first may have messages by now, too.
+            # Look at all topics again, because a topic that is earlier in the order may have messages by now too.
             self._look(is_fresh=True)
         elif self._is_deleted(consumer):
-            self._end_watches()  # Nothing watches its topic any more.
+            self._end_watches()  # End the whole pull, because the deleted consumer's topic is no longer watched.
             self._end_empty()
         else:
             self._decide()
@@ -168,8 +172,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         elif self._found:
             self._end_watches()
             if len(self._found) > 1:
-                # Wake the other polls of these topics. They may have been skipped for this pull, which may fill up
-                # earlier.
+                # Wake other polls of the later topics. They may have been left asleep because this pull was expected to
+                # take the messages, but it may reach its limit before it gets there.
                 self._dispatcher.wake_soon(dict.fromkeys(self._found[1:]))
             self._take()
         elif error is not None:
@@ -186,7 +190,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
                 self._request_for(consumer), count=self._budget.count_left, bytes_max=self._budget.bytes_left, wait_ms=0
             )
             poll = self._dispatcher.pull(request, partial(self._pulled, consumer))
-            if poll.done is not None:  # After a refusal, the next topic's poll has begun within that call.
+            # If this poll was refused at once, its callback has already stored the next topic's poll.
+            if poll.done is not None:
                 self._poll = poll
         elif self._taken or self._error is not None:
             self.finish(self._taken or self._error or [])
@@ -202,7 +207,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         if isinstance(result, FalconQError):
             self._error = result
             if result.code.code == "unknown_outcome":
-                self._found.clear()  # That topic may have leased up to the remaining limit.
+                # Stop, because that pull may have leased all that the request's limit still allowed.
+                self._found.clear()
         elif result.slices:
             self._taken.append(result)
             size = sum(len(each.stored.records) for each in result.slices)

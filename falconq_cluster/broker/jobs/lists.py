@@ -1,4 +1,4 @@
-"""Reads pages of a consumer's jobs, and the list of its workers. Other work runs between the steps of each."""
+"""Reads pages of a consumer's jobs, and the list of its workers. Long reads pause to let other work run."""
 
 from __future__ import annotations
 
@@ -21,11 +21,15 @@ from falconq_cluster.machine.views.succeeded_jobs import SucceededJobsStep
 WORKERS_LISTED_MAX = 1000
 STEP_WORKERS = 1000
 STEP_READS = 10
-"""One step reads the ids of this many messages, each of which may be in a large batch."""
+"""Other work runs after this many job ids were read, because each may need the read of a large record batch."""
 
 
 class JobLists:
-    """Each method raises topic_not_found or consumer_not_found, after a refresh of this node's state."""
+    """Lists a consumer's jobs, partition keys and workers.
+
+    A missing topic or consumer raises topic_not_found or consumer_not_found, once this node has caught up with the
+    leader.
+    """
 
     def __init__(self, engine: BrokerEngine, waits: AsyncEngine) -> None:
         self._engine, self._waits = engine, waits
@@ -50,7 +54,7 @@ class JobLists:
             views = engine.views()
             topic, consumer = known_consumer(views, request.topic, request.consumer)
             if topic.config.levels[: len(levels)] != levels:
-                jobs.clear()  # Another topic has taken the name.
+                jobs.clear()  # The topic was deleted and created again meanwhile.
             levels = topic.config.levels
             job_views = views.jobs(raft.elapsed_ms(), raft.log_time_ms())
             kind = SucceededJobsStep if request.status == "acked" else JobListStep
@@ -67,7 +71,7 @@ class JobLists:
         )
 
     async def keys(self, topic: str, consumer: str, limit: int) -> KeysView:
-        """Returns the keys with the largest backlog, of which retries and postponed jobs are a part."""
+        """Returns the partition keys with the largest backlog, which includes retries and postponed jobs."""
         request = partial(JobsRequest, topic=topic, consumer=consumer, wanted=JobFilter(), start=(), limit=EXAMINED_MAX)
         retries, delayed = await self.page(request(status="retrying")), await self.page(request(status="delayed"))
         retrying, postponed = ([job.message for job in page.jobs if job.state.is_held] for page in (retries, delayed))

@@ -2,11 +2,12 @@
 
 Rules (P25):
 - A lookup writes nothing to the log.
-- An acknowledgement is reported from this node's state. Any other end, or an unknown job, is reported only
-  after a majority has confirmed that state (P17): a node that is cut off may miss a redrive or the publish itself.
-- A quiet cluster writes no entry when a message expires. So a message counts as expired if its time was over before
-  that confirmation, by a margin that allows for entries that were not committed yet.
-- A wait that runs out is confirmed too, so that its caller leaves a node that is cut off.
+- An acknowledgement is reported from this node's state. Any other end, or an unknown job, is reported only after a
+  majority has confirmed that state (P17): a node that is cut off may miss a redrive or the publish itself.
+- A quiet cluster writes no entry when a message expires. So a lookup itself counts a message as expired if it expired
+  at least `EXPIRY_MARGIN_MS` before that confirmation. The margin allows for entries that were not committed yet.
+- When a wait runs out, the state is confirmed too. A node that is cut off then returns an error, and its caller tries
+  another node.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from falconq_cluster.machine.views.jobs import ENDED, JobView, JobViews
 from falconq_cluster.machine.views.reading import DeliveredMessage
 
 EXPIRY_MARGIN_MS = 1000
-"""A lookup reports an expiry that no entry has recorded only this long after its time."""
+"""If no log entry has recorded a message's expiry, a lookup reports it only this long after the expiry time."""
 VERSION_BYTES = 8
 
 
@@ -84,7 +85,7 @@ class Lookups:
     async def _wait_for_one(
         self, request: LookupRequest, position: MessagePosition | None, job: JobView | None, wait: JobWait
     ) -> None:
-        """Waits while the job is pending for one consumer, so that the cost of a wake does not grow with the others."""
+        """Waits while the job is pending for one consumer. Reading only that one keeps each wake-up cheap."""
         while job is not None:
             log_index, _, number = job.together.id.partition(".")  # After a redrive, this is another id.
             page, is_silent = (int(log_index), int(number) >> PAGE_BITS), not job.keep_ms or job.expires_ms > 0
@@ -139,7 +140,7 @@ class Lookups:
         return found
 
     def _moved(self, topic: str, key: str) -> DeliveredMessage | None:
-        """Returns the dead letter or the redrive of a key's job whose first message has left the topic."""
+        """Returns the dead letter or redriven copy of a unique key's latest job, whose original message is gone."""
         jobs = self.views()
         for latest in self._engine.views().messages.latest_of(topic, key)[:1]:
             job = jobs.follow(topic, *latest, None, None)
@@ -148,7 +149,10 @@ class Lookups:
         return None
 
     def follow(self, request: LookupRequest) -> JobView | None:
-        """Returns a job that needs no search, as this node has it now. Raises: wrong_shard."""
+        """Returns the job as this node has it now, without searching the topic for its message.
+
+        That suffices for a job whose outcome is kept. Raises: wrong_shard.
+        """
         return self._follow(request, None, self._passed_ms())
 
     def views(self) -> JobViews:
@@ -189,7 +193,7 @@ class Lookups:
         return job if body is not None and body.key == request.partition_key else None
 
     def _unconfirmed(self, request: LookupRequest, job: JobView | None, *, has_run_out: bool) -> JobLookup | None:
-        """Returns the response if it needs no confirmation."""
+        """Returns the response if this node's state suffices, or None if a majority must first confirm that state."""
         if job is None or (has_run_out and not self.is_cut_short(request)):
             return None
         if any(each.status in ENDED and each.status != "acked" for each in (job.together, *job.consumers)):
@@ -230,5 +234,5 @@ class Lookups:
 
 
 def _has_news(request: KeysRequest, found: list[KeyMessage | None]) -> bool:
-    """Whether the response is due. If keys were left out, their messages may be new."""
+    """Whether a message is new to the caller, or may be, because some keys did not fit into the response."""
     return len(found) < len(request.keys) or any(each and each.version not in request.seen for each in found)

@@ -21,11 +21,11 @@ from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 
 _STEP_BYTES = 100
-"""The id of a forwarded job takes as long to render as this many bytes of a result."""
+"""Each step that a job has forwarded counts as this many result bytes, because its id takes as long to render."""
 
 
 def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) -> JobLookup:
-    """Describes the job, which was followed in this loop iteration.
+    """Builds the result of a lookup from `job`, which must have been read in this loop iteration.
 
     Raises: topic_not_found, consumer_not_found, message_not_found.
     """
@@ -107,7 +107,10 @@ def not_found(topic: str, message: MessageId) -> FalconQError:
 
 
 def _check_outlives_message(request: LookupRequest, job: JobView) -> None:
-    """Raises: message_not_found if nothing more is known of a job than that its message has expired or is gone."""
+    """Checks that there is something to report about a job whose message has expired or is gone.
+
+    Raises: message_not_found if nothing else is known of the job.
+    """
     if job.keep_ms or any(
         each.status in ("running", "dead", "cancelled") or each.redrive_count for each in job.consumers
     ):
@@ -146,11 +149,13 @@ class Reports:
         return found
 
     def overall(self, job: JobView) -> tuple[JobReport, int]:
-        """Returns the job's overall report and its number of results, which is 0 if no result is stored.
+        """Returns the job's report over all consumers, and its number of results, which is 0 if none is stored.
 
-        The report has a result only if there is exactly one. A result that was forgotten or left out counts too, or
-        another consumer's would pass as the only one. A handler that returns nothing gives `null`. That counts only if
-        there is no other result, and all consumers have acknowledged the job without forwarding it.
+        The report includes a result only if exactly one consumer gave one. Results that are no longer stored, or never
+        were, count too, so that another consumer's does not seem to be the only one.
+
+        The result `null`, from a handler that returns nothing, counts only if there is no other result and all
+        consumers have acknowledged the job without forwarding it.
         """
         given = [each for each in job.consumers if each.result_key or each.result_error]
         together = self.of(job.together)

@@ -49,7 +49,7 @@ from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
 EDITS_AT_ONCE = 50
 RETRY_MS = 5
 STEP_JOBS = 10
-"""One step reads the states of this many jobs, each of which may be in a large batch."""
+"""Other work runs after this many jobs were read, because each may need the read of a large record batch."""
 STEP_TOPICS = 5000
 OVERLOADED = "overloaded"
 _NO_LETTER = (
@@ -58,7 +58,7 @@ _NO_LETTER = (
 )
 
 _Proposals = Sequence[tuple[EditOperation | RetryJobs | RedriveInOrder, Sequence[MessageId]]]
-"""Operations, each with the ids of the request that it is for."""
+"""Operations, each paired with the job ids from the request that it acts on."""
 _Positions = Mapping[MessageId, MessagePosition]
 
 
@@ -125,12 +125,13 @@ class Selections:
         action = await self._begin(selection)
         spares_running = status not in (None, "running")
         operation = CancelJobs(NO_DEADLINE, selection.topic, action.topic_number, consumer, [], spares_running)
-        for _ in range(2):  # A worker may get a job just before its message is removed.
+        for _ in range(2):  # Try twice, since a worker may get a job just before its message is removed.
             held: dict[MessageId, MessagePosition] = {}
             edits: dict[MessageId, EditOperation] = {}
             states = await action.states(consumer, status)
             topic = known_consumer(self._engine.views(), selection.topic, consumer)[0]
-            is_alone = len(topic.consumers) == 1 and not topic.is_dead_letters  # A dead letter waits for its redrive.
+            # A dead letter must stay stored, so that it can be redriven.
+            is_alone = len(topic.consumers) == 1 and not topic.is_dead_letters
             is_alone &= topic.config.retention.acked or self._engine.views().version < TAKEN_TURNS_VERSION
             for job, state in states.items():
                 if (at := state.position) is None or state.status in ENDED:
@@ -211,7 +212,7 @@ class Selections:
         return f"{text}; to retry the job, name it there again"
 
     def _holder(self, topic: str) -> str | None:
-        """Returns the topic's dead-letter topic if it exists. An ordinary topic may have its name."""
+        """Returns the name of the topic's dead-letter topic, or None if that is missing or is an ordinary topic."""
         views = self._engine.views()
         name = dead_letter_topic(topic, known_topic(views, topic).config)
         found = views.state.topics.get(name)
@@ -232,9 +233,9 @@ class _Action:
         self._index = engine.raft.applied_index
         now_ms = engine.clock.monotonic_ms()
         self._search_until_ms = now_ms + (selection.deadline_ms - now_ms) * 2 // 3
-        """The search ends at this time, which leaves time to act on the ids it has found.
+        """The search for the ids ends at this time, which leaves time to act on those that were found.
 
-        So each retry gets further.
+        So a request that is repeated after a timeout makes progress each time.
         """
 
     def fail(self, job: MessageId, code: str, detail: str) -> None:
@@ -262,7 +263,10 @@ class _Action:
         return replace(result, holder=last.dead_letter_topic, destination=last.topic)
 
     async def locate(self, topic: str, ids: Mapping[MessageId, MessageId]) -> _Positions:
-        """Returns positions by the ids of the request. `ids` maps each of these ids to a message of this topic."""
+        """Finds messages in `topic`, and returns their positions.
+
+        `ids` maps each id of the request to the id of the message to find. The result is keyed by the request's ids.
+        """
         views = self._engine.views()
         if topic not in views.state.topics:
             return {}
@@ -293,7 +297,7 @@ class _Action:
     async def deletions(self, holder: str, letters: Mapping[MessageId, MessageId]) -> dict[MessageId, EditOperation]:
         """Returns the operations that delete these dead letters.
 
-        A letter of another topic that shares `holder` fails.
+        `holder` is the dead-letter topic. If other topics share it, the ids of their dead letters are marked as failed.
         """
         own: dict[MessageId, EditOperation] = {}
         found = await self.locate(holder, letters)
@@ -364,7 +368,7 @@ class _Action:
         }
 
     async def act_on_held(self, operation: RetryJobs, held: _Positions) -> None:
-        """Proposes the operation for these jobs, in parts."""
+        """Proposes copies of the operation with the positions of the `held` jobs, at most `JOBS_MAX` in each."""
 
         def proposals(jobs: Sequence[MessageId]) -> _Proposals:
             return [(replace(operation, positions=[(held[job].partition, held[job].offset) for job in jobs]), jobs)]
@@ -385,7 +389,7 @@ class _Action:
     async def _in_rounds(
         self, jobs: Collection[MessageId], count: int, proposals: Callable[[Sequence[MessageId]], _Proposals]
     ) -> None:
-        """Proposes `count` jobs at a time, in their order. Those that found no room go first in the next round."""
+        """Proposes operations for `count` jobs at a time, in order. Jobs refused as overloaded are retried first."""
         left = list(jobs)
         while left and self._engine.clock.monotonic_ms() < self._selection.deadline_ms:
             part = left[:count]

@@ -1,6 +1,6 @@
 """Lists, counts and cancels a kept job together with its steps (machine/views/steps.py).
 
-Each request first confirms this node's state. It then walks through the steps in parts, and other work runs in between.
+Each request first catches up with the leader. It then walks through the steps in parts, and other work runs in between.
 The reported status always covers all steps, even if the response lists only some of them.
 """
 
@@ -80,9 +80,11 @@ class StepLookups:
         clock, asked = self._engine.clock, request.job
         until_ms = (clock.monotonic_ms() + asked.deadline_ms) // 2
         start, first = await self._wait_for_end(request)
-        is_step = self._first(asked).facts.first is not None  # The machine refuses it, and says why.
+        # A step can't be cancelled like this. It is proposed anyway, so that the state machine's refusal says why.
+        is_step = self._first(asked).facts.first is not None
         if is_step or self._cancellation(first) is None:
-            before = await self._progress(request, start, first, may_lag=False)  # It checks the topics of all steps.
+            # This also checks that the caller may access the topics of all steps.
+            before = await self._progress(request, start, first, may_lag=False)
             if before.status == "acked" and not is_step:
                 return before
             assert start.steps is not None
@@ -114,7 +116,10 @@ class StepLookups:
         return "pending" if views.has_task(first) else "effective"
 
     async def _wait_for_end(self, request: StepsRequest) -> tuple[Awaited, JobRef]:
-        """Returns where the request's walks start, and the first job of their flow."""
+        """Waits until all steps have ended, or the request's wait is over.
+
+        Returns the jobs at which a traversal of the steps begins, and the first job of their flow.
+        """
         clock, asked = self._engine.clock, request.job
         began_ms = clock.monotonic_ms()
         timeout_ms = asked.deadline_ms - began_ms
@@ -191,7 +196,8 @@ class StepLookups:
         if not any(views.consumer_exists(topic, asked.consumer) for topic in tally.stages):
             job = self._lookups.follow(replace(asked, is_only_kept=True))
             if job is None or not has_consumer(views, asked, job):
-                raise consumer_not_found(asked)  # The success of other consumers must not pass for that of this one.
+                # Otherwise other consumers' success would be reported as that of a consumer that does not exist.
+                raise consumer_not_found(asked)
 
     def _check_home(self, topic: str) -> None:
         """Refuses a topic that is moving, because its new home may already be delivering its messages."""
@@ -236,7 +242,7 @@ class _Page:
         self._latest: dict[int, int] = {}
         """For each depth, the position of the last step that was added.
 
-        A new step's parent is the entry one depth above.
+        The position is an index into `_steps`. The parent of a new step at depth `d` is `_latest[d - 1]`.
         """
         self.tally = Tally()
         self.cause: JobStep | None = None
@@ -284,12 +290,13 @@ class _Page:
         )
 
     def finish(self, walk: Walk) -> tuple[list[JobStep], Path | None]:
-        """Returns the steps, and where to read on. Without pages, they are sorted by depth."""
+        """Returns the steps, and the start of the next page or None. An unpaged request gets them sorted by depth."""
         steps = self._steps
         if self._request.start is not None:
             return steps, None if walk.branch is None else walk.branch.path
         if walk.branch is not None and self.tally.status == "acked":
-            # Mark the list as incomplete, or a client that does not read pages would take these results for all.
+            # The list is truncated, so give its last step an error in place of a result. Otherwise a client that does
+            # not read further pages would believe that it has all results.
             steps[-1] = replace(_without_result(steps[-1]), is_last=True)
         order = sorted(range(len(steps)), key=lambda at: steps[at].depth)
         places: dict[int | None, int] = {old: new for new, old in enumerate(order)}

@@ -1,7 +1,8 @@
 """Counts the steps of a job by their status.
 
-No counts are stored (P33), so counting walks through the steps. The count of a large flow is remembered. The next count
-then begins after the steps that had succeeded, and callers that accept a count up to `LAG_MS` old reuse it.
+No counts are stored (P33), so counting walks through the steps. For a large flow, the node remembers the last count.
+The next count then skips the leading steps that had already succeeded. A caller that accepts a count up to `LAG_MS` old
+gets the remembered one.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ from falconq_cluster.machine.views.steps import Branch, Seen, StepViews, Walk
 
 LAG_MS = 800
 REMEMBERED_MAX, REMEMBERED_MS = 100, 30_000
-"""This many counts are remembered for this long. Counting then starts over, to find steps that a seek has revived."""
+"""The counts of at most this many flows are remembered, each for this long.
+
+After that a flow is counted from its start again, because a seek may have made succeeded steps wait again.
+"""
 _NO_STEPS = StepCounts()
 
 
@@ -29,7 +33,7 @@ class Tally:
     has_ended: bool = True
     status: Status = "acked"
     cause: Branch | None = None
-    """The branch whose next step has `status`, or None if the status is `acked`."""
+    """The position of a step that has `status` and so explains it, or None if the status is `acked`."""
     rank: int = 0
     have_all_succeeded: bool = True
     """This may be false while the status is `acked`, if final jobs have handled the failures."""
@@ -51,7 +55,7 @@ class Tally:
 class _Remembered:
     since_ms: int
     succeeded: tuple[Walk, Tally]
-    """The walk at its first step that had not succeeded, and the count up to there."""
+    """Where the next count resumes: the first step that had not succeeded, and the count of the steps before it."""
     last: tuple[int, Tally] | None = None
     """The last count, and when it began."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)

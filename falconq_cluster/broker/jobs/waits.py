@@ -1,8 +1,8 @@
 """Wakes the lookups that wait for the end of a job. A woken lookup reads the job again, and may go on waiting.
 
-The machine announces the ends of kept jobs by their page of ids, and purges, deletions and seeks by their topic. It
-announces neither an expiry nor the acknowledgement of a job that is not kept, so a timer also wakes the lookups in
-turn.
+When a kept job ends, the state machine emits an event for its *page*, a block of 64 successive ids. For a purge, a
+deletion or a seek, it emits an event for the topic. There is no event when a job expires, or when a job that is not
+kept is acknowledged. So a timer also wakes the lookups, a few at a time.
 
 A lookup of unique keys waits here too, for a publish with one of them.
 
@@ -39,13 +39,16 @@ from falconq_cluster.machine.operations.homes import misplaced
 WAKES_PER_ITERATION = 20
 TURN_MS = 100
 SILENT_PER_TURN, ANNOUNCED_PER_TURN = 25, 2
-"""Each turn wakes this many lookups of jobs that can end silently, and this many others. Each takes about 0.1 ms."""
+"""How many lookups the timer wakes every `TURN_MS`.
+
+The first number is for jobs that can end without an event, and the second for all others. A lookup takes about 0.1 ms.
+"""
 
 _OF_TOPICS = TopicPurged, TopicDeleted, ConsumerUnlinked, ConsumerExpired
 HEARD: frozenset[type[Event]] = frozenset((*_OF_TOPICS, JobsChanged, UniqueKeysChanged, DirectoryChanged))
 
 Subject = tuple[int, int] | str
-"""The log index and the page number of some ids, or a unique key."""
+"""What a lookup waits on: a block of 64 message ids, given as (log index, block number), or a unique key."""
 
 
 class JobWait:
@@ -60,7 +63,7 @@ class JobWait:
         """Whether the lookup must respond now."""
         self.subjects: Collection[Subject] = ()
         self.wake: Callable[[None], None] | None = None
-        """This and the subjects are set while the lookup sleeps."""
+        """The callback that resumes the lookup. It and `subjects` are set only while the lookup sleeps."""
 
 
 class JobWaits:
@@ -74,13 +77,17 @@ class JobWaits:
         self._by_topic: dict[str, dict[Subject, dict[JobWait, None]]] = {}
         self._silent: OrderedDict[JobWait, None] = OrderedDict()
         self._announced: OrderedDict[JobWait, None] = OrderedDict()
-        """A sleeping lookup is in one of these two queues for its turn."""
+        """Sleeping lookups wait in these queues for the timer: in `_silent` if their job can end without an event."""
         self._due: OrderedDict[JobWait, None] = OrderedDict()
         self._deadlines: Deadlines[JobWait] = Deadlines(engine.clock, self._end)
         self._is_waking = self._has_turns = False
 
     def has_spare_room(self, request: KeysRequest) -> bool:
-        """Whether less than half of each limit is used. Lookups of keys leave the other half to pulls and jobs."""
+        """Whether a lookup of unique keys may wait.
+
+        It may only while less than half of the node's and the token's limits on waiting requests is used, which leaves
+        the rest to pulls and lookups of jobs.
+        """
         quota = request.token_quota
         is_quota_tight = quota is not None and 0 < quota.limits.polls_max < 2 * (quota.polls_count + 1)
         return not is_quota_tight and 2 * (self.count + 1) <= self._engine.limits.job_waits_max

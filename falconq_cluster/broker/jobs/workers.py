@@ -15,19 +15,22 @@ from falconq_cluster.clock import Clock
 from falconq_cluster.machine.commands.deliver import TAG_BYTES, WorkerName
 
 CONNECTED_MS = 30_000
-"""A worker without a job counts as connected for this long after its last request could have ended."""
+"""A worker that holds no job counts as connected until this long after its last pull's wait would have ended."""
 REPEAT_MS = 3000
 """A worker is announced to the other members at most once in this time."""
 ANNOUNCED_MAX = 1000
-"""One bulletin to the other members announces at most this many workers. The rest follow in later bulletins."""
+"""One periodic report (bulletin) to the other members names at most this many workers. The rest follow later."""
 
 _Key = tuple[str, str, bytes]
-"""(topic, consumer, tag). A worker of one consumer therefore can't pose as one of another."""
+"""(topic, consumer, tag), where the tag is a hash of the worker's id or the end of its event stream's nonce.
+
+The consumer is part of the key, so that a worker of one consumer can't pose as a worker of another.
+"""
 
 
 @dataclass(slots=True)
 class KnownWorker:
-    """All times are monotonic."""
+    """A worker, with the node and the time of its last request. All times are monotonic."""
 
     worker: WorkerInfo
     node: str
@@ -62,7 +65,7 @@ class WorkerRegistry:
             self._note((each.topic, each.consumer, each.tag), each.worker, node, now_ms - each.age_ms, each.wait_ms)
 
     def to_announce(self) -> list[WorkerSighting]:
-        """Returns the workers for the next bulletin."""
+        """Returns the workers that this node's next periodic report to the other members should name."""
         now_ms, sightings = self._clock.monotonic_ms(), []
         for key in list(islice(self._unannounced, ANNOUNCED_MAX)):
             del self._unannounced[key]
@@ -79,7 +82,7 @@ class WorkerRegistry:
         return None if known is None else known.worker
 
     def names(self, topic: str, consumer: str, nonces: Iterable[bytes]) -> dict[bytes, WorkerName]:
-        """Returns the known workers that hold leases with these nonces, by their tags."""
+        """Returns the known workers that hold leases with these nonces, keyed by the nonce's last bytes (the tag)."""
         found = (
             (tag, self.of_nonce(topic, consumer, tag)) for tag in dict.fromkeys(each[-TAG_BYTES:] for each in nonces)
         )

@@ -29,10 +29,12 @@ from falconq_cluster.machine.state.state import TopicState
 BLOCKED_MAX = MachineLimits().blocked_max
 
 EXPIRY_GRAIN_MS = 250
-"""Expiry times are rounded up to it, so that requests of the same moment can be merged."""
+"""An operation's deadline is rounded up to a multiple of this, so that appends of the same moment can be merged."""
 TIMED_COUNT_MAX, TIMED_BYTES_MAX = 32, 16_384
-"""These limit a record batch of delayed or expiring messages. It is kept small because cancelling one message, as users
-do with timeouts, rewrites the others."""
+"""These limit a record batch of delayed or expiring messages.
+
+It is kept small because cancelling one message rewrites the whole batch, and users often cancel such messages.
+"""
 
 
 _APPENDS = Append, AppendMany
@@ -49,12 +51,12 @@ class BatchedOperation:
     waiters: list[Waiter]
     """The operation's waiter, or one for each message of a merged append.
 
-    An operation that only sets limits has none.
+    The list is empty for `WithinCapacity` and `UseReserve`, which only set limits for other operations.
     """
 
 
 def cursors_max(operation: ClientOperation, topic: TopicState | None) -> int:
-    """Most cursors that the operation may write, counted in partitions."""
+    """Returns in how many partitions the operation may write a consumer's position, to estimate its written keys."""
     if topic is None or not isinstance(operation, TopicRequest):
         return 1
     count, reach = len(topic.partitions), operation.reach
@@ -62,9 +64,10 @@ def cursors_max(operation: ClientOperation, topic: TopicState | None) -> int:
         return count if operation.writes_all_cursors else 1
     consumer = topic.consumers.get(reach.consumer)
     if consumer is None:
-        return count  # A new consumer gets a cursor in each, after the trimmed messages.
+        return count  # A new consumer stores a position in each partition.
     if reach.may_use_keys and (consumer.config.ordering or consumer.key_index):
-        # Blocked or indexed messages may be in any partition, and a pull writes further keys for them.
+        # With ordering or per-key queues, a pull may touch any partition, and writes further keys for the messages that
+        # it holds back.
         return count + BLOCKED_MAX
     return min(reach.partitions_max, count)
 
@@ -97,12 +100,14 @@ def batch_operations(
     now_ms: int,
     may_delay_many: Callable[[str], bool],
 ) -> list[BatchedOperation]:
-    """The operations of one command, with their expiry times (P10); this node's limits come first if they differ.
+    """Returns the operations of one command, each with its deadline in log time (P10).
 
-    `may_delay_many` tells whether a topic is far from the limits of delayed messages.
+    If this node's capacity limits differ from the machine's defaults, an operation that sets them comes first.
+    `may_delay_many` tells whether a topic is far from its limits on delayed messages.
     """
     batched: list[BatchedOperation] = []
-    # Only the last append of each place may grow: an earlier one would change the order.
+    # A message may be merged only into the last append for its topic, partition and level. Merging it into an earlier
+    # one would change the order.
     open_merges: dict[_Place, _Merge] = {}
     merges: list[_Merge] = []
     claim = NEW_WORK
@@ -120,7 +125,8 @@ def batch_operations(
             for place in _places(operation):
                 open_merges.pop(place, None)
             if isinstance(operation, AppendMany) and operation.expected:
-                open_merges.clear()  # A later message of any level would change the offset that it expects.
+                # This append expects a last offset, which a later message merged into an earlier append would change.
+                open_merges.clear()
             batched.append(BatchedOperation(replace(operation, not_after_ms=not_after_ms), [waiter]))
             continue
         place = (operation.topic, single.partition, single.level)
@@ -150,7 +156,7 @@ def _single(operation: ClientOperation) -> Append | Part | None:
 
 
 def _places(operation: ClientOperation) -> list[_Place]:
-    """Where the operation appends."""
+    """Returns each (topic, partition, level) to which the operation appends."""
     if isinstance(operation, Append):
         return [(operation.topic, operation.partition, operation.level)]
     many = operation.append if isinstance(operation, AckAndAppend) else operation
@@ -227,7 +233,7 @@ class _Merge:
 
 
 def part_of(result: Appended, position: int) -> Appended:
-    """The result of the position-th waiter of a merged append: one message each."""
+    """Returns the result for the single message at this position of a merged append."""
     return Appended(
         topic=result.topic,
         partition=result.partition,

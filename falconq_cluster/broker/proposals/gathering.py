@@ -1,8 +1,9 @@
 """Holds pulls and acknowledgements back for a moment, so that those of busy workers share one log entry.
 
-An entry costs three nodes as much as a dozen pulls. Busy workers send their next request as soon as they have a
-response, but the next entry is made sooner than that, so they would split into small groups with an entry each.
-So after an entry has served several workers, the next entry waits for as many requests, while they keep arriving.
+In a cluster of three nodes, the overhead of one entry equals the cost of a dozen pulls. Busy workers send their next
+request as soon as they have a response, but the next entry is made sooner than that, so they would split into small
+groups with an entry each. So after an entry has served several workers, the next entry waits for the same number of
+requests, as long as requests keep arriving.
 
 A lone worker never waits, and any other operation, such as a publish, ends the wait.
 """
@@ -17,7 +18,7 @@ PAUSE_MS = 2
 """The wait ends when no request has arrived for this long."""
 PAUSES_MAX = 4
 SERVED_MIN = 4
-"""Fewer workers than this are not worth a wait."""
+"""The next command waits only if the last entry has served at least this many workers."""
 
 
 class Gathering:
@@ -57,7 +58,8 @@ class Gathering:
             self._timer = None
 
     def _paused(self) -> None:
-        # The first pause may have passed while this node was still writing the responses.
+        # Keep waiting if requests have arrived. Also do so after the first pause, which this node may have spent on
+        # writing the responses.
         goes_on = (self._has_grown or self._pauses_left == PAUSES_MAX) and self._pauses_left > 1
         self._has_grown, self._pauses_left = False, self._pauses_left - 1
         self._timer = self._clock.call_later(PAUSE_MS, self._paused) if goes_on else None

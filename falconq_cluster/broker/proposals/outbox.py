@@ -1,9 +1,10 @@
 """The outbox batches the operations of this node's clients into commands, and keeps them until they are applied here.
 
 Rules:
-- Sequences start at 1 in each epoch and have no gap (P9).
-- A command is never changed. It is kept until it is applied here or its epoch ends, and is sent again from the lowest
-  outstanding one.
+- Each command has a *sequence* number. These start at 1 in each of the node's sessions (*epochs*), and have no gap
+  (P9).
+- A command is never changed. It is kept until it is applied here or its epoch ends, and resending begins with the
+  oldest command that is not applied.
 - An operation enters a command only while a leader is known. A missed deadline gives a 503 before the operation is in a
   command, and a 504 afterwards (P10).
 - Appends that were routed before their topic gained partitions are routed again, and nothing overtakes them (P16).
@@ -35,7 +36,7 @@ SKIPPED = "a snapshot replaced the part of the log that tells"
 
 @dataclass(slots=True)
 class _Outstanding:
-    """A command that has a sequence and is not applied here."""
+    """A command that has been made and numbered, but is not yet applied on this node."""
 
     sequence: int
     command: bytes
@@ -62,7 +63,7 @@ class Outbox:
         self._misrouted: list[Waiter] = []
         """Appends refused because their topic gained partitions. They are requeued once no command is outstanding."""
         self._held_up_to = 0
-        """No new command is made until the one with this sequence is applied."""
+        """No new command is made until the command with this sequence number is applied."""
         self._clock = clock
         self._limits = limits
         self.recent = RecentEntries(raft, clock)
@@ -72,7 +73,7 @@ class Outbox:
         self._last_wait_ms = 0
         """How long the first operation of the latest command had waited."""
         self._promised_count = 0
-        """Operations that have reserved room and are not submitted yet."""
+        """The number of operations that have reserved a place in the outbox and are not submitted yet."""
         self._outstanding: deque[_Outstanding] = deque()
         self._outstanding_bytes = 0
         self._epoch = 0
@@ -82,7 +83,7 @@ class Outbox:
 
     @property
     def epoch(self) -> int:
-        """The epoch of the outstanding commands; 0 before the first one."""
+        """The number of the session to which the outstanding commands belong, or 0 while no session is open."""
         return self._epoch
 
     @property
@@ -99,7 +100,7 @@ class Outbox:
 
     @property
     def lowest_outstanding(self) -> int:
-        """The lowest sequence that is not applied here; the next one when all are."""
+        """The sequence number of the oldest command that is not applied here, or of the next command if all are."""
         return self._outstanding[0].sequence if self._outstanding else self._next_sequence
 
     @property
@@ -108,7 +109,7 @@ class Outbox:
         return not all(waiter.is_of_worker for waiter in self._waiting)
 
     def workers_count(self, sequence: int) -> int:
-        """Counts the workers' operations in the lowest outstanding command, if it has this sequence."""
+        """Counts the pulls and settlements in the oldest outstanding command. Returns 0 unless it has this sequence."""
         if not self._outstanding or self._outstanding[0].sequence != sequence:
             return 0
         firsts = [each.waiters[0] for each in self._outstanding[0].operations if each.waiters]
@@ -125,9 +126,10 @@ class Outbox:
             raise FalconQError("overloaded", text)
 
     def check_wait(self) -> None:
-        """Raises: overloaded while commands are made, but operations wait too long for them.
+        """Raises: overloaded if operations have waited longer than `publish_wait_ms_max` to enter a command.
 
-        An election or a stalled disk makes no commands, so it does not count as overload.
+        That must also be true of the last command that was made. So an election or a stalled disk, during which no
+        commands are made, does not count as overload.
         """
         most_ms = self._limits.publish_wait_ms_max
         if 0 < most_ms < self._last_wait_ms and self._waiting:
@@ -201,12 +203,12 @@ class Outbox:
     # Waiters that end early.
 
     def cancelled(self, waiter: Waiter) -> None:
-        """Called when the submitter of an operation that has no sequence is gone."""
+        """Removes an operation that was cancelled before it entered a command."""
         self._deadlines.remove(waiter, waiter.deadline_ms)
         self._forget_waiting(waiter)
 
     def refuse_waiting(self, refusal: Callable[[], FalconQError]) -> None:
-        """Fails every operation that has no sequence, and so is certainly not applied."""
+        """Fails every operation that is not in a command, and so has certainly not been applied."""
         waiters = [*self._misrouted, *self._waiting]
         self._misrouted.clear()
         self._waiting.clear()
@@ -239,7 +241,7 @@ class Outbox:
     # Commands.
 
     def batch_waiting(self) -> None:
-        """Batches waiting operations into commands, as far as the window allows."""
+        """Batches waiting operations into commands, up to the limits on outstanding commands and their bytes."""
         if self._is_held:
             return
         limits = self._limits
@@ -252,9 +254,10 @@ class Outbox:
             self._batch_one()
 
     def partitions_changed(self, topic: str | None = None) -> None:
-        """Reroutes the waiting appends of this topic, or of all, and holds them behind the outstanding commands.
+        """Chooses new partitions for the waiting appends of this topic, or of all topics if it is None.
 
-        Outstanding appends were routed by the old number of partitions. They will be refused, and must then go first.
+        Appends that are already in commands and used the old number of partitions will be refused and proposed again.
+        To keep the order, no new command is made until those commands are applied.
         """
         for waiter in self._waiting:
             if topic is None or waiter.operation.topic == topic:
@@ -316,8 +319,8 @@ class Outbox:
     def _take(self) -> list[Waiter]:
         """Takes the oldest waiting operations that fit into one command, and at least one.
 
-        A change of a topic gets a command of its own. A pull's messages are read only after the whole command is
-        applied, so such a change could remove them first (P13).
+        An operation that changes a topic gets a command of its own. Otherwise it could remove the messages of a pull in
+        the same command, which are read only after the whole command is applied (P13).
         """
         limits = self._limits
         taken: list[Waiter] = []
@@ -342,7 +345,7 @@ class Outbox:
 
     def unsent(self) -> Iterator[tuple[int, bytes]]:
         """Yields each (sequence, command) that was not sent since the last rewind, in order, and marks it as sent."""
-        # Earlier commands are applied and gone, so a rewind that goes too far would go unnoticed.
+        # Applied commands are no longer stored, so the loop below would silently skip them.
         assert self._next_to_send >= self.lowest_outstanding, "the next command to send is behind the outstanding ones"
         for outstanding in self._outstanding:
             if outstanding.sequence >= self._next_to_send:
@@ -362,7 +365,7 @@ class Outbox:
         self._outstanding_bytes -= len(outstanding.command)
         self._next_to_send = max(self._next_to_send, self.lowest_outstanding)
         if len(results) != len(outstanding.operations):
-            # The leader could not even count the operations, and refused them as one.
+            # The leader could not decode the command's operations, so there is one refusal for all of them.
             results = [results[0]] * len(outstanding.operations)
         for batched, result in zip(outstanding.operations, results, strict=True):
             if isinstance(result, Refused) and result.code == PARTITIONS_CHANGED and self._take_back(batched):
@@ -371,9 +374,9 @@ class Outbox:
         self._release_misrouted()
 
     def _take_back(self, batched: BatchedOperation) -> bool:
-        """Keeps refused appends of single messages to route them again.
+        """Keeps single messages that were refused because their topic gained partitions, to propose them again.
 
-        Returns False if they can't be rerouted here.
+        Returns False if the outbox can't choose new partitions for them. The submitter then gets the refusal.
         """
         live = [waiter for waiter in batched.waiters if not waiter.is_over]
         if any(waiter.keeps_route or rerouted(waiter.operation, 1) is None for waiter in live):
@@ -428,13 +431,13 @@ class Outbox:
         self._wait_again([*misrouted, *unapplied])
 
     def begin_epoch(self, epoch: int) -> None:
-        """Sequences start again at 1."""
+        """Starts the session with this number. Its commands are numbered from 1."""
         assert not self._outstanding
         self._epoch = epoch
         self._next_sequence = self._next_to_send = 1
 
     def stop(self) -> None:
-        """Ends every waiter. Operations with a sequence have an unknown outcome, and the others were not applied."""
+        """Ends every waiter. Operations that are in a command have an unknown outcome; the others were not applied."""
         for outstanding in self._outstanding:
             for waiter in _live(outstanding):
                 waiter.finish(ProposalResult(_unknown("the node stops")))

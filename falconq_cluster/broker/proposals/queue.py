@@ -1,8 +1,9 @@
 """The leader's proposal queue: which commands enter the log, and in which order.
 
 Rules:
-- In one term, the commands accepted from an origin's epoch have no gap and no repeat, and follow the last command that
-  was applied before the term's no-op (P9).
+- An origin numbers the commands of each of its sessions (*epochs*). Within one Raft term, the leader accepts them in
+  that order, without a gap or a repeat. It begins after the last one that was applied before the term's first entry
+  (P9).
 - A change of term clears the queue: the next leader reads each origin's position from its machine.
 - Its size is bounded by the number of members times what each may have outstanding.
 - Operations that this version can't decode are not appended (machine/commands/codec.py).
@@ -23,7 +24,7 @@ from falconq_cluster.machine.machine import Machine
 
 @dataclass(slots=True)
 class _Origin:
-    """Position of one origin in this term."""
+    """The session and the sequence number that the leader expects of one node's next command."""
 
     epoch: int
     next_sequence: int
@@ -33,7 +34,7 @@ class _Origin:
 class ProposalQueue:
     """Accepts commands while this node is the leader.
 
-    The log and the machine tolerate gaps and repeats; keeping them out saves work.
+    It drops commands that are repeated or out of order. The state machine would tolerate them, so this only saves work.
     """
 
     def __init__(self, machine: Callable[[], Machine], metrics: BrokerMetrics) -> None:
@@ -54,7 +55,10 @@ class ProposalQueue:
         return len(self._queue)
 
     def begin(self, term: int) -> bool:
-        """Accepts commands in `term`, whose no-op this node has applied as the leader. Returns whether that is new."""
+        """Starts to accept commands in `term`. Returns False if it already did.
+
+        This node must be the leader, and must have applied the term's first entry, its no-op.
+        """
         if term == self._term:
             return False
         self._reset(term)
@@ -74,7 +78,8 @@ class ProposalQueue:
     def offer(self, origin: str, epoch: int, sequence: int, command: bytes) -> int | None:
         """Accepts the command if it is the next one of its origin.
 
-        Returns the missing sequence if there is a gap, once for each gap; else None.
+        If an earlier command is missing, this returns that command's sequence number, but only the first time.
+        Otherwise it returns None.
         """
         known = self._origin(origin, epoch)
         if known is None:
@@ -100,18 +105,18 @@ class ProposalQueue:
         return taken
 
     def offer_opening(self, node: str, command: bytes) -> None:
-        """Accepts a node's opening, once in a term."""
+        """Accepts the command that opens a node's session, unless the same command was accepted in this term."""
         if self._term and self._openings.get(node) != command:
             self._openings[node] = command
             self._queue.append(command)
 
     def connections_changed(self) -> None:
-        """Reports the next gap of each origin again: frames and replies may have been lost."""
+        """Lets `offer` report each origin's missing command again, because the earlier report may have been lost."""
         for known in self._origins.values():
             known.is_gap_reported = False
 
     def origin_opened(self, node: str) -> None:
-        """Forgets the origin's old epoch; later commands under it are dropped."""
+        """Forgets a node's old session, because it has opened a new one. Commands of the old session are dropped."""
         self._origins.pop(node, None)
 
     def expected(self, origin: str) -> tuple[int, int] | None:
@@ -131,7 +136,7 @@ class ProposalQueue:
         return taken
 
     def _origin(self, origin: str, epoch: int) -> _Origin | None:
-        """The origin's position; None when `epoch` is not its current one."""
+        """Returns what is expected next from the origin, or None if `epoch` is not its current session."""
         if not self._term:
             return None
         state = self._machine().origin(origin)
@@ -144,7 +149,7 @@ class ProposalQueue:
 
 
 def has_header(command: bytes, header: Header) -> bool:
-    """Whether the command has this header; true for a version that can't be read."""
+    """Whether the command has this header. A command whose header this release can't read passes too."""
     try:
         return read_header(command) == header
     except CommandError:

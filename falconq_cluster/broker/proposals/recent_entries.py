@@ -23,7 +23,7 @@ class RecentEntries:
         self._times: list[EntryTimes | None] = [None] * KEPT
 
     def applied(self, index: int, made_ns: int) -> None:
-        """The entry was applied; its command had been made at `made_ns`."""
+        """Records the times of an entry that was just applied. Its command was made at `made_ns`."""
         progress = self._raft.progress_of(index)
         self._times[index % KEPT] = EntryTimes(
             index,
@@ -35,6 +35,6 @@ class RecentEntries:
         )
 
     def times_of(self, index: int) -> EntryTimes | None:
-        """None for an entry of other nodes' clients, and for one that is forgotten."""
+        """Returns an entry's times, or None if it had no request of this node's clients or is too old."""
         times = self._times[index % KEPT]
         return times if times is not None and times.index == index else None

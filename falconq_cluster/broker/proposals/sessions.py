@@ -1,8 +1,11 @@
-"""Session opening: how a node gets the epoch for its commands.
+"""Opens a node's session, which it needs in order to propose commands.
+
+The node proposes an *opening*, a command with a random nonce. The log index of that entry becomes the session's number
+(its *epoch*), which each later command carries.
 
 Rules:
-- Each start and each installed snapshot uses a new nonce; the epoch is the log index of the entry that carries it (P9).
-- A node whose earlier opening is applied late, under another nonce, opens again, since that ended its current epoch.
+- Each start and each installed snapshot opens a new session, with a new nonce (P9).
+- If an older opening of the node is applied late, it ends the current session, so the node opens another.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ NONCE_BYTES = 16
 
 
 class SessionOpening:
-    """Proposes this node's opening until it is applied."""
+    """Proposes the command that opens this node's session, again and again until it is applied."""
 
     def __init__(
         self,
@@ -44,7 +47,7 @@ class SessionOpening:
 
     @property
     def is_open(self) -> bool:
-        """Whether the latest opening is applied."""
+        """Whether the session is open, which it is once the latest command to open it has been applied."""
         return bool(self._nonce) and not self._command
 
     def begin(self) -> None:
@@ -54,7 +57,10 @@ class SessionOpening:
         self._propose_and_repeat()
 
     def opened(self, event: OriginOpened) -> bool:
-        """Whether the applied opening is this node's latest one; if not, and none is pending, starts another."""
+        """Handles an applied command that opens a session of this node, and returns whether it is the latest one.
+
+        An older one ends the current session. So another session is then opened, unless that is already under way.
+        """
         if event.nonce == self._nonce:
             self._command = b""
             self.stop()
@@ -64,7 +70,7 @@ class SessionOpening:
         return False
 
     def propose(self) -> None:
-        """Proposes the pending opening, if any: a new leader may not have it."""
+        """Sends the command that opens the session, if it is not applied yet. A new leader may not have it."""
         if not self._command:
             return
         leader = self._raft.leader
@@ -87,7 +93,7 @@ class SessionOpening:
 
 
 def is_opening_of(node: str, data: bytes) -> bool:
-    """Whether the command is the opening of this node and nothing else."""
+    """Whether the command opens a session of this node, and does nothing else."""
     try:
         command = decode_command(data)
     except CommandError:

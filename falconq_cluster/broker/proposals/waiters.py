@@ -3,7 +3,7 @@
 Rules:
 - Every waiter ends exactly once: with the operation's result, with an error that says whether it may have been applied,
   or cancelled.
-- A submitter's defect never reaches the apply that called it.
+- An exception in a submitter's callback never reaches the code that applies the log.
 """
 
 from __future__ import annotations
@@ -27,8 +27,11 @@ class ProposalResult(msgspec.Struct, frozen=True):
     """What has come of a proposed operation."""
 
     result: Result | FalconQError
-    """A result is exact and final. After an error of status 504 the operation may have been applied, or may still be;
-    after any other error it was not and never will be."""
+    """The state machine's final result, or an error if there is none.
+
+    After an error with status 504, the operation may have been applied, or may still be. After any other error it was
+    not applied and never will be.
+    """
     index: int = 0
     """Log index at which it was applied; 0 with an error."""
 
@@ -64,7 +67,7 @@ class Owner(Protocol):
     """The owner of a waiter."""
 
     def cancelled(self, waiter: Waiter) -> None:
-        """Called when an operation is cancelled before it has a sequence."""
+        """Called when an operation is cancelled before it has entered a command."""
 
 
 class Waiter:
@@ -107,11 +110,11 @@ class Waiter:
         self.deadline_ms = deadline_ms
         self.is_cancelled = False
         self.is_of_worker = operation.is_of_worker
-        """Whether the operation is a worker's. This stays true if it is replaced by one that serves several workers."""
+        """Whether the operation is a pull or a settlement. This stays true if a shared operation replaces it."""
         self.keeps_route = False
         """Whether its submitter, and not the outbox, reroutes the operation when the topic gains partitions (P16)."""
         self.claim = NEW_WORK
-        """Whether the machine is to treat it as accepted work (machine/room.py)."""
+        """How far the operation may go beyond limits on room, as a forward may (machine/room.py)."""
         self.request_count = 1
         """The number of requests that share the operation."""
         self.is_sequenced = False
@@ -122,10 +125,10 @@ class Waiter:
         return self._done is None
 
     def cancel(self) -> None:
-        """Cancels. An operation that has no sequence yet is dropped silently.
+        """Cancels the operation. If it is not in a command yet, it is dropped without a result.
 
-        One that has a sequence may still be applied and reports its result, but is not proposed under another
-        sequence.
+        If it is in a command, it may still be applied, and then reports its result. But if that command is never
+        applied, the operation is not proposed again.
         """
         self.is_cancelled = True
         if self._done is not None and not self.is_sequenced:
@@ -145,9 +148,9 @@ class Waiter:
 
 
 GRAIN_MS = 10
-"""Fine enough for request timeouts, coarse enough that a thousand requests share a bucket."""
+"""Deadlines are rounded up to a multiple of this, so that many requests share one timer."""
 EXPIRED_MAX = 100
-"""Items that expire in one loop iteration: each may answer a request, and the loop has other work."""
+"""At most this many items expire in one loop iteration, because each may have to send a response."""
 
 Item = TypeVar("Item")
 
@@ -223,7 +226,7 @@ class Pending(ABC, Generic[T]):
 
     def __init__(self, done: Callable[[T], None]) -> None:
         self.done: Callable[[T], None] | None = done
-        """None once it is over."""
+        """The callback for the result. It is None once the wait has finished or was cancelled."""
 
     def finish(self, result: T) -> None:
         """Reports the result, once."""

@@ -1,8 +1,8 @@
 """Merges the single publishes that arrive for a topic in one loop iteration into one batch.
 
 They then share a plan, their operations and their waiters, and each still gets its own result. Every other publish
-passes through unchanged. All of them are submitted in the order of their arrival, in the next loop iteration or when
-commands are made before that: a publish that just missed a commit round would need one of its own.
+passes through unchanged. All publishes are submitted in the order of their arrival, in the next loop iteration. If a
+command is made before that, they are submitted in time to join it, which saves a further commit.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class PendingPublish:
         self.wrap = wrap
         self.group: _Group | None = None
         self.release: Callable[[], None] | None = None
-        """This function returns what the publish has reserved of its token's quota."""
+        """This function frees the share of the token's quota that the publish has reserved."""
 
     def finish(self, result: PublishResult | FalconQError) -> None:
         """Reports the result, unless the publish was cancelled."""
@@ -94,7 +94,10 @@ class Coalescer:
         self.planner = Planner(engine.limits, engine.views)
         self._groups: list[_Group] = []
         self._open: dict[str, _Group] = {}
-        """Each topic's last group, if it has single publishes. Joining an earlier one would overtake the later ones."""
+        """By topic, the group that further single publishes may join.
+
+        It is always the topic's last group, because joining an earlier one would change the order.
+        """
         engine.before_commands.append(self._submit_all)
 
     def add(self, pending: PendingPublish) -> None:
@@ -119,7 +122,8 @@ class Coalescer:
     def _may_merge(self, topic: str) -> bool:
         """Whether publishes may be merged.
 
-        A missing topic or a rate limit forbids it, as either refuses a whole batch.
+        They may not if the topic is missing or has a rate limit, because a refusal would then hit the whole merged
+        batch.
         """
         return self._engine.topic_config(topic) is not None and not self._engine.limiters.is_limited(topic)
 

@@ -12,7 +12,7 @@ from functools import partial
 class _Turn:
     start: Callable[[bool], None]
     is_fresh: bool | None = None
-    """This is None until the wait is over."""
+    """Whether this node has caught up with the leader, or None while the publish still waits for that."""
 
 
 class Gate:
@@ -23,7 +23,8 @@ class Gate:
     def join(self, topic: str, start: Callable[[bool], None]) -> Callable[[bool], None]:
         """Queues a publish, and returns the function that ends its wait.
 
-        `start` is then called with that function's argument, once all earlier publishes of the topic have started.
+        That function takes `is_fresh`, which says whether this node has caught up. `start(is_fresh)` is called once the
+        wait has ended and all earlier publishes of the topic have started.
         """
         turn = _Turn(start)
         self.queues.setdefault(topic, deque()).append(turn)

@@ -1,7 +1,8 @@
 """Chooses a message's level and partition, and chooses again if its topic has gained partitions (P16).
 
 Rules:
-- A key has one partition for each number of partitions; adding one moves only keys that go to it.
+- A key's partition depends only on the number of partitions. When a partition is added, keys move only into the new
+  one.
 - An append records the number of partitions by which it was routed. If the client chose the partition, that number is
   0, and the append is never rerouted.
 """
@@ -29,8 +30,8 @@ NORMAL = "normal"
 def level_of(priority: str | int | None, levels: Sequence[str], default: str) -> int:
     """Returns the position of a level, given by name or position. Raises: unknown_priority.
 
-    `default` is the topic's default priority. None stands for it, and so does `normal` unless a level has that name.
-    A name may differ in case, unless that makes it ambiguous.
+    None selects `default`, the topic's default priority. So does `normal`, unless a level has that name. A name may
+    differ in case, unless that makes it ambiguous.
     """
     if priority is None:
         return levels.index(default) if default else 0
@@ -76,7 +77,7 @@ class RoundRobin:
             return 0
         turn = self._next.get(topic, 0)
         if len(self._next) >= _TURNS_MAX and topic not in self._next:
-            # Starting over costs only evenness, and bounds the memory for many topics.
+            # Forget all positions, to bound the memory. That only makes the spread over partitions less even.
             self._next.clear()
         self._next[topic] = turn + 1
         return turn % partitions
@@ -88,12 +89,12 @@ def partitions_in(config: TopicConfig | None) -> int:
 
 
 def is_stale(operation: ClientOperation, partitions: int) -> bool:
-    """Whether the append was routed by another number of partitions than its topic has."""
+    """Whether the append's partition was chosen when the topic had a different number of partitions."""
     return isinstance(operation, Append | AppendMany) and operation.routed_by not in (0, partitions)
 
 
 def rerouted(operation: ClientOperation, partitions: int) -> ClientOperation | None:
-    """The append of a single message, routed again for `partitions` partitions; None for any other operation."""
+    """Returns a single message's append with its partition chosen anew, or None for any other operation."""
     if isinstance(operation, Append) and operation.count == 1:
         partition = _routed(operation.records, operation.partition, partitions)
         return replace(operation, partition=partition, routed_by=partitions)

@@ -1,10 +1,10 @@
 """Turns a batch into append operations. The planner does no I/O.
 
-It routes each message to a partition and a level, and collects the messages of each into runs. A run becomes one
-record batch. It ends when it is full, or at a message with other options, so messages keep their order. Each run is
-one operation, except that all runs of an atomic batch are the parts of a single one. The number of parts is limited, so
-an atomic batch keeps a separate run open for each delay. That is safe, because a delayed message enters the topic later
-anyway.
+It routes each message to a partition and a level, and collects the messages of each into runs. A run becomes one record
+batch. It ends when it is full, or at a message with other options, so messages keep their order. Each run is one
+operation, except that all runs of an atomic batch are the parts of a single one. An operation has a limited number of
+parts, so an atomic batch groups messages with the same delay even if others lie between them. That changes no order,
+because a delayed message enters the topic later anyway.
 
 The planner validates everything that depends on the topic's settings, and the state machine validates it again.
 """
@@ -56,13 +56,13 @@ _PARTS_MAX = MachineLimits().append_parts_max
 
 
 class _Shape(msgspec.Struct, frozen=True, gc=False):
-    """What the messages of one run have in common."""
+    """What the messages of one record batch have in common, apart from their partition and level."""
 
     timing: Timing
     is_routed: bool
     """Whether the planner chooses the partition."""
     keyed_as: type[AppendKeyed | AppendEach] | None
-    """The operation for several messages with idempotency keys, or None if they have none."""
+    """The operation type that appends several of these messages if they have idempotency keys, or else None."""
     count_max: int
     bytes_max: int
     keep_ms: int = 0
@@ -122,7 +122,8 @@ class Plan:
         self._turn: int | None = None
         """The batch's own round-robin position, or None if it uses the node's round robin."""
         if batch.is_atomic and batch.idempotency_key and (any(batch.partition_keys) or _names_partitions(batch)):
-            # A retry gets the first try's positions part by part, so it must group its messages in the same way.
+            # Derive the round-robin start from the idempotency key, so that a retry groups its messages like the first
+            # try. The stored result of that try lists offsets by group, and would not match otherwise.
             self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
         self._may_create = batch.may_create and planner.limits.auto_create
         if topic is None and not self._may_create:
@@ -131,7 +132,8 @@ class Plan:
             return
         self._runs = self._runs_of(indexes, is_due_later=False)
         if batch.is_atomic and len(self._runs) > _PARTS_MAX and any(each.due_ms for each in batch.options.values()):
-            # A due time may have passed, but the clock must not decide: a retry has to be grouped like the first try.
+            # There are too many parts, so also group the messages by due time. Do so even for due times that have
+            # passed, because a retry must be grouped like the first try, whatever the clock says.
             self._runs = self._runs_of(indexes, is_due_later=True)
         if batch.is_atomic and self.errors:
             index, error = next(iter(self.errors.items()))
@@ -157,7 +159,10 @@ class Plan:
             yield self._atomic_operation()
 
     def _runs_of(self, indexes: Sequence[int], *, is_due_later: bool) -> list[_Run]:
-        """With `is_due_later`, an atomic batch treats every message that has a due time as delayed."""
+        """Groups the messages into runs, each of which becomes one record batch.
+
+        With `is_due_later`, an atomic batch groups its messages by due time as well as by delay.
+        """
         runs: list[_Run] = []
         for run in self._group(indexes, is_due_later=is_due_later):
             runs += self._split(run) if len(run.indexes) > 1 else (run,)
@@ -197,7 +202,8 @@ class Plan:
                 continue
             if options is not None:
                 if not is_atomic and (options.expected_last_offset is not None or options.idempotency_key in own_keys):
-                    open_runs.clear()  # Its result depends on earlier messages, so no later one may pass this one.
+                    # This message's result depends on the messages before it, so no later one may join an earlier run.
+                    open_runs.clear()
                 if options.idempotency_key is not None:
                     own_keys.add(options.idempotency_key)
             delay_ms, _, due_ms, _ = shape.timing
@@ -249,13 +255,15 @@ class Plan:
         if is_alone:
             count_max = 1
         elif options.idempotency_key is not None or batch.idempotency_key is not None:
-            # `AppendKeyed` is the smaller one, but it derives keys and digests itself and has no timing.
+            # Prefer `AppendKeyed`, which is smaller than `AppendEach`. It works only if the machine can derive the keys
+            # and digests itself, and the messages have no delay or expiry.
             is_simple = options.idempotency_key is None and batch.traceparent is None and timing == _UNTIMED
             is_simple = is_simple and not self.topic.default_priority
             keyed_as = AppendEachKept if keep_ms else AppendKeyed if is_simple else AppendEach
             count_max = min(count_max, KEYED_COUNT_MAX) if planner.views().version >= keyed_as.since else 1
         if timing != _UNTIMED:
-            # Near the limits on delayed messages each one is accepted or refused by itself.
+            # Near the limits on delayed messages, give each message its own operation, so that those that still fit are
+            # accepted.
             has_room = planner.views().may_delay_many(batch.topic, planner.limits.capacity)
             count_max, bytes_max = min(count_max, TIMED_COUNT_MAX if has_room else 1), min(bytes_max, TIMED_BYTES_MAX)
         return _Shape(timing, options.partition is None, keyed_as, count_max, bytes_max, keep_ms)
@@ -308,7 +316,9 @@ class Plan:
         producer, key = options.producer, batch.key_of(index)
         if producer is None and key is None:
             return None
-        # The digest must leave out the trace context. If no digest is sent, each node computes it from the record.
+        # The digest tells a retry from a different message with the same key. Without one, each node computes it from
+        # the stored record. So send one where that would be wrong, as when the record has a trace context, which may
+        # differ in a retry.
         needs_digest = needs_digest or options.ignores_content or batch.records[index] is not self._records[index]
         digest = self._digest(index) if needs_digest or self.topic.default_priority else b""
         return DedupeId(key or "", 0, digest) if producer is None else DedupeId(producer.id, producer.sequence, digest)
@@ -319,7 +329,7 @@ class Plan:
         return digest_of((self._named_level(self._batch.priorities[index]), self._batch.records[index]))
 
     def _named_level(self, priority: Priority) -> int:
-        """Returns the level for a digest. It ignores the topic's default, which may change before a retry."""
+        """Returns the level to hash into a digest. It ignores the topic's default, which may change before a retry."""
         return level_of(priority, self.config.levels, "")
 
     def _expected(self, indexes: Sequence[int]) -> tuple[tuple[int, int], ...]:
@@ -369,7 +379,7 @@ def _keeping(append: AppendMany, keeps_ms: list[int]) -> AppendManyKept:
 
 
 def _are_alike(all_options: dict[int, Options], count: int) -> bool:
-    """Whether all these messages have the same options, and none that concern a message by itself."""
+    """Whether all `count` messages have equal options, with no partition, producer, idempotency or unique key."""
     first = all_options.get(0)
     if first is None or first.partition is not None or first.idempotency_key or first.producer or first.unique:
         return False

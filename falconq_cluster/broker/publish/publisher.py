@@ -77,7 +77,7 @@ class Publisher:
     def plan_beside(self, batch: PublishBatch, account: Account | None) -> AppendMany:
         """Charges and plans a batch that travels in another batch's operation, as the final job of a forward does.
 
-        The token's quotas admit it together with that other batch.
+        The token's quotas are only charged here. They are checked when that other batch is published.
         Raises: FalconQError.
         """
         topic = self._engine.topic_row(batch.topic)
@@ -89,7 +89,7 @@ class Publisher:
             account.usage.take(len(batch.records), batch.payload_bytes)
         [(append, _)] = plan.operations()
         assert isinstance(append, AppendMany)
-        return replace(append, routed_by=0)  # It is not planned again if the topic gains partitions.
+        return replace(append, routed_by=0)  # With `routed_by=0`, the append stays valid if the topic gains partitions.
 
     def _claim_of(self, batch: PublishBatch) -> Claim:
         source = "" if batch.source is None else batch.source[0]
@@ -98,9 +98,9 @@ class Publisher:
         )
 
     def _note_waits(self, batch: PublishBatch, done: Done, result: PublishResult | FalconQError) -> None:
-        """Passes on the result of accepted work.
+        """Passes the result of a publish that may use the reserve, such as a forward, to `done`.
 
-        A refusal for lack of room is recorded, because its sender will wait.
+        A refusal for lack of room is first recorded in `room_waits`, because the sender will wait and try again.
         """
         error = result if isinstance(result, FalconQError) else next(iter(result.errors.values()), None)
         if error is not None:
@@ -135,7 +135,8 @@ class Publisher:
             if not usage.has_room(size := batch.payload_bytes):
                 views = self._engine.views()
                 claim = claim_of_batch(views, batch)
-                # `freed_bytes` counts whole records, so `added` must too, or small messages would gain room.
+                # `freed_bytes` includes each record's overhead, so `added` must too. Otherwise replacing a small
+                # message with an equal one would seem to free room.
                 added = sum(map(len, batch.records)) if claim.freed_bytes else size
                 usage.check_stored(added, claim, views.backlog_bytes(batch.topic), len(batch.records))
             usage.take(len(batch.records), size)

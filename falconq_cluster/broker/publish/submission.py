@@ -33,15 +33,17 @@ WORK_PER_ITERATION = 2_000
 OPERATION_WORK = 20
 """An operation costs as much as this many messages."""
 OUTSTANDING_MAX = 1_000
-"""A batch has at most this many operations without a result. Applying them at once takes about 10 ms."""
+"""At most this many operations of a batch await their results at a time. Applying them takes about 10 ms."""
 
 _APPENDED = Appended, AppendedMany
 
 Done = Callable[[PublishResult | FalconQError], None]
 """The callback of a publish. An error instead of a result applies to all messages."""
 Wrap = Callable[[AppendMany, Sequence[int]], ClientOperation]
-"""A function that embeds the append of an atomic batch in another operation. It also gets the indexes of the messages
-in the order of their ids."""
+"""A function that embeds the append of an atomic batch in another operation, such as a forward.
+
+Its second argument lists the messages' indexes in the batch, in the order in which the append stores them.
+"""
 
 
 class Submission:
@@ -73,7 +75,7 @@ class Submission:
         self._waiters: list[Waiter] = []
         self._misrouted: list[int] = []
         self._unsubmitted_count = 0
-        """The outbox holds room for this many operations of the plan."""
+        """The number of planned operations that are not submitted yet. The outbox has reserved places for them."""
         self._outstanding_count = 0
         self._is_step_due = False
         self._keeps_route = False
@@ -99,12 +101,19 @@ class Submission:
             waiter.cancel()
 
     def _start_when_fresh(self, indexes: Sequence[int]) -> None:
-        """Starts after a brief refresh, since another node may just have created the topic with its own priorities."""
+        """Starts after briefly trying to catch up with the leader.
+
+        The topic is missing here, but another node may just have created it, perhaps with other priorities than the
+        default.
+        """
         start = self._planner.gate.join(self._batch.topic, partial(self._start, indexes))
         self._engine.freshness.try_briefly(lambda refusal: start(refusal is None))
 
     def _start(self, indexes: Sequence[int], is_fresh: bool | None = None) -> None:  # noqa: FBT001
-        """`is_fresh` says whether the leader confirmed this node's state, and is None before that was requested."""
+        """Plans the messages at these indexes, and begins to submit them.
+
+        `is_fresh` says whether this node has caught up with the leader, and is None if it has not tried to.
+        """
         if self._done is None:
             return
         engine, batch = self._engine, self._batch
@@ -134,7 +143,8 @@ class Submission:
             plan.errors, count = dict.fromkeys(indexes, detached(error)), 0
         self._result.errors.update(plan.errors)
         self._plan, self._operations, self._unsubmitted_count = plan, plan.operations(), count
-        # The outbox reroutes only single messages. Those must not overtake the ones that are planned again here.
+        # If the topic gains partitions, the outbox can reroute only operations with one message. If the plan has larger
+        # ones, reroute all its operations here instead, so that the messages keep their order.
         self._keeps_route = plan.has_shared_operations
         self._step()
 
@@ -224,7 +234,11 @@ class Submission:
     def _add_ranges(
         self, appended: Appended | AppendedMany, log_index: int, indexes: Sequence[int], first_index: int = 0
     ) -> None:
-        """`first_index` is the first part of the ids if an earlier publish has appended the messages."""
+        """Adds the positions of appended messages to the batch's result.
+
+        For a duplicate, `first_index` is the number before the dot in the ids that the earlier publish gave. Otherwise
+        it is 0.
+        """
         id_index = first_index or log_index + self._engine.views().state.imports.id_shift
         index, uniqueness, start = min(log_index, id_index), None, 0
         if type(appended) is AppendedUnique:

@@ -27,7 +27,8 @@ def stored_records(batch: PublishBatch) -> list[bytes]:
         if headers_length == NO_HEADERS:
             return pack(message_length, key_length, len(alone)) + record[start:] + alone
         own = record[-headers_length:]
-        # Only an escape sequence can hide a name from the search, so most headers need not be decoded.
+        # Decode the headers only if they may have a trace header, which is if they contain `"trace` or an escape
+        # sequence.
         names = _decode_headers(own) if _BACKSLASH in own or own.find(b'"trace') >= 0 else {}
         if "traceparent" in names:
             return record

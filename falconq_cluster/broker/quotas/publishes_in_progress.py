@@ -16,11 +16,11 @@ from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 
 SLOT_BYTES = 1024
-"""This much of a batch of small messages costs about as much as a single publish."""
+"""A publish takes one more slot for each this many bytes, which cost about as much as a single publish."""
 OVERBOOKING = 2
 """Tokens below their equal share may enter until this many times `slots_max` slots are taken in total."""
 REFUSALS_COUNT, REFUSALS_MS = 2, 1
-"""This many refusals are sent at this interval, which takes at most a sixth of a core."""
+"""At most `REFUSALS_COUNT` refusals are sent every `REFUSALS_MS`. That takes at most a sixth of a CPU core."""
 
 
 class AdmissionControl:
@@ -39,7 +39,7 @@ class AdmissionControl:
         self._is_turn_due = False
 
     def enter(self, connection: object, token: object, body_bytes: int) -> bool:
-        """Whether the connection's publish has its slots now, or had them already."""
+        """Tries to take slots for the connection's publish. Returns whether it has them, also from an earlier call."""
         if connection in self._entered:
             return True
         own_count, most = self._taken.get(token, 0), self._slots_max
@@ -53,7 +53,7 @@ class AdmissionControl:
         return True
 
     def leave(self, connection: object) -> None:
-        """The connection's publish is over, if it had one."""
+        """Frees the slots of the connection's publish, if it has any."""
         entered = self._entered.pop(connection, None)
         if entered is None:
             return
@@ -64,7 +64,10 @@ class AdmissionControl:
             del self._taken[token]
 
     async def refusal(self) -> FalconQError:
-        """Waits for its turn, and returns the error for a publish that got no slot. `requests_max` bounds the wait."""
+        """Returns the error for a publish that got no slot, after a wait that limits the rate of refusals.
+
+        The queue needs no limit of its own, because `requests_max` bounds the requests in progress.
+        """
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._refused[turn] = None
         if not self._is_turn_due:

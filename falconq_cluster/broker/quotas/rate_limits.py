@@ -34,7 +34,7 @@ class Bucket:
     def __init__(self, rate: int, now_ms: int) -> None:
         self.rate = rate
         self._left = rate * 1000
-        """Thousandths of a unit; below 0 after more was taken than there was."""
+        """What is left in the bucket, in thousandths of a unit. It is negative after more was taken than was there."""
         self._at_ms = now_ms
 
     def wait_ms(self, now_ms: int) -> int:
@@ -60,7 +60,7 @@ class PublishLimiter:
         self._bytes = Bucket(quotas.bytes_per_second, now_ms) if quotas.bytes_per_second else None
 
     def wait_ms(self, now_ms: int) -> int:
-        """Returns how long a bucket will be empty; 0 if none is."""
+        """Returns how long a publish must wait until neither bucket is empty, or 0 if it need not wait."""
         return max((each.wait_ms(now_ms) for each in (self._messages, self._bytes) if each is not None), default=0)
 
     def check(self, now_ms: int) -> None:
@@ -88,7 +88,7 @@ class TopicLimiters:
         self._limiters: dict[str, PublishLimiter] = {}
 
     def is_limited(self, topic: str) -> bool:
-        """Whether the topic has such a quota."""
+        """Whether the topic has a quota on publishes or bytes per second."""
         return self._of(topic) is not None
 
     def check(self, topic: str) -> None:
@@ -98,7 +98,11 @@ class TopicLimiters:
             limiter.check(self._clock.monotonic_ms())
 
     def spend(self, operation: ClientOperation, *, is_promised: bool) -> None:
-        """Counts what the operation publishes. Raises: quota_exceeded, unless it was checked for its whole batch."""
+        """Charges the operation's messages to their topic's rate limit.
+
+        Raises: quota_exceeded, except with `is_promised`, which means that the operation's whole batch was checked
+        before.
+        """
         if isinstance(operation, AckAndAppend):
             if isinstance(operation, ForwardSteps) and operation.final is not None:
                 self.spend(operation.final, is_promised=True)

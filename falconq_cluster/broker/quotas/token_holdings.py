@@ -1,4 +1,4 @@
-"""Quotas of a token on what its topics hold together: remembered keys and messages in flight.
+"""Quotas of a token on what its topics hold together: remembered idempotency keys and messages in flight.
 
 Rules:
 - The node that gets a request decides before it proposes. It counts its own state, plus the requests that it has
@@ -68,7 +68,7 @@ class _SummedQuota(ABC):
         """What the topic holds."""
 
     def _recount(self, *topics: str) -> QuotaUsage:
-        """Updates the sum for these topics, and for all if it is old; returns the state that it read."""
+        """Recounts these topics, or all the token's topics every `SUM_MS`. Returns the view that it read."""
         views = self._engine.views().holdings(self._engine.raft.elapsed_ms())
         now_ms = self._engine.clock.monotonic_ms()
         if self._summed_ms is None or now_ms - self._summed_ms >= SUM_MS:
@@ -92,7 +92,7 @@ class _KeyQuota(_SummedQuota):
         self._reserved: Counter[tuple[str, KeyName]] = Counter()
         """(topic, key) -> publishes in progress that may add it."""
         self._expiry_ms = 0
-        """Elapsed time at which the next keys are forgotten; unknown if it is past."""
+        """The elapsed time at which the next idempotency keys are forgotten. A time in the past means unknown."""
 
     def try_reserve(self, topic: str, names: Collection[KeyName], claim: Claim) -> Release | None:
         wanted = [(topic, name) for name in names]
@@ -119,7 +119,8 @@ class _KeyQuota(_SummedQuota):
             if (release := self.try_reserve(topic, new, claim)) is not None:
                 done(release)
             else:
-                # The first attempt of a retried publish may have gone through another node a moment ago.
+                # Catch up with the leader and look again. This may be a retry, whose keys a first try through another
+                # node has just stored, and those need no room.
                 self._engine.freshness.try_briefly(lambda _: self._find_new(topic, list(new), set(), decide))
 
         self._engine.clock.call_later(0, partial(self._find_new, topic, list(names), set(), try_locally))
@@ -148,7 +149,8 @@ class _KeyQuota(_SummedQuota):
 
     def _refusal(self, count: int) -> FalconQError:
         wait_ms = max(0, self._expiry_ms - self._recount().elapsed_ms)
-        # Publishes in progress may turn out to be repeats, and then there is room at once.
+        # Name a time to retry only if the stored keys alone leave no room. Keys that publishes in progress have
+        # reserved may turn out to be duplicates, which frees their room at once.
         retry_ms = wait_ms if count <= self._most < self._total + count else None
         advice = (
             f"its topics remember {self._total + len(self._reserved)} keys, and {count} more don't fit; "
@@ -186,8 +188,9 @@ class _InFlightQuota(_SummedQuota):
         count = min(count, max(1, ready_count + new_count))
         if self._room < count:
             self._recount(*self._counts)  # Messages of its other topics may be settled by now.
-            # No operation asks for redeliveries alone, so the scheduler may choose new messages in their place.
-            # Without a limit on this excess, a worker that never acknowledges could fill the shared in-flight table.
+            # Redeliveries may exceed the quota. But a pull can't ask for redeliveries only, so it may get new messages
+            # instead. Limit that excess, or a worker that never acknowledges could use up the cluster's limit on
+            # messages in flight.
             excess_max = views.held_per_consumer_max(self._engine.limits.capacity)
             room, again_count = self._room_for(topic, consumer, views), ready_count - self._reserved[topic, consumer]
             if new_count:
@@ -204,7 +207,8 @@ class _InFlightQuota(_SummedQuota):
     def _room_for(self, topic: str, consumer: str, views: QuotaUsage) -> int:
         """Returns how many more leases the consumer may take.
 
-        Jobs that wait for room may hold the whole quota, so the consumers that can free that room get a reserve.
+        Jobs whose forwards wait for room keep their leases, and may use up the token's quota. So a consumer whose work
+        can free that room may go beyond the quota, into its reserve.
         """
         is_awaited = self._engine.room_waits.is_relieved_by(topic)
         claim = Claim(self._engine.limits.reserve_percent) if is_awaited else NEW_WORK
@@ -212,7 +216,10 @@ class _InFlightQuota(_SummedQuota):
         return leases_that_fit(self._most, self._most - self._room, claim, own_count)
 
     def _show_use(self, topic: str, consumer: str, elapsed_ms: int) -> None:
-        """A refused pull never reaches the log, so an empty settlement keeps its consumer from expiring as idle."""
+        """Proposes an empty settlement if the consumer might otherwise expire as idle.
+
+        A refused pull never reaches the log, so it does not count as a use of the consumer.
+        """
         engine = self._engine
         if engine.views().consumers.is_to_be_used(topic, consumer, elapsed_ms):
             deadline_ms = engine.clock.monotonic_ms() + USE_DEADLINE_MS

@@ -2,8 +2,9 @@
 
 Rules:
 - Requests and rates are counted at this node alone; stored bytes are those of the cluster.
-- A token may have `SHARE` times as many requests in progress as there is room for others (dynamic thresholds: Choudhury
-  and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998). A full node refuses the token with most requests first.
+- A token's requests in progress may number up to `SHARE` times the node's free places for requests (dynamic thresholds:
+  Choudhury and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998). A full node refuses the token with most requests
+  first.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 REQUESTS, CONNECTIONS = "requests", "connections"
 """Names of quotas, as in HTTP."""
 SHARE = 8
-"""A single busy token gets 8/9 of `requests_max`, and two busy tokens get 8/17 each."""
+"""A token may have this many times as many requests in progress as the node has free places for requests.
+
+So a single busy token gets 8/9 of `requests_max`, and two busy tokens get 8/17 each.
+"""
 STORED_MS = 1000
 """The sum of a token's stored bytes is reused for this long, because computing it visits each of its topics."""
 TOKENS_MAX = 4096
@@ -35,11 +39,11 @@ TOKENS_MAX = 4096
 
 
 StoredBytes = Callable[[Sequence[str]], tuple[int, int]]
-"""Takes patterns of topics, as in roles, and returns what `Views.stored_bytes` does."""
+"""Takes topic patterns, and returns the topics' stored bytes and how many of them are dead letters and outcomes."""
 
 
 def whose_of(name: str, *, is_web_token: bool) -> str:
-    """Returns the words by which a token's usage is kept, and by which refusals name it."""
+    """Returns the token's label, which is the key of its usage and also names it in error messages."""
     return f"web token '{name}'" if is_web_token else f"token '{name}'"
 
 
@@ -76,7 +80,10 @@ class Usage:
         self._stored_now = stored_bytes
         self._stored_bytes = self._remains_bytes = 0
         self._mark_bytes: int | None = None
-        """What was stored when this node began to admit only writes that close a circle (machine/room.py)."""
+        """The stored bytes at the moment when ordinary writes no longer fitted the token's quota, or None if they fit.
+
+        Writes that would otherwise wait for each other may still add half a reserve to this level (machine/room.py).
+        """
         self._stored_ms: int | None = None
         """When the stored bytes were last summed up."""
         self._topics: Sequence[str] = ()
@@ -93,7 +100,7 @@ class Usage:
         self._topics, self._stored_ms = topics, None
 
     def wait_ms(self) -> int:
-        """Returns how long its rates allow no publish."""
+        """Returns how long the token must wait until its rate limits allow a publish, or 0."""
         return self._limiter.wait_ms(self._now_ms())
 
     def check_rates(self) -> None:
@@ -151,7 +158,7 @@ class Counted(Protocol):
 
     usage: Usage | None
     owner: Usage | None
-    """The token among whose connections it counts."""
+    """The usage of the token toward whose limit on connections this one counts."""
 
     def dismiss(self) -> None:
         """Closes it, once its client has had time to read a response."""
@@ -188,7 +195,8 @@ class Usages:
         self._token_quotas: WeakValueDictionary[TokenLimits, TokenQuota] = WeakValueDictionary()
         """The quotas by their limits.
 
-        Web tokens of one name may differ in roles, and switching back resumes the count.
+        Web tokens with the same name may have different roles, and so different limits. When requests alternate between
+        them, each finds its earlier counts here.
         """
         self._requests = 0
         """The number of requests in progress, over all tokens."""
@@ -226,11 +234,15 @@ class Usages:
     def charge(self, whose: str, count: int, size: int) -> None:
         """Counts messages that were published for the token without a request, if this node has seen it."""
         if (usage := self._usages.get(whose)) is not None:
-            usage.wait_ms()  # This fills the buckets up to now, or the time before would pay for these messages.
+            # Refill the rate limits first, or a later refill for the idle time would cancel this charge.
+            usage.wait_ms()
             usage.take(count, size)
 
     def begin(self, connection: Counted, usage: Usage | None) -> None:
-        """Counts a request, once. Raises: quota_exceeded, overloaded."""
+        """Counts the connection's request for the token, unless it already counts.
+
+        Raises: quota_exceeded, overloaded.
+        """
         if usage is None or connection.usage is not None:
             return
         if usage.connections_max and connection.owner is not usage:
@@ -244,13 +256,13 @@ class Usages:
         self.resume(connection, usage)
 
     def resume(self, connection: Counted, usage: Usage) -> None:
-        """Counts a request that goes on."""
+        """Counts the connection's request for the token, without checking any limit."""
         connection.usage = usage
         usage.requests += 1
         self._requests += 1
 
     def end(self, connection: Counted) -> None:
-        """The connection's request is over, if it had one."""
+        """Stops counting the connection's request, if it has one."""
         if self.admission is not None:
             self.admission.leave(connection)
         if connection.usage is not None:
@@ -260,7 +272,7 @@ class Usages:
 
 
 def disown(connection: Counted) -> None:
-    """The connection counts for no token any more."""
+    """Stops counting the connection toward its token's limit on connections."""
     if connection.owner is not None:
         connection.owner.connections -= 1
         connection.owner = None

@@ -2,7 +2,7 @@
 
 One query to the leader is outstanding at a time. It serves every request that arrived before it was sent, and later
 requests share the next one. The reply does not prove that its sender still leads; linearizable.py does that (P17).
-Every wait has a deadline, and a node that is unfit does not wait.
+Every wait has a deadline, and a node that can't serve does not wait.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from falconq_cluster.raft.frames import FreshIndex, FreshIndexQuery
 from falconq_cluster.raft.ports import RaftView
 
 RESEND_MS = 250
-"""A query is sent again after this time, because a leader drops it while it takes no commands."""
+"""A query for the commit index is sent again after this time, because a leader that is not ready yet drops it."""
 
 
 class IndexWait(Pending[bool]):
@@ -119,9 +119,10 @@ class Freshness:
         self._timer: Timer | None = None
 
     def confirm(self, done: Confirmed) -> None:
-        """Calls `done` once this node has applied all that is committed now, as it must before it reports an absence.
+        """Calls `done` once this node has applied all that is committed now.
 
-        It waits as long as a write would wait for a leader, because the alternative is an error.
+        A request must do this before it reports that something does not exist. It waits as long as a write would wait
+        for a leader, because giving up means an error for the client.
         """
         self._begin(max(self._limits.fresh_wait_ms, self._limits.no_leader_wait_ms), done)
 
@@ -188,7 +189,10 @@ class Freshness:
             self._raft.send(leader, FreshIndexQuery(self._round))
 
     def _ask_again(self) -> None:
-        """Refuses the requests that are past their deadline. The round stays, so a slow reply to it still counts."""
+        """Refuses the requests that are past their deadline, and sends the query again for the others.
+
+        The query keeps its number (`_round`), so a slow reply to the earlier copy still counts.
+        """
         self._timer = None
         now_ms = self._clock.monotonic_ms()
         over = [done for give_up_ms, done in (*self._asking, *self._next) if give_up_ms <= now_ms]

@@ -18,7 +18,7 @@ from falconq_cluster.raft.frames import ReadIndex, ReadIndexQuery
 from falconq_cluster.raft.ports import RaftView
 
 NONCE_BYTES = 6
-"""Round numbers start at a random 48-bit number, so that a late reply to this node's previous process matches none."""
+"""Queries are numbered from a random 48-bit start, so that a late reply to one from before a restart matches none."""
 
 
 class Read(Pending[FalconQError | None]):
@@ -93,7 +93,7 @@ class LinearizableReads:
             self._raft.ask_read_index(confirmed)
 
     def reply_received(self, result: ReadIndex) -> None:
-        """Handles a reply, whose sender was the leader after the query was sent."""
+        """Handles a reply. Its sender needs no check, because a quorum confirmed it as the leader after the query."""
         self._confirmed(result.round, result.index)
 
     def leadership_changed(self) -> None:
@@ -179,7 +179,8 @@ class LinearizableReads:
         if not self._asking and not self._next:
             self._cancel_timer()
         elif was_asking:
-            self._ask()  # If it was the last read of its round, that round's reply won't start the next one.
+            # If no read awaits the outstanding query any more, its reply is ignored, so send the next query now.
+            self._ask()
 
     def _expired(self, read: Read) -> None:
         self._leave(read)

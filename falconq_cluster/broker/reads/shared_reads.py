@@ -10,15 +10,18 @@ T = TypeVar("T")
 
 
 class SharedReads(Generic[T]):
-    """A request gets the result of a read that began after it arrived, so sharing shows it nothing older."""
+    """Lets requests share a read. Each gets the result of a read that began after it arrived, so none is stale."""
 
     def __init__(self) -> None:
         self._turn = asyncio.Lock()
         self._next: dict[Hashable, list[T]] = {}
-        """For each key, the place for the result of the read that begins next."""
+        """For each key, an empty list that will receive the result of the next read. Waiting requests share it."""
 
     async def result(self, key: Hashable, read: Callable[[], Awaitable[T]]) -> T:
-        """Requests with the same key want the same result. If the one that reads is cancelled, the next one reads."""
+        """Returns the result of `read`, which runs once for all waiting requests with the same key.
+
+        If the request that runs it is cancelled, the next one runs it again.
+        """
         shared = self._next.setdefault(key, [])
         try:
             async with self._turn:
@@ -26,7 +29,7 @@ class SharedReads(Generic[T]):
                     self._close(key, shared)
                     shared.append(await read())
         finally:
-            self._close(key, shared)  # A request that is cancelled before its turn may have been the only one.
+            self._close(key, shared)  # Also after a cancellation, or the entry in `_next` might never be removed.
         return shared[0]
 
     def _close(self, key: Hashable, shared: list[T]) -> None:

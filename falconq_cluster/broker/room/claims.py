@@ -18,11 +18,11 @@ from falconq_cluster.machine.room import Claim, Depth
 from falconq_cluster.machine.views.topics import Views
 
 LOOKUPS_MAX = 100
-"""A batch is credited with this many of the unique jobs that it replaces."""
+"""At most this many of a batch's unique keys are looked up, to find the room that replacing their jobs frees."""
 
 
 def claim_of_batch(views: Views, batch: PublishBatch) -> Claim:
-    """Returns the batch's claim with its credit."""
+    """Returns the batch's claim on room, including the room that it frees by settling or replacing jobs."""
     if batch.source is not None and batch.leases:
         return views.claim_of_forward(*batch.source, batch.leases, batch.claim)
     unique = {each.unique.unique_key: None for each in batch.options.values() if each.unique is not None}
@@ -30,9 +30,14 @@ def claim_of_batch(views: Views, batch: PublishBatch) -> Claim:
 
 
 def disk_depth_allowed(views: Views, operation: ClientOperation, claim: Claim, mark_bytes: int) -> Depth:
-    """Returns how low the disks may be for this operation."""
+    """Returns how far into the disks' reserve this operation may write.
+
+    A disk is low if it has less than `mark_bytes` free.
+    """
     if isinstance(operation, Redrive | RedriveMessage | RedriveInOrder | RedriveFromQueue):
-        return Depth.LAST_RESERVE  # A dead letter is deleted when its job returns, and only a retry lets that job end.
+        # A redrive may use the whole reserve, because it deletes the dead letter that it copies, and the job can end
+        # only if it is retried.
+        return Depth.LAST_RESERVE
     written: ClientOperation = operation
     if isinstance(operation, AckAndAppend):
         claim = views.claim_of_forward(operation.topic, operation.consumer, operation.leases, claim)

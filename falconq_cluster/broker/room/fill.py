@@ -8,11 +8,11 @@ from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import REJECT
 
 FULL = 0.99
-"""A topic is full from this fill level on, whatever size its messages have."""
+"""A topic counts as full once it has used this share of a limit, however small its messages are."""
 
 
 def fill_of(state: State, topic: TopicState) -> float | None:
-    """Returns the used share of the tightest limit that refuses any publish, or None if the topic has none."""
+    """Returns the used fraction of the topic's fullest limit that refuses publishes, or None without such a limit."""
     retention = topic.config.retention
     if not (retention.bytes or retention.messages or topic.quotas.stored_bytes):
         return None  # Fast path: most topics have no limit of size.
@@ -34,6 +34,9 @@ def drops_for_size(topic: TopicState) -> bool:
 
 
 def lost_dead_letter_count(state: State, topic: TopicState) -> int:
-    """Returns how many dead letters retention has dropped from this dead-letter topic, or from this topic's."""
+    """Returns how many dead letters retention has dropped from the topic's dead-letter topic.
+
+    If `topic` is itself a dead-letter topic, its own losses are counted.
+    """
     letters = topic if topic.is_dead_letters else dead_letters_of(state, topic)
     return 0 if letters is None else letters.lost_count

@@ -1,7 +1,8 @@
-"""Remembers which accepted work waits for room, at this node or at another member.
+"""Remembers which writes wait for room, at this node or at another member.
 
-Nothing of this is in the log, because a node refuses many writes before it proposes them. A worker repeats its write
-every few seconds, and a wait is forgotten once that has stopped.
+It covers only *accepted work*, such as forwards, which jobs need in order to finish. Nothing of this is in the log,
+because a node refuses many writes before it proposes them. A worker repeats a refused write every few seconds, and the
+wait is forgotten once that has stopped.
 """
 
 from __future__ import annotations
@@ -17,25 +18,28 @@ from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, RE
 from falconq_cluster.machine.operations.topics import TOPICS_MAX
 
 REMEMBERED_MS = 10_000
-"""A wait is over when its write was not refused for this long."""
+"""A wait for room is forgotten once its write has not been refused for this long."""
 WAITS_MAX = 1000
-"""Further waits are not shown until some of these are over."""
+"""A node remembers at most this many waits for room, and ignores further ones until some have ended."""
 DISKS = "disk_low_bytes"
 _BY_CODE = {"topic_full": "retention", "disk_low": DISKS, "dedupe_full": "dedupe_max", "delayed_full": "delayed_max"}
 _OF_CALLER = "token."
 
 
 class RoomWait(msgspec.Struct, frozen=True, gc=False):
-    """Writes into one topic that one limit refuses. Bulletins carry it, so a new field needs a default."""
+    """Writes into one topic that wait because one limit refuses them.
+
+    Members send this to each other, and may run different releases, so a new field needs a default.
+    """
 
     target: str
     """The topic that is written."""
     limit: str
-    """The name of the limit, which is one of a few: see `limit_of`."""
+    """The name of the limit that refuses the writes, such as `retention` or `disk_low_bytes`. See `limit_of`."""
     source: tuple[str, str] | None
-    """The topic and the consumer whose jobs wait. It is None for a schedule, and for a publish that names none."""
+    """The topic and the consumer whose jobs wait. It is None for a schedule, and for a publish without a source."""
     detail: str
-    """The last refusal, which says what to do."""
+    """The message of the last refusal, which tells the user what to do."""
     since_ms: int
     """The wall time of the first refusal."""
 
@@ -63,7 +67,7 @@ class RoomWaits:
         self._unannounced: dict[tuple[str, str, tuple[str, str] | None], RoomWait] = {}
 
     def note(self, target: str, error: FalconQError, source: tuple[str, str] | None = None) -> None:
-        """Notes that this node has refused accepted work, if that was for lack of room."""
+        """Records that a write into `target` waits, if `error` refused it for lack of room."""
         if (limit := limit_of(error)) is not None:
             wait = self._add(RoomWait(target, limit, source, error.message, self._clock.wall_ms()))
             if wait is not None and len(self._unannounced) < WAITS_MAX:
@@ -75,7 +79,7 @@ class RoomWaits:
             self._add(wait)
 
     def to_announce(self) -> list[RoomWait]:
-        """Returns the waits for the next bulletin."""
+        """Returns the waits that this node has noted since the last call, for its next report to the other members."""
         waits, self._unannounced = list(self._unannounced.values()), {}
         return waits
 
@@ -97,7 +101,7 @@ class RoomWaits:
         return bool(reached)
 
     def is_relieved_by(self, topic: str) -> bool:
-        """Whether finishing this topic's jobs may free room that accepted work waits for."""
+        """Whether finishing this topic's jobs may free room that a refused write, such as a forward, waits for."""
         return any(
             wait.target == topic or ((wait.limit == DISKS or wait.is_of_token) and (wait.source or ("",))[0] != topic)
             for wait in self.current()

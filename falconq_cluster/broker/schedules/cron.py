@@ -64,7 +64,10 @@ def is_fixed_time(expression: str) -> bool:
 
 
 def has_later_syntax(expression: str) -> bool:
-    """Whether release 0.3.0 can't read the expression, so that a leader with that release would refuse its runs."""
+    """Whether the expression has syntax that release 0.3.0 can't read.
+
+    A leader of that release would refuse its runs.
+    """
     if expression.lower() in _SHORTHANDS:
         return expression.lower() in ("@midnight", "@annually")
     return _fields_of(expression) != expression.upper().split()

@@ -46,14 +46,15 @@ from falconq_cluster.machine.stored_settings import TopicConfig
 PAGE_BYTES_MAX = 1 << 20
 """A page of schedules ends once their messages have this size."""
 ASKING_BYTES = 10_000
-"""Looking up a schedule's last job for one consumer counts as this many bytes toward `PAGE_BYTES_MAX`."""
+"""Each lookup of a skipping schedule's last job, one per consumer, counts as this many bytes of a page."""
 STEP_SCHEDULES = 500
 
 
 class Schedules:
     """Serves the requests about schedules on one node. Each method raises FalconQError.
 
-    `if_version` is the version that the schedule must have, or one of `*_VERSION`, as for a topic.
+    `if_version` is the version that the schedule must have, or else `ANY_VERSION` (no condition), `EXISTING_VERSION`
+    (it must exist) or `MISSING_VERSION` (it must not).
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class Schedules:
         self._waits = waits
 
     def charge_runs_to(self, usages: Usages) -> None:
-        """Makes the runs that this node proposes as the leader count toward their tokens' rate limits for requests."""
+        """Makes each run that this node proposes as the leader use up the publish rate of the schedule's token."""
         self._engine.upkeep.schedule_shares.charge = usages.charge
 
     @property
@@ -147,7 +148,7 @@ class Schedules:
         if_version: int = ANY_VERSION,
         deadline_ms: int,
     ) -> ScheduleInfo:
-        """Creates or replaces the schedule, which `account` then owns. Only another timing changes its next run."""
+        """Creates or replaces the schedule, which `account` then owns. Its next run changes only if its timing does."""
         limits, size = self._engine.limits, len(msgspec.msgpack.encode(astuple(settings.message)[:-1]))
         if size > limits.schedule_bytes_max:
             text = f"the message has {size} bytes, and schedule_bytes_max is {limits.schedule_bytes_max}"
@@ -163,7 +164,7 @@ class Schedules:
             try:
                 return await self._changed(operation, deadline_ms)
             except FalconQError as error:
-                if error.code.code != "precondition_failed":  # Otherwise a run or another change came first.
+                if error.code.code != "precondition_failed":  # Retry if a run or a change came first.
                     raise
 
     def _setting(
@@ -180,7 +181,8 @@ class Schedules:
         next_ms, topic = first_run_ms(timing, now_ms), found.name
         if found.is_dead_letters:
             raise FalconQError("bad_request", f"topic {topic!r} holds dead letters, so it can't have a schedule")
-        part_of(found, name, settings.message, next_ms)  # The runs of a message that doesn't fit would all be refused.
+        # This raises if the topic lacks the message's partition or priority, which would make every run fail.
+        part_of(found, name, settings.message, next_ms)
         row = found.schedules.get(name)
         expected = _expected_version(row, if_version)
         if row is not None and timing.cron and (spans := spans_of(row)) and max(last for _, last in spans) >= next_ms:
@@ -193,7 +195,8 @@ class Schedules:
             )
             raise bad_field("keepOutcomeMs", text)
         priority = settings.message.priority
-        # A leader from before kept schedules would refuse every run whose priority is no level, as `normal` may be.
+        # Use `SetKeptSchedule`, which needs a newer cluster version, if outcomes are kept or the priority is not
+        # exactly a level's name, as with `normal`. An older leader would refuse every run with such a priority.
         is_late = settings.keep_ms or (isinstance(priority, str) and priority not in found.config.levels)
         is_early = self._engine.views().version < SetOwnedSchedule.since and not is_late
         if is_early and not (timing.cron and has_later_syntax(timing.cron)):
@@ -206,7 +209,7 @@ class Schedules:
     def _share(self, account: ScheduleAccount | None) -> int:
         """Returns how many schedules the token may have.
 
-        A token with quotas leaves a ninth of the free places to others.
+        A token with quotas may use 8/9 of what other tokens have left of `schedules_max`.
         """
         limits, index = self._engine.limits, self._engine.views().state.schedules
         most = index.count + limits.schedules_max + 1

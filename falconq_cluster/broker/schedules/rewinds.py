@@ -1,7 +1,8 @@
-"""Brings schedules back after log time has gone back, as after a clock that was a year ahead has been corrected.
+"""Moves schedules' next runs earlier after log time has gone back, as when a clock that was ahead is corrected.
 
-An interval begins again. A cron expression goes on from the corrected time, but leaves out the planned times that have
-had their runs, unless it would be silent for longer than `schedule_hold_ms_max` because of them.
+A schedule with an interval counts it anew from the corrected time. A cron schedule goes on from the corrected time, and
+skips the times for which it has already run. If that would silence it for longer than `schedule_hold_ms_max`, it runs
+for those times again.
 """
 
 from __future__ import annotations

@@ -37,7 +37,11 @@ def stored_message(views: Views, topic: str, name: str) -> MessageTemplate:
 
 
 def part_of(topic: TopicState, name: str, message: MessageTemplate, at_ms: int) -> tuple[Part, int]:
-    """Returns the message of the run for this time, and its `routed_by`. Raises: FalconQError if it doesn't fit."""
+    """Returns the message of the run at `at_ms`, and the partition count by which its partition was chosen.
+
+    That count is 0 if the schedule names the partition. Raises: FalconQError if the topic lacks the message's partition
+    or priority.
+    """
     count, partition = topic.config.partitions, message.partition
     if partition is None:
         # The runs of a schedule without a key stay in one partition, and so in order.
@@ -55,8 +59,8 @@ def part_of(topic: TopicState, name: str, message: MessageTemplate, at_ms: int) 
 def due_runs(topic: TopicState, name: str, message: MessageTemplate, *, now_ms: int, late_ms_max: int) -> list[DueRun]:
     """Returns the next run of a schedule that is due.
 
-    If that run is missed and skipped, the following run is returned too if it is due. In a later entry it might be too
-    late as well, so a schedule that always has to wait for its turn would never publish.
+    If that run is skipped for being too late, and the following run is due, both are returned. Left for a later entry,
+    the following run might become too late as well, and on a busy leader the schedule would never publish.
     """
     row = topic.schedules[name]
     runs = [_run_at(topic, name, message, row.next_ms, now_ms=now_ms, late_ms_max=late_ms_max)]
@@ -75,13 +79,14 @@ def _run_at(
         if due_ms > missed_to_ms or not row.options.skips_missed:
             part, routed_by = part_of(topic, name, message, due_ms)
     except FalconQError as error:
-        # A leader that can't compute the time leaves the schedule due soon, so that another one can go on.
+        # Report the run as refused. If the next time could not be computed, `next_ms` stays in the near future, so that
+        # the schedule is tried again, perhaps by another leader.
         refusal = error.code.code
     return DueRun(topic.name, name, row.version, due_ms, next_ms, missed_count, part, routed_by, refusal)
 
 
 def spans_of(row: ScheduleRow) -> tuple[Span, ...]:
-    """Returns the planned times that the schedule is known to have run for, in order."""
+    """Returns the sorted ranges (first, last) of planned times for which the schedule is known to have run."""
     return row.spans if row.streak is None else tuple(sorted((*row.spans, row.streak)))
 
 

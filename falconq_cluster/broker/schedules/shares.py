@@ -1,9 +1,10 @@
 """Holds the runs of schedules to the quotas of the tokens that set them.
 
-- Every run takes one publish of its token's rate, whatever comes of it. So the rate also bounds the leader's CPU time.
+- Every run counts as one publish toward its token's rate, even if it is skipped or refused. So the rate also bounds the
+  leader's CPU time.
 - While a token is over its rate, its runs wait at no cost. While it is over `storedBytes`, they wait for room.
-- Runs go before the token's own publishes at the leader, which get what is left of the rate.
-- A schedule keeps the quotas that its token had, for the time after the token has expired or was revoked.
+- At the leader, runs use the token's rate first. The token's own publishes get what is left.
+- A schedule stores its token's quotas, so that they still apply after the token has expired or was revoked.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from falconq_cluster.machine.stored_settings import Quotas
 from falconq_cluster.machine.views.topics import Views
 
 REST_MS_MIN = 100
-"""A token that is over its rate rests this long at least, so that its runs share entries."""
+"""Once a token has exceeded its rate, its runs pause for at least this long, so that several then share an entry."""
 
 
 @dataclass(slots=True)
@@ -30,14 +31,17 @@ class _Share:
     """What the schedules of one token have used."""
 
     token: TokenRow | None
-    """The token that had the owner's name when the count began."""
+    """The stored token that owned the schedules when counting began. None means a web token, or one that is gone."""
     usages: dict[OwnerQuotas | None, Usage]
-    """The usage for each set of quotas that schedules have recorded. While `token` exists, the only key is None."""
+    """While `token` exists, this has one usage, under the key None.
+
+    Otherwise the quotas that each schedule has stored apply, and there is one usage for each distinct set of them.
+    """
     rests_until_ms: int = 0
 
 
 class Shares:
-    """The leader's count of what each token's schedules use. A new leader begins with a full second of each rate."""
+    """The leader's count of what each token's schedules use. A new leader begins with a full one-second burst."""
 
     def __init__(self, views: Callable[[], Views], clock: Clock, limits: BrokerLimits) -> None:
         self._views, self._clock = views, clock

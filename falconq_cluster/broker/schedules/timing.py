@@ -25,7 +25,11 @@ from falconq_cluster.machine.commands.schedules import Timing
 STEPS_MAX = 3000
 """At most this many local times are tried for one run. No clock changes by more than a day, which is 1,440 minutes."""
 _ZONE_NAME = re.compile(r"[A-Z][A-Za-z0-9_+-]*(/[A-Za-z0-9][A-Za-z0-9_+-]*){0,2}")
-"""This leaves out files such as `localtime`, which mean another zone on each machine, and Python's own."""
+"""The allowed form of a time zone's name.
+
+`ZoneInfo` opens the name as a file, so this rejects `localtime`, whose zone differs between machines, and Python's
+package files.
+"""
 
 
 def runs_after(timing: Timing, after_ms: int, *, anchor_ms: int) -> Iterator[int]:
@@ -43,7 +47,7 @@ def runs_after(timing: Timing, after_ms: int, *, anchor_ms: int) -> Iterator[int
                 raise bad_cron(timing.cron, f"has no next time within {STEPS_MAX} steps")
     except FalconQError:
         raise
-    except Exception as error:  # The leader computes this, and would stop again after each election.
+    except Exception as error:  # The leader runs this code, so an uncaught error would stop each new leader in turn.
         raise bad_cron(timing.cron, f"has no next time that can be computed: {type(error).__name__}") from error
 
 
@@ -56,10 +60,14 @@ def first_run_ms(timing: Timing, now_ms: int) -> int:
 
 
 def _instants(expression: str, zone: ZoneInfo, after_s: int) -> Iterator[int | None]:
-    """Yields the runs' times in seconds, in order, from about `after_s` on. A match that has no run yields None."""
+    """Yields the runs' times in seconds, in order, from about `after_s` on.
+
+    A match in an hour that the clocks skip yields None, unless the expression names fixed times.
+    """
     start, is_fixed = datetime.fromtimestamp(after_s, zone).replace(tzinfo=None, fold=0), is_fixed_time(expression)
     if not is_fixed:
-        # In the first pass of a repeated hour, the earlier matches of that hour are yet to come again.
+        # When the clocks go back, an hour occurs twice. If `after_s` is in its first occurrence, start the search
+        # earlier, because the matches that have passed will occur again.
         start -= timedelta(seconds=_readings(start, zone)[1] - after_s)
     second_pass: deque[int] = deque()
     for local in local_times(expression, start):
@@ -75,9 +83,10 @@ def _instants(expression: str, zone: ZoneInfo, after_s: int) -> Iterator[int | N
 
 
 def _readings(local: datetime, zone: ZoneInfo) -> tuple[int, int]:
-    """Returns the seconds of a local time by the zone's offsets before and after a change of the clocks (PEP 495).
+    """Returns a local time as two Unix times: by the zone's offset before a change of the clocks, and after it.
 
-    They are equal for most times. The first is lower for a time that is repeated, and higher for one that is skipped.
+    They are equal for most times. The first is lower for a time that is repeated, and higher for one that is skipped
+    (PEP 495).
     """
     return round(local.replace(tzinfo=zone, fold=0).timestamp()), round(local.replace(tzinfo=zone, fold=1).timestamp())
 
@@ -98,5 +107,5 @@ def _zone(name: str) -> ZoneInfo:
         raise error
     try:
         return ZoneInfo(name)
-    except Exception as cause:  # It opens files and imports packages by this name, which can fail in many ways.
+    except Exception as cause:  # `ZoneInfo` opens files and imports packages by this name, which can fail in many ways.
         raise error from cause

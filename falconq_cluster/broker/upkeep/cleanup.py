@@ -1,11 +1,12 @@
-"""Leader-side expiry sweep: proposes Expire for consumers with something to expire, and for unfinished redrives.
+"""The leader proposes `Expire` for consumers that have something to expire, and for unfinished redrives.
 
 Rules:
 - At most one Expire is outstanding in a term (P12, P15).
-- What an entry leaves undone is in the next Expire, `trim_interval_ms` later; a redrive with a rate waits for its time.
-- Consumers that are due by time alone are found by scanning all of them in rounds, a bounded number every
+- Work that did not fit into an entry goes into the next Expire, `trim_interval_ms` later. A redrive with a rate limit
+  waits until that limit allows more.
+- No event reports that time has run out, so the leader scans all consumers again and again, a bounded number every
   `expire_interval_ms`.
-- Nothing kept here decides anything: the next leader finds what is due in the machine's state.
+- This module keeps no state that matters: the next leader finds what is due in the machine's state.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.raft.ports import RaftView
 
 LOOKED_AT_MAX = 2_000
-"""Topics, consumers and levels that are scanned in one loop iteration: about 2 ms."""
+"""One loop iteration scans at most this many topics, consumers and priority levels, which takes about 2 ms."""
 
 
 class ExpirySweep:
@@ -46,10 +47,10 @@ class ExpirySweep:
         self._timer: Timer | None = None
         self._sweep_timer: Timer | None = None
         self._due: dict[tuple[str, str], None] = {}
-        """(topic, consumer); each is checked again before it is proposed."""
+        """Each (topic, consumer) that seemed to have something to expire. It is checked again before it is proposed."""
         self._redrives: dict[str, None] = {}
         self._to_scan: deque[tuple[str, str]] = deque()
-        """(topic, last consumer scanned) of the rest of this round."""
+        """The topics that the current scan has yet to visit, each with the last consumer that it has scanned there."""
 
     def _state(self) -> State:
         return self._machine().state
@@ -98,7 +99,7 @@ class ExpirySweep:
         return [encode_command(Command("", 0, 0, operations))]
 
     def left_undone(self, event: LeftUndone) -> None:
-        """Schedules what an entry had no room for."""
+        """Queues the consumers and redrives that an entry could not finish, for the next `Expire`."""
         if not self._raft.is_leader:
             return
         self._due |= dict.fromkeys(event.consumers)
@@ -106,7 +107,7 @@ class ExpirySweep:
         self._propose_soon()
 
     def applied(self) -> None:
-        """Allows the next Expire, a little later."""
+        """Notes that the outstanding `Expire` was applied, so that the next one may follow after a short pause."""
         self._term = 0
         self._propose_soon()
 

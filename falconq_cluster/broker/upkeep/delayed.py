@@ -2,10 +2,10 @@
 
 Rules:
 - Due times are log time (P11).
-- One ReleaseDelayed is outstanding in a term. While due messages remain, more may be outstanding, up to a bound,
-  because clients wait for the messages and a single command would spend most of its time waiting for disks (P12).
-- This module keeps no state that matters: the next due time is in the machine's state, where the next leader finds
-  it. A ReleaseDelayed that finds nothing due changes nothing.
+- Normally one ReleaseDelayed is outstanding at a time. While due messages remain, up to `OUTSTANDING_MAX` are. One at a
+  time would be too slow, because each spends most of its time waiting for disks (P12).
+- This module keeps no state that matters: the next due time is in the machine's state, where the next leader finds it.
+  A ReleaseDelayed that finds nothing due changes nothing.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from falconq_cluster.raft.ports import RaftView
 WAIT_MS_MAX = 10_000
 """A distant due time is checked again after this long, because log time and the node's clock may drift (P11)."""
 OUTSTANDING_MAX = 8
-"""Each takes about 3 ms to apply, and other entries wait behind them."""
+"""At most this many `ReleaseDelayed` are outstanding. Each takes about 3 ms to apply, and delays other entries."""
 
 
 class DelayedRelease:
@@ -32,10 +32,10 @@ class DelayedRelease:
         self._state = state
         self._clock = clock
         self._term = 0
-        """The term in which the next two counts are valid."""
+        """The Raft term for which `_outstanding_count` and `_outstanding_max` are valid."""
         self._outstanding_count = 0
         self._outstanding_max = 1
-        """This doubles with each entry that leaves due messages behind."""
+        """How many commands may be outstanding now. It doubles with each entry that leaves due messages unreleased."""
         self._timer: Timer | None = None
         self._timer_ms = 0
         """Log time for which the timer is set."""
@@ -46,13 +46,13 @@ class DelayedRelease:
             self._term, self._outstanding_count, self._outstanding_max = self._raft.term, 0, 1
         if not self._is_due():
             return []
-        # After a backlog more may be outstanding than are wanted now.
+        # `_outstanding_max` falls back to 1 when a backlog ends, so the difference can be negative.
         count = max(0, self._outstanding_max - self._outstanding_count)
         self._outstanding_count += count
         return [encode_command(Command("", 0, 0, [ReleaseDelayed()]))] * count
 
     def applied(self) -> None:
-        """Allows the next ReleaseDelayed, or two while there is more to do than one can."""
+        """Notes an applied `ReleaseDelayed`. If due messages remain, twice as many commands may be outstanding."""
         self._outstanding_count = max(0, self._outstanding_count - 1)
         self._outstanding_max = min(2 * self._outstanding_max, OUTSTANDING_MAX) if self._is_due() else 1
         self.consider()
@@ -62,7 +62,7 @@ class DelayedRelease:
         return next_ms is not None and next_ms <= self._raft.log_time_ms()
 
     def consider(self) -> None:
-        """Proposes or sets the timer, if this node is the leader: the next due time may have changed."""
+        """On the leader, proposes a release if a message is due, or else sets a timer for the next due time."""
         next_ms = self._state().next_release_ms
         if next_ms is None or not self._raft.is_leader:
             return

@@ -1,11 +1,11 @@
 """The leader releases each final job once its steps have ended, and cancels the steps of cancelled flows.
 
 Each of these duties is stored as a *task*. The leader walks through a task's steps, and stops at the first one that has
-not ended. An event for that step's page of ids resumes the walk. The leader also checks all tasks in a slow *round*,
-which finds the ends that no event announces.
+not ended. The walk resumes when an event reports a change in that step's *page*, a block of 64 successive ids. The
+leader also checks all tasks in a slow *round*, which finds the ends that no event announces.
 
-Nothing that is kept here decides anything: a new leader walks from the start, and the machine refuses a verdict that a
-redrive has made obsolete (P33).
+This module keeps no state that matters. A new leader walks from the start. If a redrive revives a step after the leader
+has seen it end, the state machine refuses to finish the task (P33).
 """
 
 from __future__ import annotations
@@ -31,15 +31,18 @@ from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.raft.ports import RaftView
 
 TASKS_MAX = 20_000
-"""The leader keeps the walks of this many tasks in memory. Further tasks are checked only by the round."""
+"""The leader remembers its position in the steps of this many flows. Only the periodic scan checks further ones."""
 GATHER_MS = 10
-"""A walk goes on this long after an event, so that it passes many steps at once."""
+"""After a step has ended, the leader waits this long before it checks the flow, so that one check covers many steps."""
 ROUND_COUNT, ROUND_EVERY_MS, ROUND_REST_MS = 5, 100, 1_000
-"""The round takes this many tasks at this interval, and rests at its end."""
+"""The periodic scan of all flow tasks checks `ROUND_COUNT` of them every `ROUND_EVERY_MS`.
+
+After the last task it pauses for `ROUND_REST_MS`.
+"""
 CATCH_UP_COUNT = 50
-"""The first round after an election or a move takes this many at a time, and waits only for `GATHER_MS`."""
+"""After an election or a move between shards, the first scan checks this many tasks every `GATHER_MS`."""
 TRIES_MAX = 3
-"""After this many entries in a row without progress, a task waits for the next round."""
+"""If this many log entries in a row have not advanced a flow's task, the task is left to the periodic scan."""
 _TASK_WORK = 10
 
 Page = tuple[int, int]
@@ -50,9 +53,9 @@ class _Task:
     revision: int
     walk: Walk
     watched: tuple[str, Page] | None = None
-    """The topic and the page of the step that it waits for."""
+    """The topic of the step that the task waits for, and the block of 64 message ids that contains the step's id."""
     tried: tuple[JobRef | None, int] = (None, 0)
-    """The job for which the task last needed an entry, and the number of entries in a row that were for this job."""
+    """The job for which the task last proposed a log entry, and how many times in a row it has done so for that job."""
 
 
 class FlowRunner:
@@ -64,12 +67,15 @@ class FlowRunner:
         self._tasks: dict[bytes, _Task] = {}
         self._due: dict[bytes, None] = {}
         self.watched: dict[str, dict[Page, dict[bytes, None]]] = {}
-        """The keys of the tasks that wait, by topic and page."""
+        """The store keys of the waiting tasks, by the topic and the block of ids of the step that each waits for."""
         self._must_check = self._is_proposed = self._is_catching_up = False
         self._needs_time = False
-        """Whether a step has expired since the last entry. Only a new entry proves that no worker got it in time."""
+        """Whether an entry is needed only to advance the stored time, because a step has expired since the last one.
+
+        Only a new entry proves that no worker got the step before it expired.
+        """
         self._round_key, self._round_ms = keys.FLOW_TASK, 0
-        """Where the round goes on, and when by the monotonic clock."""
+        """The store key at which the periodic scan of all tasks resumes, and the monotonic time at which it does."""
         self._timer: Timer | None = None
         self._timer_ms = 0
 
@@ -94,7 +100,7 @@ class FlowRunner:
         return []
 
     def applied(self) -> None:
-        """Allows the next entry."""
+        """Notes that the proposed `AdvanceFlows` was applied, so that the next one may be proposed."""
         self._is_proposed = False
         self._check_in(0)
 
@@ -106,12 +112,12 @@ class FlowRunner:
         self._wake(self.watched.get(event.topic, {}).get((event.log_index, event.page), ()))
 
     def topic_changed(self, topic: str) -> None:
-        """A purge, or the loss of the topic or of a consumer, may have ended any of its steps."""
+        """Rechecks all tasks that wait for steps in this topic, since a purge or a deletion may have ended those."""
         for waiting in self.watched.get(topic, {}).values():
             self._wake(waiting)
 
     def resume(self) -> None:
-        """Begins a fast round, because this node may have become the leader, or a family may have arrived."""
+        """Starts a fast scan of all tasks, because this node may now lead, or topics may have moved here."""
         if self._term != self._raft.term or not self._raft.is_leader:
             self.stop()
             self._term, self._is_proposed = self._raft.term, False
@@ -143,7 +149,7 @@ class FlowRunner:
         self._check_in(0)
 
     def _go_round(self, views: Views) -> bool:
-        """Makes the round's next tasks due, if it is time. Returns False if there are no tasks at all."""
+        """Queues the next tasks of the periodic scan for a check, if it is time. Returns False if no tasks exist."""
         now_ms, start = self._clock.monotonic_ms(), self._round_key
         if now_ms < self._round_ms:
             return True
@@ -172,7 +178,9 @@ class FlowRunner:
         if task is None or task.revision != revision:
             task = _Task(revision, Walk(row.awaited or Steps.of(row.job)))
         if row.awaited is not None and not views.messages.is_delayed(topic, row.job.log_index, row.job.number):
-            task.walk = Walk(None)  # Its deadline has come, or it was cancelled or purged.
+            # The final job is no longer delayed: its deadline has come, or it was cancelled or purged. So its steps
+            # need no more checks.
+            task.walk = Walk(None)
         tried = self._cancel(steps, task, row, advance) if row.awaited is None else self._await(steps, task)
         if task.walk.branch is None:
             advance.finished.append((row.job, revision))
@@ -185,7 +193,11 @@ class FlowRunner:
             self._keep_task(key, task)
 
     def _await(self, steps: StepViews, task: _Task) -> JobRef | None:
-        """Watches the first step that has not ended. Returns it instead if the next entry will make it expire."""
+        """Finds the task's first step that has not ended, and records it in `task.watched`.
+
+        If that step is past its expiry and only a new log entry is needed to end it, the step is returned instead. In
+        all other cases this returns None.
+        """
         if (seen := next((each for each in steps.read(task.walk) if not each.has_ended), None)) is None:
             return None
         if seen.job is not None and steps.log_time_ms < seen.job.expires_ms <= self._raft.log_time_ms():

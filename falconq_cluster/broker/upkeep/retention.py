@@ -1,13 +1,14 @@
-"""Leader-side retention sweep: proposes the commands that trim and erase, while they have work.
+"""The leader proposes the commands that remove old, excess or settled messages and erase deleted data.
 
 Rules:
-- At most one of them is outstanding in a term, and the next one waits `trim_interval_ms`, so that trimming millions of
-  messages leaves the log to clients (P12).
-- A busy work queue always has newly settled messages. While commands keep up with them and room is not needed, its next
-  scan waits `REST_MS`, because each command costs all members a sync.
-- Nothing kept here decides anything: the next leader finds what is left in the machine's state.
-- A topic that grows too large is proposed at once, or scanned at once if settled messages may make room. For age and
-  settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one loop iteration.
+- At most one such command is outstanding in a term, and the next one waits `trim_interval_ms`, so that trimming
+  millions of messages leaves the log to clients (P12).
+- A busy work queue always has newly settled messages. While the commands remove them fast enough and the topic has
+  room, its next scan waits `REST_MS`, because each command costs all members a sync.
+- This module keeps no state that matters: the next leader finds what is left in the machine's state.
+- A topic that grows too large is trimmed at once. If removing settled messages may be enough, it is first scanned for
+  them. For age and settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one
+  loop iteration.
 - A topic is not scanned again until what its last scan found is applied, so that a scan knows of all settled messages
   that the topic still has (P15).
 """
@@ -32,10 +33,10 @@ from falconq_cluster.raft.ports import RaftView
 TOPICS_MAX = 200
 """Topics that are scanned in one loop iteration, or named by one command."""
 LOOKS_MAX = 4_000
-"""Cost of the scans in one loop iteration, as RetentionScanner counts it: about 2 ms."""
+"""The scans of one loop iteration do at most this many units of `RetentionScanner`'s work, which take about 2 ms."""
 REST_MS = 100
 ITEMS_MAX = 500
-"""Once its scans name this many positions, a command takes no more scans: it can't trim and erase more at a time."""
+"""A command takes no further topics once it names this many positions to trim, since one entry can't remove more."""
 
 
 class RetentionSweep:
@@ -59,7 +60,7 @@ class RetentionSweep:
         self._term = 0
         """Term in which a retention command is outstanding; 0 when none is."""
         self._scanned_term = 0
-        """The term in which the results below were found."""
+        """The Raft term in which the scan results in the following fields were found."""
         self._timer: Timer | None = None
         self._scan_timer: Timer | None = None
         self._sweep_timer: Timer | None = None
@@ -69,27 +70,33 @@ class RetentionSweep:
         self._first_over = ""
         """The topic of `_over` that went first in the last command."""
         self._found: dict[str, tuple[Found, list[LevelGaps]]] = {}
-        """topic -> what its consumers' progress allows to be removed, not proposed yet."""
+        """By topic, the messages that a scan found removable because consumers have passed them.
+
+        They await a command.
+        """
         self._settled: dict[str, RetentionScanner] = {}
         """By topic, a scan that has found settled messages behind unsettled ones, which are not proposed yet."""
         self._full: dict[str, RetentionScanner] = {}
         """Like `_settled`, but for topics that may be too large even without their settled messages."""
         self._proposed: dict[str, None] = {}
-        """The topics that the outstanding command names. They may have more to remove than one command can."""
+        """The topics in the outstanding command. They are scanned again afterwards, as it may not remove everything."""
         self._changed: dict[str, None] = {}
-        """Recently changed topics; they are scanned before the round goes on."""
+        """Recently changed topics. They are scanned ahead of those in `_round`."""
         self._resting: dict[str, None] = {}
         """Topics that move to `_changed` when `_rest_timer` fires."""
         self._round: deque[str] = deque()
-        """Topics left in this round."""
+        """The topics that the current periodic pass over all trimmable topics has yet to scan."""
         self._is_round_busy = False
-        """Whether the round's last step has found work. The next one then does not wait for its interval."""
+        """Whether the last scans of `_round` found settled messages.
+
+        If so, the next ones start without the usual pause.
+        """
         self._scan: RetentionScanner | None = None
         """The unfinished scan."""
         self._kinds: deque[Callable[[], AnyOperation | None]] = deque(
             (self._erase_deleted, self._drop_overflow, self._remove_settled, self._trim_levels)
         )
-        """The kinds of commands take turns."""
+        """The functions that each build one kind of command. They take turns, so that no kind starves."""
 
     def take(self) -> list[bytes]:
         """On the leader: the command to append now, if one is due."""
@@ -103,7 +110,10 @@ class RetentionSweep:
         return [encode_command(Command("", 0, 0, [operation]))]
 
     def _has_caught_up(self) -> bool:
-        """Whether no command of an earlier term can still be applied. Forgets what was found in such a term."""
+        """Whether this node has applied an entry of the current term, so that no older command can still take effect.
+
+        When the term has changed, this also discards the scans that such a command could have made outdated.
+        """
         if self._scanned_term != self._raft.term:
             self._scanned_term = self._raft.term
             self._changed |= self._proposed | dict.fromkeys(self._full)
@@ -126,7 +136,8 @@ class RetentionSweep:
         if not self._full:
             return None
         scans = self._take_scans(self._full)
-        # The other scans would be outdated by their turn, so they only remove the settled messages they found.
+        # The scans that did not fit into this command will be outdated by the next one. So use them only to remove the
+        # settled messages that they found, and not to drop messages for size.
         self._settled |= self._full
         self._full.clear()
         return DropOverflow([scan.full_topic for scan in scans])
@@ -168,7 +179,7 @@ class RetentionSweep:
         return retention_command(over, scans, gaps)
 
     def _in_turn(self, names: list[str]) -> list[str]:
-        """Lets another topic go first each time, because one with a long sweep takes all that a command may do."""
+        """Orders the topics so that another one is first each time, because the first may use up a whole command."""
         names.sort(key=lambda name: (name <= self._first_over, name))
         self._first_over = names[0] if names else self._first_over
         return names
@@ -179,7 +190,10 @@ class RetentionSweep:
         return topic is not None and is_over(state, topic, self._raft.log_time_ms(), self._raft.elapsed_ms())
 
     def applied(self, *, keeps_up: bool) -> None:
-        """Allows the next command, a little later."""
+        """Notes that the outstanding command was applied, and schedules new scans of its topics.
+
+        The next command follows after `trim_interval_ms`.
+        """
         self._term, state = 0, self._machine().state
         for name in self._proposed:
             may_rest = keeps_up and name in state.topics and not needs_room(state, state.topics[name])
@@ -236,7 +250,7 @@ class RetentionSweep:
         self.consider()
 
     def _sweep(self) -> None:
-        """Scans the next topics of the round; a round ends before the next one begins."""
+        """Continues the periodic pass over all trimmable topics, unless a topic's scan is still unfinished."""
         self._sweep_timer = None
         if self._scan is None:
             self._scan_topics(is_round=True)

@@ -35,19 +35,19 @@ ScheduleName = tuple[str, str]
 """The topic and the name of a schedule."""
 
 WAIT_MS_MAX = 1_000
-"""The next run is looked up again after this time, because clocks drift and a paused family may be served again."""
+"""The leader checks for due runs at least this often, because clocks drift and a family's move may end."""
 ROOM_REST_MS = 1_000
 """A run that has found no room is tried again after this time."""
 WORK_MAX = 100
-"""An entry ends after this many runs."""
+"""One log entry has at most about this many runs of schedules."""
 MISSED_PER_WORK = 10
 """Counting this many missed times of a cron expression costs as much as a run."""
 STEP_MS_MAX = 10
-"""An entry also ends after this much work time, because some run times take much longer to compute than others."""
+"""The leader spends at most about this long on the runs of one entry, because some cron times are slow to compute."""
 CHECK_COUNT, CHECK_EVERY_MS = 20, 1_000
 """This many schedules are checked at this interval for a next run that is too far ahead."""
 CATCH_UP_CHECK_COUNT, CATCH_UP_CHECK_EVERY_MS = 100, 20
-"""The count and the interval of the checks in the first round after an election, or after log time has gone back."""
+"""After an election, or after log time has gone back, all schedules are checked once at this faster pace."""
 
 
 class ScheduleRunner:
@@ -61,14 +61,14 @@ class ScheduleRunner:
         """By owner and topic, the monotonic time until which runs that have found no room are not tried again."""
         self.shares = Shares(views, clock, limits)
         self._proposed_term = 0
-        """The term in which the entry that is not applied yet was proposed, or 0 without one."""
+        """The Raft term in which the outstanding command was proposed, or 0 if none is outstanding."""
         self._must_check = False
         self._timer: Timer | None = None
         self._wait_ms = 0
-        """How long the present step may wait for the next one, if it finds nothing to do."""
+        """The time until the next check, which is used if the current call of `take` finds nothing to propose."""
         self._round: Iterator[ScheduleName] = iter(())
         self._round_ms = 0
-        """When the round goes on, by the monotonic clock."""
+        """The monotonic time at which the next schedules are checked for a run that is too far ahead."""
         self._is_catching_up = False
 
     def take(self) -> list[bytes]:
@@ -88,7 +88,7 @@ class ScheduleRunner:
         return [encode_command(Command("", 0, 0, [operation]))]
 
     def applied(self, event: SchedulesRan) -> None:
-        """Allows the next entry."""
+        """Notes that the proposed command was applied, and pauses the runs that it refused for lack of room."""
         self._proposed_term = 0
         for topic, owner, refusal in event.waiting if self._raft.is_leader else ():
             self._rest(owner, topic)
@@ -97,7 +97,7 @@ class ScheduleRunner:
         self.consider()
 
     def resume(self) -> None:
-        """Begins a fast round, because this node may have become the leader, or log time may have gone back."""
+        """Starts a fast check of all schedules, because this node may now lead, or log time may have gone back."""
         self._round, self._round_ms, self._is_catching_up = self._all_schedules(), 0, True
         self.consider()
 
@@ -140,7 +140,8 @@ class ScheduleRunner:
                 run = replace(run, part=None, refusal=refusal.code.code)
                 self._waits.note(topic.name, refusal)
                 if not missed and views.version >= RESERVE_VERSION and is_waiting_for(row, run.refusal):
-                    self._rest(owner, topic.name)  # An entry would change nothing.
+                    # The schedule already waits for this room, so the run need not be proposed.
+                    self._rest(owner, topic.name)
                     work += 1
                     turns.append((owner, names))
                     continue
@@ -186,7 +187,7 @@ class ScheduleRunner:
                     yield topic, name
 
     def _rewinds(self) -> list[Rewind]:
-        """Checks the next schedules of the round, if it is time."""
+        """If it is time, checks the next few schedules, and returns corrections for runs that are too far ahead."""
         state, started_ms, now_ms = self._views().state, self._clock.monotonic_ms(), self._raft.log_time_ms()
         if state.cluster.version < RewindSchedules.since or now_ms <= 0:
             return []
@@ -209,7 +210,7 @@ class ScheduleRunner:
         return rewinds
 
     def _all_schedules(self) -> Iterator[ScheduleName]:
-        """Yields each schedule that exists at that moment. The state may change between two of them."""
+        """Yields the schedules one by one. Each is looked up only when needed, so the state may change in between."""
         for topic in sorted(self._views().state.schedules.of_topics):
             name = ""
             while (found := self._views().state.topics.get(topic)) and (names := found.schedules.after(name, 1)):

@@ -1,7 +1,8 @@
-"""The leader stores elapsed time while something waits for it, so that a restart of all nodes loses little (P11).
+"""The leader writes the elapsed time to the log while leases or other waits are running (P11).
 
-Elapsed time resumes from the last entry, and a quiet cluster writes none. So the leader proposes a `Tick` now and then,
-until an entry has been stamped after the end of the last wait. A cluster without waits writes nothing.
+Elapsed time is the clock by which such waits end. After a restart of all nodes it resumes from the last log entry, so
+in a quiet cluster the waits would lose their progress. The leader therefore proposes a `Tick` now and then, until an
+entry has been written after the end of the last wait. A cluster without waits writes nothing.
 """
 
 from __future__ import annotations
@@ -22,9 +23,12 @@ from falconq_cluster.raft.ports import RaftView
 CHECK_MS = 1000
 INTERVAL_MS_MIN, INTERVAL_MS_MAX = 2000, 60_000
 PARTS = 10
-"""A restart loses at most 1/`PARTS` of a wait, as far as the bounds on the interval allow."""
+"""Ticks come often enough that a restart loses at most 1/`PARTS` of a wait, within the two interval bounds above."""
 EXPIRY_INTERVAL_MS_MAX = JUMP_MS_MIN // 2
-"""Most consumers expire after a week without use, so this is the rate at which most unused clusters write."""
+"""The longest interval between ticks while a consumer may expire as idle.
+
+Most consumers can, after a week without use, so most unused clusters write one entry at this interval.
+"""
 NEVER_MS = 1 << 62
 LOOKED_AT_MAX = 2000
 """Topics and consumers that are examined in one loop iteration."""
@@ -41,10 +45,10 @@ class Ticks:
         """The applied index at the last check. The following fields describe the state at that index."""
         self._has_ticked = False
         self._quiet_since_ms = 0
-        """The elapsed time of the last entry that was no tick. Every wait has lasted at least since then."""
+        """The elapsed time of the last entry other than a `Tick`. Every current wait began no later than this."""
         self._scan: Iterator[int] | None = None
         self._interval_ms = NEVER_MS
-        """The shortest interval that the scan has found so far."""
+        """The shortest time between ticks that any topic or consumer scanned so far needs."""
 
     def take(self) -> list[bytes]:
         """Returns the command that the leader should append now, if there is one."""
@@ -53,8 +57,8 @@ class Ticks:
 
     def before_stop(self) -> bool:
         """Proposes a last tick if this node leads and the cluster has been quiet. Returns whether it did."""
-        # Tick even if nothing waits, or the next start would take the quiet time for an outage, which retention
-        # ignores.
+        # Tick even if nothing waits. Otherwise the next start would treat the time since the last entry as an outage,
+        # which does not count toward the age of messages.
         is_wanted = self._raft.is_leader and self._unstored_ms() >= CHECK_MS
         if is_wanted:
             self._tick()
@@ -99,7 +103,7 @@ class Ticks:
         self.consider()
 
     def _intervals(self) -> Iterator[int]:
-        """Yields for each topic and consumer how soon it needs a tick. No entry may be applied in between."""
+        """Yields the time between ticks that each topic and consumer needs. It is invalid once an entry is applied."""
         machine = self._machine()
         state = machine.state
         usual_ms = min(max((machine.elapsed_ms - self._quiet_since_ms) // PARTS, INTERVAL_MS_MIN), INTERVAL_MS_MAX)
@@ -112,7 +116,7 @@ class Ticks:
 
 
 def _has_wait(machine: Machine, topic: TopicState, consumer: ConsumerState) -> bool:
-    """Whether a lease, the delay of a redelivery or the usage of a rate lasts beyond the last entry."""
+    """Whether the consumer has a lease, a retry delay or a rate limit's window that ends after the last log entry."""
     in_flight, rates, stored_ms = consumer.in_flight, consumer.rates, machine.elapsed_ms
     if in_flight.is_leased_at(stored_ms) or in_flight.ready_count_at(NEVER_MS, 0) > in_flight.ready_count_at(
         stored_ms, 0
@@ -121,7 +125,7 @@ def _has_wait(machine: Machine, topic: TopicState, consumer: ConsumerState) -> b
     if rates is not None and (rates.first_usage is not None or is_at_rate(consumer, stored_ms)):
         return True
     for priority, summary in enumerate(consumer.retries):
-        # A summary knows only its first retry, which may be ready while later ones wait.
+        # Scan the store, because `summary` has only the earliest retry, which may be due while later ones still wait.
         start, stop = (
             keys.retry_due_key(topic.number, consumer.number, priority, (ms, 0, 0)) for ms in (stored_ms + 1, NEVER_MS)
         )

@@ -100,7 +100,7 @@ class Upkeep:
         """Passes an entry's events on, and counts removed messages and consumers."""
         for event in events:
             if type(event) not in UPKEEP_EVENTS:
-                continue  # Most are of other kinds, and would be tried against every case.
+                continue  # Fast path: most events don't concern upkeep, and `match` would try every case.
             match event:
                 case JobsChanged():
                     if self._flows.watched:
@@ -116,7 +116,8 @@ class Upkeep:
                 case TopicDeleted():
                     self._flows.topic_changed(event.topic)
                     self._retention.consider()
-                    if not is_foreign(self._machine().state, event.topic):  # Otherwise it has only moved.
+                    # A topic that has moved to another shard is not reported as deleted.
+                    if not is_foreign(self._machine().state, event.topic):
                         self.noticed(event)
                 case ConsumerUnlinked():
                     self._flows.topic_changed(event.topic)
@@ -183,7 +184,7 @@ class Upkeep:
             self._metrics.trimmed_bytes += event.count_bytes
 
     def consider(self) -> None:
-        """Resumes upkeep, if this node is the leader now and is not frozen."""
+        """Resumes upkeep if this node is the leader now, unless it is frozen to show a backup unchanged."""
         if self._freeze.is_frozen:
             return
         self._retention.consider()
