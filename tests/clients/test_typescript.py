@@ -1254,7 +1254,9 @@ def test_topics_and_rates_are_set_and_durations_take_units(script):
     for (const settlement of [{ extend: [{ id, leaseMs: "1m" }] }, { nack: [{ id, delayMs: "1m" }] }])
       assert.deepEqual((await client.settle(name, "c", settlement)).failed, []);
     assert.deepEqual([new RetryLater("1m30s").delayMs, new Postpone("0.5 s").delayMs], [90_000, 500]);
-    for (const wrong of ["60", "", "1M", "1 fortnight", "-1s"]) assert.throws(() => new RetryLater(wrong), TypeError);
+    for (const delayMs of ["60", "", "1M", "1 fortnight", "-1s"])
+      await assert.rejects(client.publish(name, 1, { delayMs }), TypeError);
+    assert.equal(new RetryLater("60").delayMs, 60_000); // This is the text of a Retry-After header.
     await client.deleteConsumer(name, "c");
     await client.deleteTopic(name);
     await assert.rejects(client.topic(name), { code: "topic_not_found" });

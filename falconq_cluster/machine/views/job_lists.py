@@ -226,7 +226,7 @@ class JobListStep:
         is_first = True
         for key, value in self._reader.scan(start, keys.prefix_end(level.prefix)):
             cost = BATCH_COST + len(value) // BYTES_PER_COST
-            # Each step reads its first batch again, so a very large one must leave room for progress.
+            # A listing resumes by reading its last batch again, so a huge batch must not use up the whole budget.
             self._cost += min(cost, STEP_COST // 3) if is_first else cost
             is_first = False
             yield _Batch(keys.read_batch_key(key), value)

@@ -27,8 +27,9 @@ POOL = ThreadPoolExecutor(100)
 GIVEN = {"retry": RetryLater(3600), "reject": RejectMessage("it is hopeless"), "error": ValueError("it has failed")}
 GATE = Path(ARGUMENT["gate"])
 GIVEN["postpone"] = Postpone(0.05)
-GIVEN["pause"] = Postpone("3600", pause="key", reason="429")
-GIVEN["dated"] = Postpone(formatdate(time.time() + 3600, usegmt=True), pause="consumer")
+if hasattr(Postpone(1), "pause"):  # The client of release 0.5.0 runs this program too.
+    GIVEN["pause"] = Postpone("3600", pause="key", reason="429")
+    GIVEN["dated"] = Postpone(formatdate(time.time() + 3600, usegmt=True), pause="consumer")
 POLL_S = 0.02
 WORKERS, CLIENTS = [], []
 NAMES = {"concurrency": "concurrency", "leaseMs": "lease_ms", "waitMs": "wait_ms", "leaseAhead": "lease_ahead"}
