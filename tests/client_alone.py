@@ -114,8 +114,8 @@ def test_it_has_two_dependencies_and_runs_the_worker_of_the_readme(source, url, 
     (tmp_path / "builder.py").write_text(text)
     command = ["env", f"--chdir={tmp_path}", str(python.with_name("falconq")), "worker", "builder:worker"]
     with running(command), Client(url) as client:
-        published = client.publish("jobs", {"build": 17}, keep_outcome_ms=60_000)
-        assert client.wait("jobs", published.id, timeout_s=DEADLINE_SECONDS).result == "app-17.tar.gz"
+        published = client.publish("apps", {"build": 17}, keep_outcome_ms=60_000)
+        assert client.wait("apps", published.id, timeout_s=DEADLINE_SECONDS).result == "app-17.tar.gz"
 
 
 def test_its_extras_are_enough(url, tmp_path):
