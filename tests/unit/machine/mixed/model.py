@@ -1119,6 +1119,7 @@ class Model:
         assert len(messages) <= pull.count_max
         limit = topic.state.fairness.in_flight_per_key_max
         is_fair = consumer.turns.begin_pull(self._tx, topic.state, consumer.state)
+        is_fair = is_fair and not self.superseding.has_used_a_turn
         if isinstance(pull, Pull):  # A consume takes messages in their stored order.
             consumer.turns.forget()
         for index, message in enumerate(messages):

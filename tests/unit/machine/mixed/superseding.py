@@ -23,6 +23,8 @@ class Superseding:
         self._replacing = set()
         self.count = 0
         """The number of jobs that were ended for a successor."""
+        self.has_used_a_turn = False
+        """Whether the last operation has ended such a job. That used a turn of its key, which no delivery shows."""
 
     def published(self, topic, key, job, *, replaces):
         if job not in self._key_of:
@@ -46,6 +48,7 @@ class Superseding:
 
     def follow_pull(self, tx, operation, delivered):
         """`delivered` are the messages of the operation, which the model has not taken in yet."""
+        self.has_used_a_turn = False
         topic = self._model.topics.get(operation.topic) if isinstance(operation, Pull | LeasePull | LeaseEach) else None
         if topic is None or not self._key_of or (consumer := topic.consumers.get(operation.consumer)) is None:
             return
@@ -65,6 +68,7 @@ class Superseding:
             assert {*later} & received, f"{message} was cancelled, although nothing has overtaken it"
             assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
             self.count += 1
+            self.has_used_a_turn |= message in consumer.waiting or not consumer.in_flight[message].is_cancelled
             if consumer.waiting.pop(message, False) is None:
                 consumer.received.add(message)
                 topic.received.add(message)
