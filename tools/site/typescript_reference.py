@@ -24,7 +24,8 @@ milliseconds or a text with a unit, such as `"30s"`. In results, a time such as 
 def page(modules: Path) -> str:
     """Returns the page's text. `modules` is a folder of npm's packages that has the TypeScript compiler."""
     command = ["node", Path(__file__).with_suffix(".cjs"), modules / "typescript", SOURCE / "src/index.ts"]
-    return HEAD + subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout  # noqa: S603
+    done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True)  # noqa: S603 (our script)  # nosec B603
+    return HEAD + done.stdout
 
 
 if __name__ == "__main__":
