@@ -27,7 +27,7 @@ from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.workload import ignore
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
-TOPIC, CONSUMER, CUSTOMERS = "drafts", "workers", "abc"
+TOPIC, CONSUMER, CUSTOMERS = "revisions", "workers", "abc"
 WITHIN_US = 120 * US_PER_S
 OUTCOMES = (
     *[ActionKind.ACK] * 3,
