@@ -44,7 +44,7 @@ class _Loader(yaml.SafeLoader):
         """Marks a scalar without quotes or a tag, instead of guessing its type."""
         if kind is yaml.ScalarNode and implicit[0]:
             return _PLAIN
-        return super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call]
+        return super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call,unused-ignore]
 
     def compose_scalar_node(self, anchor: Any) -> yaml.ScalarNode:
         """Joins the two escapes with which JSON writes a character such as an emoji. PyYAML leaves them apart."""
