@@ -79,6 +79,9 @@ class Clients:
     def open(self, credentials: Credentials | None = None) -> None:
         """Opens the HTTP session. An event loop must be running."""
         self._session = (credentials or Credentials()).session()
+        # aiohttp repeats a GET, PUT or DELETE whose connection breaks. If the node has died, the repeat is refused, and
+        # a request that took effect would be recorded as failed.
+        self._session._retry_connection = False  # noqa: SLF001 (it has no public option)
 
     def start(self, *, publishers: int, keyed: int, batches: int, consumers: int, readers: int) -> None:
         """Starts the clients. There are two kinds of batch publisher and of reader, and each gets the full count."""
