@@ -1,4 +1,4 @@
-"""Applying: committed entries reach the machine, a bounded part of them in one loop iteration.
+"""Applies committed entries to the state machine, a bounded number of them in each loop iteration.
 
 Rules:
 - An entry is applied only once it is committed and synced here (P2).
@@ -40,14 +40,14 @@ class Applying:
         first, last = library.last_applied + 1, min(library.commit_index, core.journal.synced_index)
         began_ms, tokens = clock.monotonic_ms(), core.replica.machine.state.tokens
         for wanted in range(first, min(last + 1, first + times.apply_entries_max)):
-            # One by one: those of a member that is far behind come from the disk.
+            # Entries are fetched one at a time, because a member that is far behind reads them from disk.
             for entry, index, term in core.journal.entries(wanted, wanted):
                 self._apply_one(entry, index, term)
             if clock.monotonic_ms() - began_ms >= times.apply_ms_max:
                 break
         is_journal_large = core.journal.bytes_on_disk > times.journal_bytes_max
         if core.replica.machine.state.tokens is not tokens:
-            # A node that starts without a leader has only what was flushed: a revoked token must not be in it.
+            # A node that restarts without a leader has only the flushed state, which must not accept a revoked token.
             self._flush(is_urgent=True)
         elif is_journal_large or core.replica.unflushed_count >= times.flush_entries:
             self._flush()

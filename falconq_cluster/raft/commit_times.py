@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 
 MARKS_MAX = 256
-"""Beyond this many marks, the older ones are merged in pairs. That can only make a lag look longer."""
+"""When the list has this many indexes, its older half is merged in pairs. That can only make a lag look longer."""
 
 
 class CommitTimes:

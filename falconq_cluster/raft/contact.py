@@ -1,17 +1,20 @@
-"""Tells a node that is cut off from one that waits for an election (P6).
+"""Distinguishes a node that is cut off from the majority from one that is waiting for an election (P6).
 
 Silence alone proves nothing: followers don't talk to each other, and a stalled process has not read its sockets. So a
-node that misses its leader or its followers asks all members for a sign of life. It is cut off if no majority answers.
+node that stops hearing from its leader or its followers sends a probe to all members. It is cut off if no majority
+answers.
 
 Rules:
-- Only answers count, because a member behind a one-way link still hears the others. So does a part of a frame: on a
-  slow link, the answer waits behind it.
+- Only responses count as contact, because a node that can't send may still receive the others' requests. A partly
+  received frame also counts: on a slow link, the response is queued behind it.
 - A member that follows another leader declines, because no election will come. If this node reaches a majority only
   with such members, one link has failed, and it waits twice as long: TCP may just be sending a packet again.
-- A follower asks whenever its leader does. A leader that is cut off says so, and then no longer counts as contact.
-- Time is counted at heartbeats, and one that comes late is left out. So a stall of this node is never a silence.
-- The question is a pre-vote that nobody can grant. Every release answers it at once, even while its disk syncs.
-- The verdict changes nothing in consensus. It only ends the waits of clients.
+- A follower starts probing whenever its leader does. A leader that is cut off says so in its probes, and its followers
+  then no longer count it as contact.
+- Time is measured at heartbeats, and a late heartbeat is skipped. So this node never mistakes its own stall for the
+  silence of the others.
+- A probe is a pre-vote that nobody can grant. Every release answers it at once, even while its disk syncs.
+- The result does not affect consensus. It only ends the client requests that are waiting on this node.
 """
 
 from __future__ import annotations
@@ -21,9 +24,9 @@ from falconq_cluster.raft.elections.timer import LATE_MS
 from falconq_cluster.raft.frames import AppendReply, KeepaliveReply, PreVote, PreVoteReply, Vote
 
 PROBE = PreVote(0, 0, 0, 0)
-"""Terms and rounds of real pre-votes begin at 1."""
+"""The probe has term 0 and round 0, which distinguishes it from real pre-votes, where both begin at 1."""
 CUT_OFF_PROBE = PreVote(0, 0, 1, 0)
-"""The question of a node that is cut off."""
+"""The probe that a node sends once it has found that it is cut off."""
 ANSWERED, DECLINED = PreVoteReply(0, 0, granted=False), PreVoteReply(0, 0, granted=True)
 """The replies to a probe. Earlier releases refuse it as a pre-vote, so a refusal is the ordinary answer."""
 ANSWERS = frozenset((AppendReply, KeepaliveReply, Vote))
@@ -36,15 +39,15 @@ class Contact:
         self._core = core
         self.is_cut_off = False
         self.awake_ms = core.clock.monotonic_ms()
-        """The last heartbeat at which this node had read its sockets. Only a silence up to then is real."""
+        """The time of the last heartbeat at which this node had read its sockets. Later frames may still be unread."""
         self._was_late = False
         self._answered_ms: dict[str, int] = {}
         self._declined_ms: dict[str, int] = {}
         self._beat_ms = self.awake_ms
         self._asked_ms: int | None = None
-        """How long this node has been asking, without its stalls. It is None while it has contact."""
+        """How long this node has been probing, not counting its own stalls. It is None while it has contact."""
         self._doubts_leader = False
-        """Whether this node has led and got no answer since, so that its successor may be unable to hear it."""
+        """Whether this node has had no response since it stepped down. The new leader may be unable to hear it."""
         self._leader_probe: tuple[str, PreVote, int] | None = None
         """The last probe of a member that was this node's leader, with its sender and its time."""
         self._patient_until_ms = 0
@@ -62,11 +65,11 @@ class Contact:
         return False
 
     def declined(self, peer: str) -> None:
-        """Takes the reply of a member that follows a leader whom this node misses."""
+        """Records that a member declined the probe, because it follows a leader that this node does not hear."""
         self._declined_ms[peer] = self._core.clock.monotonic_ms()
 
     def probed(self, peer: str, probe: PreVote) -> bool:
-        """Replies to a member's question, and returns whether this node should now begin to ask too."""
+        """Replies to a member's probe, and returns whether this node should now start probing too."""
         core = self._core
         is_of_leader = peer == core.library.leader
         follows_another = not is_of_leader and self._follows_leader(core.times.election_timeout_min_ms)
@@ -76,16 +79,19 @@ class Contact:
         return is_of_leader and not self.is_asking
 
     def leader_lost(self) -> None:
-        """The connection to the leader has dropped. That begins its silence, which is given the usual time."""
+        """Allows the longest election timeout after the leader's connection drops, before this node can be cut off."""
         self._patient_until_ms = self._core.clock.monotonic_ms() + self._core.times.election_timeout_max_ms
 
     def stepped_down(self) -> None:
-        """Asks at once, so that the question does not wait behind the commands that go to the next leader."""
+        """Probes at once, so that the probe is not queued behind the commands that go to the next leader."""
         self._doubts_leader = True
         self._ask()
 
     def beat(self, late_ms: int, *, is_resting: bool) -> bool:
-        """Takes a heartbeat, and returns whether it counts. If all are late, every second one still does."""
+        """Checks contact at a heartbeat, and returns False if it skipped the check because the heartbeat was late.
+
+        Two heartbeats in a row are never skipped.
+        """
         now_ms = self._core.clock.monotonic_ms()
         passed_ms, self._beat_ms = now_ms - self._beat_ms - max(late_ms - LATE_MS, 0), now_ms
         self._was_late = late_ms > LATE_MS and not self._was_late
@@ -96,7 +102,7 @@ class Contact:
 
     def _judge(self, passed_ms: int, *, is_resting: bool) -> None:
         times, now_ms = self._core.times, self.awake_ms
-        # A leader at rest asks for answers about once in the shortest timeout.
+        # An idle leader requests replies only about once per minimum election timeout.
         if self._has_contact(times.election_timeout_min_ms + times.heartbeat_ms if is_resting else times.ask_after_ms):
             self.is_cut_off, self._asked_ms = False, None
             return
@@ -120,7 +126,10 @@ class Contact:
         return self._follows_leader(within_ms) or self._is_majority(within_ms, self._answered_ms)
 
     def _follows_leader(self, within_ms: int, ignored_probe: PreVote | None = None) -> bool:
-        """Whether this node has heard its leader within this time, and no probe of it."""
+        """Whether this node has heard from its leader within this time, and has not been probed by it.
+
+        A probe that equals `ignored_probe` is disregarded.
+        """
         core = self._core
         since_ms = core.clock.monotonic_ms() - within_ms
         if core.library.leads or self._doubts_leader or not core.election.has_heard_leader(since_ms):

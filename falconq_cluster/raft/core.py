@@ -90,15 +90,15 @@ class Core:
 
     @property
     def others(self) -> tuple[str, ...]:
-        """All that belong to the cluster but this node, sorted; not all of them vote."""
+        """The sorted names of all other nodes in the cluster, including those that don't vote."""
         return self.membership.others
 
     def turn_after(self, leader: str) -> int:
-        """How many voters campaign before this node when the leader's connection drops: those named before it."""
+        """Returns how many voters campaign before this node when the leader disconnects. They go in order of name."""
         return sum(name < self.node_id for name in self.membership.voters if name != leader)
 
     def sync_began(self, job: SyncJob) -> list[Callable[[], None]]:
-        """The job's steps, which are timed."""
+        """Records the start of a sync, and returns the job's steps, wrapped so that the sync is timed."""
         self.progress.sync_began(job.last_index)
         return self.disk_health.sync_started(job.steps)
 

@@ -1,4 +1,4 @@
-"""The thread that waits for the disk, so that the event loop does not, and how long the disk takes.
+"""Runs blocking disk work in a thread, off the event loop, and measures how long syncs take.
 
 Rules:
 - Jobs run one at a time, in the order of their submission; `done` runs on the loop, in the same order.
@@ -19,7 +19,10 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 HUNG_STALLS = 6
-"""A sync of this many times `stall_ms` hangs. A follower with a disk that is only slow still makes a majority."""
+"""A sync is considered hung after this many times `stall_ms`.
+
+A follower whose disk is only slow still counts toward a majority.
+"""
 
 
 class _Job(msgspec.Struct, frozen=True):
@@ -91,7 +94,7 @@ class DiskHealth:
         self._ended_ms: int | None = None
         """When the disk finished the sync; the loop may learn of it much later."""
         self._streak_ms = 0
-        """The sum of the latest syncs, as far as each of them was slow."""
+        """The total duration of the latest consecutive slow syncs. A fast sync resets it to 0."""
         self.last_sync_ms = 0
 
     def sync_started(self, steps: Sequence[Callable[[], None]]) -> list[Callable[[], None]]:
@@ -109,7 +112,7 @@ class DiskHealth:
         return [*first, last_and_note]
 
     def sync_finished(self) -> int:
-        """End a successful sync and return its duration; it may raise or clear the suspicion of the disk."""
+        """End a successful sync and return its duration in milliseconds. This may change `is_suspect`."""
         took_ms = self.last_sync_ms = self.waited_ms()
         self._started_ms = None
         self._streak_ms = self._streak_ms + took_ms if took_ms >= self._slow_ms else 0

@@ -3,7 +3,7 @@
 Rules:
 - No step runs during a sync: what arrives meanwhile shares the next step and the next sync.
 - During a slow sync, entries of earlier syncs are still committed and applied, but no others (P2).
-- Promises leave after the sync that covers them.
+- A frame that promises durability, such as a vote, is sent only after the sync that covers it.
 - Keepalives continue during a sync (P7).
 - An unexpected exception in a step or callback stops the process before it can diverge (L12).
 """
@@ -186,7 +186,7 @@ class RaftDriver:
         self.guarded(disconnected)
 
     def peer_refused(self, peer: str, reason: str) -> None:
-        """Remembers why there is no connection: the node's readiness says it."""
+        """Records why the connection to the peer was refused, so that the readiness check can report it."""
         self.core.membership.obstacles.refused(peer, reason)
 
     def frame_arriving(self, peer: str, *, is_bulk: bool) -> None:
@@ -212,7 +212,8 @@ class RaftDriver:
                 return
         if type(frame) in f.LOG_FRAMES:
             self._inbox.append((peer, frame))
-            # A learner's response may put its disk on record; other responses only commit.
+            # A learner's response needs a full step, which may propose to record its disk. Other members' responses can
+            # only advance the commit index.
             self._is_step_wanted |= type(frame) is not f.AppendReply or not self.core.membership.counts(peer)
             if not self._is_busy or self._commits_during_sync:
                 self._schedule()
@@ -354,7 +355,8 @@ class RaftDriver:
 
     def _sync(self) -> None:
         core = self.core
-        promises, core.promises = core.promises, []  # A later promise may rest on a change that this sync misses.
+        # Only the frames queued so far are sent after this sync. Later ones may depend on writes that it misses.
+        promises, core.promises = core.promises, []
         if not core.journal.is_dirty:
             self._release(promises)
             self._start_exclusive()
@@ -418,7 +420,7 @@ class RaftDriver:
     # Leadership.
 
     def _follow_members(self) -> None:
-        """Let library and network go by the present members: those of the log count at once."""
+        """Pass the current members to the library and the network. A change takes effect once it is in the log."""
         core, membership = self.core, self.core.membership
         if membership.stamp is self._seen_stamp:
             return
@@ -426,7 +428,7 @@ class RaftDriver:
         self._seen_stamp, self._seen_members = membership.stamp, now
         core.library.set_members([name for name in membership.voters if name != core.node_id], membership.audience())
         self.beat_timer.wake()
-        for name in sorted(set(before) - set(now)):  # Its last frame: it learns that it was removed.
+        for name in sorted(set(before) - set(now)):  # A last status tells each of these nodes that it was removed.
             core.network.send(name, membership.status(core.clock.wall_ms()))
         self._tell_network()
 

@@ -61,7 +61,7 @@ class Hello(Frame, frozen=True, tag=1):
     started_ms: int = 0
     """Wall clock of the sender when its process started; differs between processes on copies of one disk."""
     changes: MemberChanges | None = None
-    """Belongs to `members`."""
+    """The online membership changes of the same record as `members`. It is None if there were none."""
     takes_bulletins: bool = False
     """Whether the sender knows the frame `Bulletin`."""
     shard: str = FIRST_SHARD
@@ -73,7 +73,7 @@ class AppendEntries(Frame, frozen=True, tag=2):
 
     term: int
     epoch: int
-    """Number of the leader's resets for this peer; echoed, so that no reset is done twice (L1)."""
+    """How often the leader has reset replication to this peer. The reply echoes it, so no reset is done twice (L1)."""
     previous_index: int
     previous_term: int
     commit_index: int
@@ -135,7 +135,7 @@ class PreVoteReply(Frame, frozen=True, tag=7):
 
 
 NO_ROUND = 0
-"""Of a keepalive that needs no reply. Older nodes send one, which confirms no read."""
+"""The round number of a keepalive that needs no reply. Older nodes reply anyway, but that confirms no read."""
 
 
 class Keepalive(Frame, frozen=True, tag=8):
@@ -149,7 +149,10 @@ class Keepalive(Frame, frozen=True, tag=8):
     """How far the reading of log time is above the wall clocks of a majority; None if the leader can't tell."""
     others_pace_ms: int | None = None
     others_lag_ms: int = 0
-    """What a majority reaches without the receiver (pace.py). The pace is None if there is no such majority."""
+    """The pace and the lag (see pace.py) of the fastest majority that excludes the receiver.
+
+    The pace is None if there is no such majority.
+    """
     echo_ms: int = 0
     """The `sent_ms` of the receiver's last reply, plus the time since that arrived. It is 0 without one."""
     is_outrun: bool = False
@@ -196,7 +199,7 @@ class Status(Frame, frozen=True, tag=12):
     is_repairing: bool = False
     """Whether the sender's store is damaged (P27); left out unless it is."""
     reserve_used: int = 0
-    """How many halves of the reserve of its low disk are used up; left out unless any is."""
+    """How many halves of the sender's reserve of disk space are used up. The field is not encoded when it is 0."""
 
     @property
     def disk_depth(self) -> Depth:
@@ -254,7 +257,7 @@ class SnapshotFetch(Frame, frozen=True, tag=19):
 
 
 class SnapshotChunk(Frame, frozen=True, tag=20):
-    """Bulk: consecutive pairs of the store; the last chunk is empty and carries the totals."""
+    """Bulk: consecutive pairs of the store. The last chunk may be empty, and its digest covers the whole snapshot."""
 
     transfer_id: int
     number: int
@@ -266,7 +269,7 @@ class SnapshotChunk(Frame, frozen=True, tag=20):
     digest: bytes
     """blake2b-128 of all pairs so far."""
     seal: bytes = b""
-    """blake2b-128 of the fields around the pairs; empty from a release that had none."""
+    """blake2b-128 of `number`, `index`, `term`, `is_last` and `digest`. It is empty from an older release."""
 
 
 class SnapshotFailed(Frame, frozen=True, tag=21):
@@ -334,7 +337,7 @@ AnyFrame = (
 )  # fmt: skip
 
 BROKER_FRAMES = frozenset((Forward, Expected, Propose, FreshIndexQuery, FreshIndex, ReadIndexQuery, ReadIndex))
-"""Consensus only passes these on."""
+"""Consensus passes these frames to the broker without handling them."""
 LOG_FRAMES = frozenset(
     (AppendEntries, AppendReply, RequestVote, Vote, PreVoteReply, StaleTerm, TimeoutNow, SnapshotInstalled)
 )
@@ -359,7 +362,7 @@ def encode_frame(frame: Frame) -> bytes:
 
 
 class SharedEntries:
-    """Encodes the entries that a leader sends to one follower after the other only once."""
+    """Caches encoded entries, so that a leader that sends the same ones to several followers encodes them once."""
 
     def __init__(self) -> None:
         self._entries: list[tuple[bytes, int, int]] = []

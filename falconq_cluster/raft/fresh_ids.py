@@ -1,7 +1,8 @@
 """Chooses where ids continue when nobody can tell which ones a lost log has issued (P14).
 
-The wall clock is the only thing that two restores of one backup do not share. So ids continue from a counter that
-follows it, and that runs faster than any log grows. Every earlier log began below that counter, and has stayed there.
+The wall clock is the only input that differs between two restores of one backup. So ids continue from a counter that is
+derived from the wall clock, and that grows faster than any log. The ids of every earlier log started below that
+counter, and can't have overtaken it.
 """
 
 from __future__ import annotations

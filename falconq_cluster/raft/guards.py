@@ -38,7 +38,7 @@ class StrippedAppend(msgspec.Struct, frozen=True):
     previous_term: int
     entries: list[tuple[bytes, int, int]]
     verified_index: int
-    """Up to here the log equals the leader's once the entries are appended; 0 when the logs do not join."""
+    """The last index at which the log is known to match the leader's after the append. It is 0 unless `joins`."""
     joins: bool
     """Whether the log holds (previous_index, previous_term)."""
 
@@ -46,7 +46,8 @@ class StrippedAppend(msgspec.Struct, frozen=True):
 def strip_matching(frame: AppendEntries, log: LogView) -> StrippedAppend:
     """Remove the entries that the log holds with the same term, so that the library can't truncate them (S2).
 
-    When all match, a heartbeat at the log's own end remains: late and repeated frames shorten nothing.
+    If all entries match, the result is an empty append after the log's last entry. So a late or repeated frame never
+    shortens the log.
     """
     end = frame.previous_index + len(frame.entries)
     if frame.previous_index > log.last_index:
@@ -55,7 +56,7 @@ def strip_matching(frame: AppendEntries, log: LogView) -> StrippedAppend:
     if known is not None and known != frame.previous_term:
         return StrippedAppend(frame.previous_index, frame.previous_term, [], 0, joins=False)
     position = 0
-    if known is None:  # before the log's first entry: committed, so equal on both sides
+    if known is None:  # Entries before the log's first one are committed, so they match the leader's.
         position = min(len(frame.entries), log.first_index - frame.previous_index)
         end = max(end, log.first_index)
     while position < len(frame.entries) and log.term_at(frame.entries[position][1]) == frame.entries[position][2]:
@@ -77,9 +78,9 @@ def clamp_commit(*, leader_commit: int, verified_index: int, synced_index: int) 
 
 
 def conflict_next_index(frame: AppendEntries, log: LogView, commit_index: int) -> int:
-    """The index that the leader should send next when the logs do not join: the start of the conflicting term.
+    """Returns the index that the leader should send next after a log mismatch: the start of the conflicting term.
 
-    Never at or below the follower's commit index, which is equal on both sides.
+    It is always above the follower's commit index, because both logs are equal up to there.
     """
     if frame.previous_index > log.last_index:
         return log.last_index + 1

@@ -167,7 +167,7 @@ class RaftLibrary(SyncObj):
         self.leads = newState == LEADER
         super()._SyncObj__setState(newState)
 
-    # Log access that reads no unneeded commands: the library's own reads the first entry each time.
+    # These overrides read only the commands that are needed. The library's versions read the first entry on each call.
 
     def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802  # the library's name
         return self._journal.last_index
@@ -217,7 +217,8 @@ class RaftLibrary(SyncObj):
             self._SyncObj__raftNextIndex.setdefault(member, self._journal.last_index + 1)
             self._SyncObj__raftMatchIndex.setdefault(member, 0)
             if member not in self._SyncObj__otherNodes:
-                # A new member has just answered as a learner: the leader's quorum must not miss it for a moment.
+                # A new voter has just answered as a learner. Mark it as alive, so that the quorum check counts it at
+                # once.
                 self._SyncObj__lastResponseTime[member] = pysyncobj.syncobj.monotonicTime()
         self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = others, listeners
 

@@ -2,10 +2,11 @@
 
 Rules:
 - Neither reading goes back; followers extrapolate both with their monotonic clocks.
-- Log time is compared with people's clocks. It is drawn to those of a majority by at most 5 %, and steps forward to
-  them when it is far behind.
-- The reading of log time is what entries are stamped with. The machine subtracts the steps back that operators have
-  asked for (machine/operations/clock.py), so whoever compares the reading with a wall clock adds them to that clock.
+- Log time is the one that users compare with their wall clocks. It is slewed toward the wall clocks of a majority,
+  running at most 5 % faster or slower, and steps forward to them when it is far behind.
+- Entries are stamped with the raw reading of log time. The machine subtracts an offset, which is the total by which
+  operators have set the time back (machine/operations/clock.py). So code that compares the raw reading with a wall
+  clock must add this offset to the wall clock.
 - Elapsed time measures promises such as leases: it follows the leader's monotonic clock alone and never steps.
 - It stands still while the cluster has no leader, beyond the time of an election. Nobody can extend a lease then.
 - A reading of elapsed time belongs to the term of the leader that made it.
@@ -20,7 +21,7 @@ from falconq_cluster.clock import Clock
 DRAW_PERCENT = 5
 """How much faster or slower than the monotonic clock log time may run to meet the wall clock."""
 STEP_MS_MIN = 5000
-"""A smaller difference to the wall clocks is left to the draw, which ends it within two minutes."""
+"""The smallest forward step. A smaller difference from the wall clocks is slewed away within two minutes."""
 LEADERLESS_MS_MAX = 1000
 """Only this much of the time without a leader counts as elapsed."""
 
@@ -39,7 +40,7 @@ class LogTime:
         self._read_ms = clock.monotonic_ms()
         self._is_known = False
         self._aim: tuple[int, int] | None = None
-        """The range that a leader's reading is drawn to, minus the monotonic clock."""
+        """The range toward which a leader slews its log time, as offsets from the monotonic clock."""
         self.excess_ms: int | None = None
         """The last `Keepalive.excess_ms` that this node has sent or received."""
 
@@ -99,10 +100,12 @@ class LogTime:
     ) -> None:
         """Start both readings of a new leader, neither below the log's last stamps.
 
-        Log time continues from the highest known reading; without one it steps to the median wall clock. Elapsed time
-        continues only from a reading of `last_term`, the term of the last entry before this leader's own: that term's
-        readings, or those that its leader continued from, measured every promise in this log. Another term's leader
-        may have started lower, or higher without these entries. Uncounted time ends a promise late, never early.
+        Log time continues from the highest known reading. Without one, it steps to the median wall clock.
+
+        Elapsed time continues only from a reading of `last_term`, the term of the last entry before this leader's own.
+        Every deadline in this log, such as a lease's, was measured with that term's readings, or with those that its
+        leader continued from. Another term's leader may have started lower, or higher without these entries. If some
+        time is not counted, a deadline expires late, but never early.
         """
         start_ms = self.now_ms()
         if not self._is_known:
@@ -118,7 +121,7 @@ class LogTime:
         self.heard(self.now_ms(), self.now_ms(), self._term)
 
     def aim_at(self, range_ms: tuple[int, int] | None) -> None:
-        """Draw the leader's reading into this range, which is that of the present moment; with None, nowhere."""
+        """Slew the leader's log time toward this range, which bounds the current time. None stops the slewing."""
         now_ms = self._clock.monotonic_ms()
         self._aim = None if range_ms is None else (range_ms[0] - now_ms, range_ms[1] - now_ms)
 
@@ -131,13 +134,14 @@ class LogTime:
         return step_ms
 
     def lead_ms(self) -> int:
-        """Advance and return the leader's log time: monotonic time, drawn to its aim by at most DRAW_PERCENT."""
+        """Advance and return the leader's log time, slewed toward the range of `aim_at` by at most DRAW_PERCENT."""
         if not self._is_known:
-            return 0  # elected in this step; `begin_leading` has not run yet
+            return 0  # This node was elected in this step, and `begin_leading` has not run yet.
         passed_ms = self._passed_ms()
         draw_max = passed_ms * DRAW_PERCENT // 100
         if not draw_max:
-            return self._time_ms + passed_ms  # The base stays, so that times too short to draw add up.
+            # The stored reading is not updated, so that intervals too short for a correction of 1 ms add up.
+            return self._time_ms + passed_ms
         own_ms = self._time_ms - self._read_ms
         gap = 0 if self._aim is None else min(max(own_ms, self._aim[0]), self._aim[1]) - own_ms
         drawn_ms = max(-draw_max, min(draw_max, gap))

@@ -1,8 +1,8 @@
-"""The mailbox for bulletins: what members tell each other beside the log.
+"""Buffers bulletins, the gossip messages that members exchange outside the Raft log.
 
 Rules:
-- A bulletin is only kept here, and read outside of the driver's steps: no mistake in it can stop consensus.
-- Bulletins may be lost; when nobody reads them, the oldest go.
+- Bulletins are only stored here, and are read outside the driver's steps, so a bad one can't stop consensus.
+- Bulletins may be lost: when the buffer is full, the oldest one is dropped.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import Callable
 from falconq_cluster.raft.frames import Bulletin
 
 KEPT = 64
-"""Between two readings each member sends about one."""
+"""How many unread bulletins are kept. Each member sends about one between two reads of the mailbox."""
 
 
 class Mailbox:
-    """Bulletins that arrived, and who takes some."""
+    """Holds the unread bulletins, and tracks which members accept bulletins."""
 
     def __init__(self) -> None:
         self.unread: deque[tuple[str, bytes]] = deque(maxlen=KEPT)

@@ -1,7 +1,8 @@
 """Compares this node's speed with that of the other members (P7, P30).
 
-A limit on time alone can't tell a sick node from a cluster that is slow everywhere. So each member reports two figures
-in its replies to keepalives, and the leader tells each one the figures that a majority reaches without it.
+A fixed time limit can't distinguish one degraded node from a cluster that is slow everywhere. So each member reports
+two figures in its replies to keepalives, and the leader sends each member the figures of the fastest majority that
+excludes it.
 
 - The *pace* is the time of a sync, or the time that a write loses because the process does not get to run.
 - The *lag* is how long after the leader a follower applies an entry.
@@ -50,7 +51,7 @@ class Pace:
         self._disk, self._applied_index = disk, applied_index
         self._reports: dict[str, _Report] = {}
         self._others: Figures | None = None
-        """What a majority reaches without this node. It is None if there is no such majority."""
+        """The figures of the fastest majority that excludes this node. It is None if there is no such majority."""
         self._compared_ms = 0
         """When a leader was last heard. Without one, nobody renews the others' figures."""
         self._cpu_ms = clock.cpu_ms()
@@ -69,7 +70,7 @@ class Pace:
 
     @property
     def is_alert(self) -> bool:
-        """Whether a verdict may be about to change, so that heartbeats must not rest."""
+        """Whether this node is slow or may be becoming slow, so that heartbeats must run at their full rate."""
         return self.is_slow or self._stalled_ms > 0 or self._disk.waited_ms() >= self._times.heartbeat_ms
 
     @property
@@ -79,7 +80,10 @@ class Pace:
     # Measuring.
 
     def time_beat(self, late_ms: int) -> None:
-        """Takes the delay of a heartbeat. One long stall proves nothing, because it is over when it is noticed."""
+        """Records how late a heartbeat ran, and updates `is_starved`.
+
+        Only repeated stalls count, because a single stall is already over when it is noticed.
+        """
         times, cpu_ms = self._times, self._clock.cpu_ms()
         used_ms, self._cpu_ms = cpu_ms - self._cpu_ms, cpu_ms
         if TURNS_PER_WRITE * late_ms >= times.slow_margin_ms and late_ms >= IDLE_FACTOR * used_ms:
@@ -111,7 +115,7 @@ class Pace:
         if others is None:
             self.is_lagging = False
             return
-        # A node returns only at half the lag, so that its clients don't come and go.
+        # A lagging node recovers only at half of `lag_ms_max`, so that its clients don't move back and forth.
         limit_ms = self._times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(others)
         lag_ms = self._apply_lag_ms() + (self._round_trip_ms if self._is_outrun else 0)
         self.is_lagging = leader not in (None, self._membership.node_id) and lag_ms >= limit_ms
@@ -122,7 +126,10 @@ class Pace:
     # As a follower.
 
     def keepalive_received(self, frame: Keepalive) -> None:
-        """A slow link delays the commit index too, so its delay is measured by an echo of this node's own clock."""
+        """Records the other members' figures, and measures the round trip from the echo of this node's own clock.
+
+        A slow link delays the commit index too, so its delay does not show in the time from commit to apply.
+        """
         self._others = None if frame.others_pace_ms is None else Figures(frame.others_pace_ms, frame.others_lag_ms)
         self._round_trip_ms = frame.echo_ms and max(self._clock.monotonic_ms() - frame.echo_ms, 0)
         self._is_outrun, self._compared_ms = frame.is_outrun, self._clock.monotonic_ms()
@@ -134,13 +141,14 @@ class Pace:
     # As a leader.
 
     def reply_received(self, peer: str, frame: KeepaliveReply) -> None:
-        # A release before 0.6.0 reports nothing. Beside it, a sync is slow from `sync_stall_ms` on, as it was then.
+        # A release before 0.6.0 reports no figures. Its pace is assumed to be such that, compared with it, a sync is
+        # slow from `sync_stall_ms` on, which is that release's own limit.
         assumed_ms = (self._times.sync_stall_ms - self._times.slow_margin_ms) // 2
         figures = Figures(frame.pace_ms if frame.sent_ms else assumed_ms, frame.lag_ms)
         self._reports[peer] = _Report(figures, frame.sent_ms, self._clock.monotonic_ms())
 
     def forget(self, peer: str) -> None:
-        """The peer's next process has another clock."""
+        """Drops the peer's report, because a restarted peer has a different monotonic clock."""
         self._reports.pop(peer, None)
 
     def news_for(self, peer: str) -> tuple[int | None, int, int]:

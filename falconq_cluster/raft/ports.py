@@ -27,7 +27,7 @@ class Unfit:
 
     reason: str
     serves_reads: bool = False
-    """Whether it still shows what it has. It never says that something is missing."""
+    """Whether the node still serves reads of the data that it has. It never answers that something does not exist."""
     is_cut_off: bool = False
     """Whether the node itself is well, but follows no live leader and reaches no majority (P6)."""
 
@@ -130,7 +130,7 @@ class RaftView(Protocol):
         """Members that must run a newer release before the cluster's version can rise (P18)."""
 
     def disks_low(self, allowed: Depth = Depth.WITHIN) -> list[str]:
-        """Members without room for a write that may go this deep, if those with room are no majority."""
+        """Returns the voters whose free space is below `allowed`, or none if a majority is known to have space."""
 
     def log_time_ms(self) -> int:
         """Current log time: the leader's reading, or a follower's extrapolation; 0 when unknown (P11)."""

@@ -1,7 +1,7 @@
 """Progress of the newest log entries on this node: when they were synced and applied.
 
 Rules:
-- All times are readings of `Clock.monotonic_ns`; nothing but explanations for people depends on them.
+- All times are readings of `Clock.monotonic_ns`, and are used only for diagnostics.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ SYNCS_KEPT = 64
 
 
 class EntryProgress(msgspec.Struct, frozen=True, gc=False):
-    """When one entry moved on here."""
+    """The times at which this node synced one entry and began to apply it."""
 
     sync_began_ns: int
     """Both times of its sync are 0 if it is not known any more."""
@@ -25,7 +25,7 @@ class EntryProgress(msgspec.Struct, frozen=True, gc=False):
 
 
 class Progress:
-    """Remembers the latest syncs, and when the entry began that is being applied."""
+    """Remembers the times of the latest syncs, and when applying the current entry began."""
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns

@@ -115,7 +115,10 @@ class Replica:
         return self.machine.applied_index, flush
 
     def checkpoint_job(self, machine: Machine) -> Callable[[], None]:
-        """Blocking work for when the machine's present state is durable in the current store."""
+        """Returns blocking work that saves a checkpoint.
+
+        Run it once the machine's present state is durable in the current store.
+        """
         checkpoints, checkpoint = self._checkpoints, checkpoint_of(machine)
         return lambda: None if checkpoints is None else checkpoints.advance(checkpoint)
 

@@ -44,9 +44,9 @@ class Replication:
         self._has_heard_commit = False
         """Whether this process has heard a commit index from a leader whose log joins this node's."""
         self._reply_epoch = 0
-        """For the reply that the library gives while it takes the message at hand."""
+        """The epoch of the AppendEntries that is being handled, which `library_replies` copies into the reply."""
         self._reply_next_index: int | None = None
-        """The same; None leaves it to the library."""
+        """The next index for that reply. With None, the library's own value is used."""
         self._is_commit_notice = False
         """Whether the message at hand has no entries, and raises the commit index."""
         self._confirmed: tuple[str, int, int, int] | None = None
@@ -81,8 +81,8 @@ class Replication:
     def library_replies(self, peer: str, message: Message) -> None:
         """Send the library's reply after the next sync; it covers verified entries, not the whole log.
 
-        A notice of a commit gets none that would only repeat the last one: it would cost the leader a step for each
-        commit. Heartbeats are always answered.
+        A frame that only raises the commit index gets no reply if that would repeat the previous reply, because it
+        would cost the leader a step for each commit. Heartbeats are always answered.
         """
         core = self._core
         next_index = message["next_node_idx"] if self._reply_next_index is None else self._reply_next_index
@@ -93,7 +93,7 @@ class Replication:
                 return
             is_waiting = bool(core.promises) and isinstance(core.promises[-1][1], AppendReply)
             if is_waiting and before[:-1] == self._confirmed[:-1] and before[-1] <= next_index:
-                core.promises.pop()  # It waits for the same sync as this reply, which says all that it says.
+                core.promises.pop()  # The queued reply waits for the same sync as the new one, which supersedes it.
         machine = core.replica.machine
         core.promise(
             peer,
@@ -224,7 +224,8 @@ class Replication:
         if was_full and not window.is_full:
             library.connect(peer)
             self.has_new_room = True
-            self.peer_heard(peer)  # Its keepalives wait behind a whole window.
+            # This reply counts as a sign of life, because keepalives to the peer are queued behind a full window.
+            self.peer_heard(peer)
 
     def _begin_epoch(self, peer: str) -> None:
         """Ignore the replies to everything that was sent to the peer so far."""
@@ -256,11 +257,11 @@ class Replication:
         return found
 
     def has_applied(self, peer: str, index: int) -> bool:
-        """Whether the peer said to have applied this entry."""
+        """Whether the peer has reported that it applied this entry."""
         return self._applied.get(peer, 0) >= index
 
     def have_all_applied(self, index: int, *, heard_since_ms: int) -> bool:
-        """Whether all peers count, said to have applied this entry, and have answered a keepalive since then."""
+        """Whether all peers count, have reported this entry as applied, and have answered after `heard_since_ms`."""
         counts, heard_ms = self._core.membership.counts, self._heard_ms
         return all(
             self.has_applied(peer, index) and heard_ms.get(peer, 0) > heard_since_ms and counts(peer)

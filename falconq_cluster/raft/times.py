@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RaftTimes:
-    """Limits of the shell; defaults are those of docs/reference/configuration.md."""
+    """The timeouts and limits of the Raft driver. The defaults are those of docs/reference/configuration.md."""
 
     heartbeat_ms: int = 50
     election_timeout_min_ms: int = 300
@@ -29,18 +29,30 @@ class RaftTimes:
     send_window_bytes: int = 16 * 1024 * 1024
     """Unacknowledged entries on their way to one follower; well below what a connection may queue."""
     send_frame_bytes: int = 1024 * 1024
-    """Entries in one frame, unless one is larger: a follower hears nothing else while a frame arrives."""
+    """The most bytes of entries in one frame, unless a single entry is larger.
+
+    The limit exists because a follower receives nothing else while a frame arrives.
+    """
     apply_entries_max: int = 128
     """Entries applied in one loop iteration."""
     apply_ms_max: int = 4
-    """In one loop iteration no entry is begun after this time: some take as long as a hundred others."""
+    """The time limit for applying entries in one loop iteration, checked after each entry.
+
+    A count alone is not enough, because one entry can take as long as a hundred others.
+    """
 
     @property
     def ask_after_ms(self) -> int:
-        """The silence after which a node asks whether it is cut off. The verdict is then as early as an election."""
+        """After this long without contact, a node probes whether it is cut off.
+
+        It then has the result as early as an election would happen.
+        """
         return self.election_timeout_min_ms - self.heartbeat_ms
 
     @property
     def slow_margin_ms(self) -> int:
-        """A sync or a stall of this length is slow, and a slow node takes this much more than twice the others (P7)."""
+        """The duration from which a sync or a stall is slow (P7).
+
+        A node is slow if it takes at least twice the time of the other members plus this margin.
+        """
         return self.sync_stall_ms * 3 // 8

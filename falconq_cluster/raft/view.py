@@ -126,7 +126,7 @@ class NodeView:
         replica = self._core.replica
         return replica.machine.record_index <= replica.flushed_index
 
-    # Probes and people.
+    # Health probes and status for operators.
 
     def readiness(self) -> list[str]:
         """Why this node is not ready, each reason with what to do; empty when it is."""
@@ -189,7 +189,7 @@ class NodeView:
         return self._core.membership.http_address_of(member)
 
     def raft_address(self, member: str) -> str:
-        """Where the others reach a member that came while the cluster served; "" for the first ones."""
+        """The Raft address of a member that was added online. It is "" for the initial members."""
         changes = self._core.membership.record().changes
         return changes.addresses.get(member, "") if changes else ""
 

@@ -35,7 +35,7 @@ class DivergenceCheck:
         """This node's hash at that index."""
         self._votes: dict[str, bytes] = {}
         self._later: dict[str, tuple[int, bytes]] = {}
-        """peer -> its last (index, hash) after the disputed index that is not this node's."""
+        """For each peer, the last (index, hash) after the disputed index at which it differed from this node."""
 
     @property
     def is_disputed(self) -> bool:

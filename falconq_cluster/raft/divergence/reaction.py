@@ -2,8 +2,8 @@
 
 Rules:
 - The leader compares the hashes in all replies of its followers.
-- A follower that the leader reports as diverged asks the other members itself. It stops only when a majority wrote the
-  same changes and this node others: no single member, not even the leader, can stop another.
+- A follower that the leader reports as diverged asks the other members itself. It stops only when a majority agrees on
+  a hash that differs from its own. So no single member, not even the leader, can stop another.
 - Without a majority nobody stops, so each side checks its own data for damage (P26).
 """
 
@@ -30,7 +30,7 @@ class DivergenceReaction:
         self._doubt = DivergenceCheck(
             members_count=lambda: len(core.membership.voters), digest_at=core.replica.digest_at
         )
-        """This node's own vote, after its leader reported a difference."""
+        """The comparison of hashes that this node runs itself after its leader has reported it as diverged."""
         self._asked_ms = 0
         self._checked_index = 0
         """The last disputed index for which this node has requested a check."""

@@ -3,7 +3,8 @@
 Rules:
 - Only a connected member that counts and holds the whole log is offered leadership.
 - The leader takes no commands until the transfer succeeds or times out.
-- A slow leader can't wait for either. It makes its offer to the fastest member, and steps down at once (P7).
+- A slow leader can't wait for the transfer's outcome. It offers leadership to the fastest member, and steps down at
+  once (P7).
 - An offer that is not taken changes nothing, except that a leader under repair steps down (P27).
 - Success means that the requested member leads, not that it was asked.
 """
@@ -80,7 +81,7 @@ class Handover:
         poll()
 
     def step_aside(self) -> None:
-        """Ends the leadership of a node that a majority outruns, or whose disk hangs."""
+        """Steps down if this leader is much slower than a majority of the members, or if its disk hangs."""
         core, pace = self._core, self._core.pace
         if not core.library.leads:
             return
@@ -99,9 +100,10 @@ class Handover:
         core.library.step_down()
 
     def make_way(self) -> None:
-        """A leader under repair hands over. So does one that is to be removed, to a member that then removes it.
+        """Transfers leadership if this leader is under repair, or is to be removed, which its successor then does.
 
-        A transfer blocks commands. So only members that keep up are asked, in turns, with a pause between two.
+        A transfer blocks commands. So a leader that is to be removed tries only members that are caught up, one after
+        the other, with a pause between attempts.
         """
         core = self._core
         if not core.library.leads or self._leading.is_handing_over:
@@ -112,7 +114,7 @@ class Handover:
         if not must_hand_over(core.membership):
             return
         changes = core.membership.own_record().changes
-        assert changes is not None  # It names this node.
+        assert changes is not None  # `must_hand_over` found this node in `changes.leaving`.
         now, chosen_ms = core.clock.monotonic_ms(), self._made_way_ms
         if any(now - ms < TRANSFER_MS + MAKE_WAY_PAUSE_MS for ms in chosen_ms.values()):
             return
@@ -152,7 +154,7 @@ class Handover:
 
     def wanted(self, peer: str, frame: Frame) -> None:
         """Start the transfer that another member requests."""
-        assert isinstance(frame, TransferWanted)  # by the handler table
+        assert isinstance(frame, TransferWanted)  # The driver dispatches frames by their type.
         self._core.log("leadership_wanted", peer=peer, to=frame.to)
         if not self._leading.is_handing_over:
             self.begin(lambda _moved: None, to=frame.to)

@@ -3,7 +3,8 @@
 Rules:
 - A node campaigns only when it has heard no live leader for the timeout and a majority would vote for it.
 - A node that hears a live leader votes for no other.
-- A timer that fires late first waits, once, until pending frames are read: a loop that is always late still campaigns.
+- A timer that fires late is postponed so that pending frames are read first. This happens only once per deadline, so a
+  node whose event loop is always late still campaigns.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ LATE_GRACE_MS = 40
 LOST_LEADER_MS = (20, 120)
 """Range of the timeout after the leader's connection drops: a killed leader is replaced fast, with few split votes."""
 TURN_MS = 25
-"""The voters take turns in that range, each in the first third of its own: so one asks early, and no two at once."""
+"""The length of each voter's time slot in `LOST_LEADER_MS`.
+
+A voter starts its pre-vote in the first third of its slot, so one voter starts early and no two start at once.
+"""
 BACKOFF_MS, BACKOFF_MAX_MS = 300, 1500
 """Each campaign in a row lasts this much longer: a vote needs two syncs, which may outlast every timeout."""
 
@@ -40,7 +44,10 @@ class Election:
         self._rng = rng
         self._leader_heard_ms: int | None = None
         self.silences_count = 0
-        """Silences of leaders that have ended; one begins by time alone, so it may be over before a step sees it."""
+        """How often a leader has been heard after a period without a live leader.
+
+        No event marks the start of such a period, so without this counter it could end before a step notices it.
+        """
         self._round = 0
         self._granted: set[str] = set()
         self._asks_term = 0
@@ -77,11 +84,14 @@ class Election:
         self._leader_heard_ms = self._now_ms()
         self._campaigns_count = self.passed_count = 0
         self._asks_term, self._has_given_way = 0, False
-        # No new draw: it would be a system call for each frame.
+        # The timeout is reused, because a new random number would cost a system call for each frame.
         self._set_deadline(self._leader_heard_ms + self._timeout_ms)
 
     def leader_lost(self, turn: int | None = None) -> None:
-        """The connection to the leader dropped: campaign soon, in this turn (from 0) or at any time."""
+        """Campaign soon, because the leader's connection has dropped.
+
+        `turn` is this node's time slot, counted from 0. With None, the delay is anywhere in `LOST_LEADER_MS`.
+        """
         self._leader_heard_ms = None
         low, high = LOST_LEADER_MS
         if turn is not None:
@@ -112,7 +122,7 @@ class Election:
 
     @property
     def live_until_ms(self) -> int:
-        """When a live leader stops being one, unless it is heard again. That is never after the deadline."""
+        """The time until which the leader is considered live without another frame, at most the election deadline."""
         return min((self._leader_heard_ms or 0) + self._times.timeout_min_ms, self.deadline_ms)
 
     def has_heard_leader(self, since_ms: int) -> bool:
@@ -156,5 +166,5 @@ class Election:
         self._campaigns_count += 1
 
     def won(self) -> None:
-        """This node leads."""
+        """Reset the back-off and the count of skipped timeouts, because this node has won the election."""
         self._campaigns_count = self.passed_count = 0

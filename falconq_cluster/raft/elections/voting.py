@@ -22,9 +22,12 @@ NEEDED_TIMEOUTS = 4
 SLOW_TIMEOUTS = 3
 """A slow node lets this many timeouts pass without a leader before it campaigns."""
 ELECTION_SYNCS = 5
-"""Candidate and voter each finish a running sync and then sync their vote. One more is a margin."""
+"""How many syncs an election is given.
+
+The candidate and the voter each finish a running sync and then sync their vote. One more is a margin.
+"""
 VOTER_SYNCS = 3
-"""The same for a voter alone."""
+"""How many syncs a voter is given to answer: the running one, the one for its vote, and one as a margin."""
 
 
 class Voting:
@@ -40,9 +43,12 @@ class Voting:
         self._election_ms: int | None = None
         """When this node last campaigned, voted or granted a pre-vote."""
         self._has_yielded = False
-        """Whether a pre-vote has made it wait since it last asked. A node behind a one-way link asks for ever."""
+        """Whether granting a pre-vote has already delayed this node's campaign since it last voted or asked for votes.
+
+        It may do so only once, because a node that can send but not receive requests pre-votes forever.
+        """
         self._voter_pace_ms = 0
-        """The slowest pace among the members that have granted a pre-vote since this node last asked."""
+        """The longest sync time reported by the members that granted this node's latest pre-vote."""
         self._votes_due = (0, 0)
         """The term of this node's last campaign, and when its slowest voter should have answered."""
 
@@ -54,7 +60,10 @@ class Voting:
         return is_useful and core.membership.may_campaign()
 
     def _note_lagging_candidate(self, peer: str, frame: PreVote) -> None:
-        """An intact member may be unable to win without the entries that only this node's journal has."""
+        """Allow this node to campaign for a while even under repair, if an intact candidate's log is behind.
+
+        That candidate may be unable to win without the entries that only this node's journal has.
+        """
         core = self._core
         is_behind = not self._is_up_to_date(frame.last_index, frame.last_term)
         if is_behind and frame.last_index >= core.journal.first_index and core.membership.is_intact(peer):
@@ -218,7 +227,7 @@ class Voting:
     def take_offer(self) -> None:
         """Campaign without a pre-vote, if the leader has offered its place.
 
-        This follows all frames of a step, because each of the leader's heartbeats calls a requested campaign off.
+        This runs after all frames of a step are handled, because a leader's heartbeat cancels a requested campaign.
         """
         core = self._core
         offer, self._offer = self._offer, None

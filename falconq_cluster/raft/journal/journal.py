@@ -1,4 +1,4 @@
-"""The journal: Raft log, term and vote, on which every promise of this node rests.
+"""The journal stores the Raft log, term and vote, which back this node's acknowledgements and votes.
 
 Rules:
 - A change is in memory at once, and durable after the sync that took it (P2).
@@ -31,7 +31,7 @@ _OPEN_READERS_MAX = 32
 
 @dataclass(slots=True)
 class SyncJob:
-    """One group that is being written."""
+    """The disk work of one sync, which writes all pending records as one group."""
 
     steps: list[Step]
     """Run in order, in a worker thread; after an OSError the process must stop."""
@@ -225,14 +225,16 @@ class Journal(JournalInterface):
         self._synced_index = max(self._synced_index, job.last_index)
         if job.is_rewrite:
             self._is_held = self._is_rewrite_pending
-            self.touch()  # Damage in the last group would pass for a torn write, and this one has the whole log.
+            # Recovery takes damage in the last group for a torn write, and drops it. This group holds the whole log, so
+            # another group is written after it.
+            self.touch()
         if not self._is_held:
             self._table.evict(self._synced_index)
 
     def checks(self) -> dict[int, Iterator[int]]:
         """For each segment, the blocking steps that verify what is synced now. They may run in another thread.
 
-        An error of a step means something only if `has_segment` is still true afterwards.
+        A step's error indicates damage only if `has_segment` is still true afterwards.
         """
         (last, end), writer = self._synced_end, self._writer
         names = {"node_id": writer.node_id, "disk_id": writer.disk_id}
@@ -274,7 +276,8 @@ class Journal(JournalInterface):
 
     def __getitem__(self, item: int | slice) -> Entry | list[Entry]:
         if item == 0 and self._table.first_index:
-            # PySyncObj asks for it before each message to a follower, and the cache drops it first.
+            # The first entry is kept separately: PySyncObj reads it before each message to a follower, and it is the
+            # first that the cache evicts.
             if self._first is None or self._first[1] != self._table.first_index:
                 self._first = self._entry(self._table.first_index)
             return self._first
@@ -327,7 +330,7 @@ class Journal(JournalInterface):
         self._limit_synced(index - 1 if position else 0)
 
     def _limit_synced(self, index: int) -> None:
-        """Entries after the index were dropped, and others may take their place."""
+        """Lower the synced index to `index`, because later entries were dropped and unsynced ones may replace them."""
         self._first = None
         self._synced_index = min(self._synced_index, index)
         if self._job is not None:

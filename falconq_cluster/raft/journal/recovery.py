@@ -26,7 +26,10 @@ from falconq_cluster.storage.files import File, FileSystem
 _SEGMENT_NAME = re.compile(r"([0-9a-f]{16})\.seg")
 _READ_BYTES = 1024 * 1024
 CACHED_BYTES_MAX = 4 * 1024 * 1024
-"""Most recovered entries are applied already, and the allocator would never give back the memory of a full cache."""
+"""The cache's limit during recovery.
+
+Most recovered entries are applied already, and the allocator would never give back the memory of a full cache.
+"""
 
 
 class GroupDamageError(CorruptionError):
@@ -170,7 +173,8 @@ class SegmentReader:
             data = self._bytes(position, fmt.GROUP_HEADER_BYTES)
             if (header := fmt.decode_group_header(data, position, self._seed)) is not None:
                 return position, header.sequence
-            # Most of a reused segment follows its last group: only sectors that may begin with the mark are looked at.
+            # In a reused segment, most bytes lie after the last group. To scan them quickly, skip the sectors that
+            # don't begin with the first byte of `GROUP_MAGIC`.
             firsts = self._window[position - self._window_start :: fmt.SECTOR_BYTES]
             found = firsts.find(fmt.GROUP_MAGIC[0], 1)
             position += fmt.SECTOR_BYTES * (found if found > 0 else max(1, len(firsts)))
@@ -294,7 +298,10 @@ def segments_of_the_log(files: FileSystem, directory: str) -> tuple[list[int], l
 def read_header(
     files: FileSystem, directory: str, number: int, *, node_id: str, disk_id: str
 ) -> tuple[fmt.SegmentHeader, int]:
-    """The header and its length. A segment is named only after its header is durable, so it must be whole."""
+    """Returns the header and its length.
+
+    A segment gets its final file name only after its header is durable, so an incomplete header is corruption.
+    """
     path = segment_path(directory, number)
     file = files.open_file(path)
     try:

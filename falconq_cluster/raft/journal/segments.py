@@ -5,8 +5,8 @@ Rules:
 - Groups begin on a sector, so no sync rewrites a sector that an earlier one made durable.
 - The checksum of a group header or record covers its position, the segment number and the disk's identity: bytes from
   a recycled file or from a client never pass for a record.
-- The loop decides; a worker thread runs the steps, which touch files alone.
-- A segment is named after its header is durable, and removed after the sync that made it unneeded.
+- The event loop decides what to write. A worker thread runs the resulting steps, which only do file I/O.
+- A segment gets its final file name after its header is durable, and is removed after the sync that made it unneeded.
 - Segments before a gap in the numbers are not part of the log. So one rename can replace all of them.
 
     segment:  SegmentHeader, padded to a sector | group | group | ...
@@ -35,11 +35,11 @@ SECTOR_BYTES = 512
 SEGMENT_HEADER_BYTES_MAX = 4096
 
 ENTRY = 1
-"""number = index, body = command."""
+"""A log entry. The record's `number` is its index, and `body` is its command."""
 TRUNCATE = 2
 """Removes the entries from index `number` on; 0 removes all, and the next entry may have any index."""
 META = 3
-"""term, body = the vote in UTF-8, empty for none."""
+"""The current term and vote. The record's `body` is the vote in UTF-8, and is empty without a vote."""
 BASE = 4
 """Replaces the log with this one entry; fields as in ENTRY, body = BASE_COMMAND."""
 CUT = 5
@@ -66,7 +66,9 @@ TEMPORARY_SUFFIX = ".tmp"
 Step = Callable[[], None]
 
 _PREFILLS_PER_SEGMENT = 16
-_LARGE_GROUP_BYTES = 64 * 1024  # Zeros after such groups double the bytes and save no time (docs/internals/design.md).
+# No space is prefilled with zeros after a group of this size or more: that would double the bytes written and save no
+# time (docs/internals/design.md).
+_LARGE_GROUP_BYTES = 64 * 1024
 
 
 class JournalRecord(NamedTuple):
@@ -335,7 +337,7 @@ class JournalWriter:
     def replace(
         self, records: Sequence[JournalRecord], *, term: int, vote: str, first_index: int
     ) -> tuple[list[Step], int, list[int]]:
-        """Like `append`, but the records are the whole log. Their segment is named only once they are durable."""
+        """Like `append`, but the records are the whole log. Their segment is renamed into place once it is durable."""
         number = self.numbers.stop + 1
         header = SegmentHeader(number, self.node_id, self.disk_id, term, vote, first_index, 0, self._next_sequence)
         start = encode_segment_header(header)

@@ -2,8 +2,8 @@
 
 Rules:
 - Indexes are contiguous.
-- A command that is not durable is always in memory; durable ones, from `_cached_from` on, as far as `cache_bytes`
-  allows, and until they are released.
+- A command that is not durable is always in memory. Durable commands are cached from index `_cached_from` on, until
+  they are released or the cache exceeds `cache_bytes`.
 - An entry that has not been written has segment 0.
 - The commands of released and cut entries leave memory in small steps: a flush cuts tens of thousands at once.
 """

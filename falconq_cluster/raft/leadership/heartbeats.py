@@ -18,11 +18,14 @@ from falconq_cluster.raft.membership.membership import FORMING_STATUS_MS
 
 DISK_PROBE_MS = 500
 RESTING_BEATS = 5
-"""A follower at rest wakes once in this many heartbeats: waking is most of what an idle node costs."""
+"""A follower that hears its leader wakes once in this many heartbeats. Wake-ups are most of an idle node's CPU time."""
 
 
 class BeatTimer:
-    """Calls `beat` every heartbeat_ms, and less often on a leader at rest and a follower that hears its leader."""
+    """Calls `beat` every `heartbeat_ms`.
+
+    An idle leader, and a follower that hears its leader, call it less often. This is called *resting*.
+    """
 
     def __init__(self, core: Core, leader_rest: LeaderRest, beat: Callable[[], None]) -> None:
         self._leader_rest = leader_rest
@@ -34,7 +37,7 @@ class BeatTimer:
 
     @property
     def may_rest(self) -> bool:
-        """Whether the leader's frames cause all steps that this node needs."""
+        """Whether this follower may wake less often, because the leader's frames trigger all steps that it needs."""
         core = self._core
         return (
             not core.library.leads
@@ -87,7 +90,7 @@ class Heartbeats:
         self._stamp: object = None
         self._probed_ms = 0
         self._replied_ms = 0
-        """When the bytes of a leader were last answered in place of its keepalives."""
+        """When this node last sent a keepalive reply in response to a partly received frame from the leader."""
 
     def beat(self, *, is_syncing: bool) -> None:
         """Called at each beat of `BeatTimer`."""
@@ -108,7 +111,7 @@ class Heartbeats:
     def _send_status(self) -> None:
         core = self._core
         stamp, depth, last = core.membership.stamp, core.membership.disk_depth, self._last_status
-        # Only what concerns forming depends on the time.
+        # Skip an unchanged status. Only its fields about forming can change just because time passes.
         if stamp is self._stamp and last and last.disk_depth == depth and not (last.forming or last.heard_all):
             return
         self._stamp = stamp
@@ -120,13 +123,13 @@ class Heartbeats:
             core.send_to_others(core.membership.status(core.clock.wall_ms()))
 
     def status_received(self, peer: str, frame: Status) -> None:
-        """Take a member's status; this node stops if the record in it has no place for it."""
+        """Record a member's status. This node stops if the membership record in it excludes this node."""
         self._core.membership.heard_status(peer, frame)
         self._core.admission.check_self()
         self._core.request_step()
 
     def bytes_arrived(self, peer: str) -> None:
-        """The peer is alive; its keepalives, or its replies to them, wait behind a large frame."""
+        """Treat part of a large frame as a sign of life, because keepalives and their replies are queued behind it."""
         core = self._core
         if core.library.leads:
             if core.membership.counts(peer):
@@ -145,13 +148,15 @@ class Heartbeats:
         if frame.term < library.term:
             core.network.send(peer, StaleTerm(library.term))
             return
-        core.pace.keepalive_received(frame)  # A node whose disk is stuck can't adopt a later term, but must compare.
+        # This ignores the term: a node with a stuck disk can't adopt a later one, but must learn that it is slow.
+        core.pace.keepalive_received(frame)
         if frame.term == library.term and library.leader is None and not library.leads:
             library.follow(peer)
         if frame.term == library.term and library.leader == peer:
             core.election.leader_heard()
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
             core.log_time.excess_ms, core.log_time.led_ms = frame.excess_ms, frame.elapsed_ms
-            self._observe()  # Requests may wait for a leader or its time, and a resting one causes no step.
+            # Requests may be waiting for a leader or for log time, and an idle leader triggers no step here.
+            self._observe()
         if frame.round != NO_ROUND and not core.disk_health.is_hung():
             core.network.send(peer, core.pace.reply(frame.term, frame.round, core.clock.wall_ms()))

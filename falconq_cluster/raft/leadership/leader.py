@@ -43,7 +43,7 @@ class LeaderDuties:
         self._raised = 0
         """The cluster version that this leader has proposed."""
         self._all_recorded_at: object = None
-        """The membership's stamp when no disk was waiting to go on record."""
+        """The value of `Membership.stamp` at the last check that found no disk to record."""
         self.is_active = False
         self.is_handing_over = False
         self.is_paused = False
@@ -164,7 +164,7 @@ class LeaderDuties:
             # Proposed once: if this leader goes before it is committed, the next one proposes it.
             self._raised = version
             core.log("version_proposed", version=version)
-            # Data that an earlier release has restored is still issuing the ids of lost messages.
+            # A cluster that an earlier release restored from a backup is still reusing the ids of lost messages.
             fresh = self._fresh_ids(core.replica.machine.cluster.origin) if version == RAISED_IDS_VERSION else []
             return [_command(RaiseVersion(version), *fresh)]
         if core.replica.machine.cluster.changes is not None:
@@ -176,7 +176,9 @@ class LeaderDuties:
     def _next_change(self) -> CountMember | DropMember | None:
         core, replication = self._core, self._replication
         if core.replica.flushed_index < core.replica.machine.record_index:
-            return None  # After a crash this node would need a member whose address it has lost.
+            # Wait until the record is flushed. Otherwise, after a crash, this node would need a member whose address it
+            # has lost.
+            return None
         change = next_change(
             core.membership, caught_up=replication.caught_up_learners(), has_applied=replication.has_applied
         )
@@ -186,7 +188,10 @@ class LeaderDuties:
         return change
 
     def _disks_to_record(self) -> list[SetDisk]:
-        """Disks to propose. Proposals are not remembered: a disk can lose its place on record and come back."""
+        """Returns the operations that record the new disks of caught-up members.
+
+        Earlier proposals are not remembered, because a disk can be dropped from the record and need recording again.
+        """
         core = self._core
         if core.membership.stamp is self._all_recorded_at:
             return []
@@ -249,9 +254,9 @@ class LeaderDuties:
             core.send_to_others(HashQuery(self._divergence.disputed_index))
 
     def _follow_wall_clocks(self) -> None:
-        """Aim log time at the clocks of a majority, and step forward to them if they have jumped (P11)."""
+        """Slew log time toward the wall clocks of a majority, and step it forward if they have jumped (P11)."""
         core, machine, log_time = self._core, self._core.replica.machine, self._core.log_time
-        # Until its no-op is applied, this node may not know of the last step back.
+        # Until its no-op is applied, this node may not know that an operator has set log time back.
         range_ms = self._walls.range_ms(core.membership.voters) if self.may_take_commands else None
         if range_ms is None:
             log_time.aim_at(None)
@@ -268,7 +273,7 @@ class LeaderDuties:
     def keepalive_reply_received(self, peer: str, frame: Frame) -> None:
         """Count a follower's reply for the quorum and for read index rounds."""
         core = self._core
-        assert isinstance(frame, KeepaliveReply)  # by the handler table
+        assert isinstance(frame, KeepaliveReply)  # The driver dispatches frames by their type.
         self._replication.peer_heard(peer)
         if core.library.leads and frame.term == core.library.term and core.membership.counts(peer):
             core.library.mark_alive(peer)

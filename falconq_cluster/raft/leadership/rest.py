@@ -1,9 +1,9 @@
-"""The rest of a leader that has nothing to do: waking is most of what an idle node costs.
+"""Lets an idle leader *rest*, which means sending fewer heartbeats. Wake-ups are most of an idle node's CPU time.
 
 Rules:
 - A leader rests only while all members answer and have applied the whole log, which has not grown for a while.
 - Followers still get three keepalives in the shortest election timeout, and answer three in the leader's fallback time.
-- Nothing waits for a rest to end: commands and read index rounds begin by themselves.
+- Resting delays no request, because commands and read index rounds don't wait for a heartbeat.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.replication import Replication
 
 CALM_BEATS = 20
-"""Heartbeats without news after which a rest begins."""
+"""A leader starts to rest after this many consecutive idle heartbeats."""
 BEATS_PER_STEP = 30
 SIGNS = 3
-"""Signs of life within a timeout."""
+"""How many keepalives, or replies to them, must still fit into one timeout while the leader rests."""
 
 
 class LeaderRest:
-    """Decides what each heartbeat of this node includes; everything unless it leads and rests."""
+    """Decides whether a heartbeat requests replies and runs a step. Only a resting leader leaves either out."""
 
     def __init__(self, core: Core, leading: LeaderDuties, replication: Replication) -> None:
         self._core = core
@@ -28,7 +28,7 @@ class LeaderRest:
         self._replication = replication
         timeout_ms = min(core.times.election_timeout_min_ms, core.times.leader_fallback_ms)
         self.interval_ms = max(core.times.heartbeat_ms, timeout_ms // SIGNS)
-        """Between two heartbeats at rest."""
+        """The time between two heartbeats while the leader rests."""
         self._beats_per_reply = max(1, core.times.leader_fallback_ms // SIGNS // self.interval_ms)
         self._calm_count = 0
         self._last_index = 0
@@ -44,7 +44,10 @@ class LeaderRest:
 
     @property
     def wants_step(self) -> bool:
-        """In a step the library sends its own heartbeat, whose replies carry the replicas' hashes (P18)."""
+        """Whether this heartbeat should run a step.
+
+        In a step the library sends its own heartbeat, whose replies carry the replicas' hashes (P18).
+        """
         return not self.is_throttled or self._calm_count % BEATS_PER_STEP == 0
 
     def beat(self) -> None:

@@ -1,4 +1,4 @@
-"""What the wall clocks of a majority say, as their leader hears it (P11).
+"""Estimates the current time on the leader, from the wall clocks of a majority (P11).
 
 No single clock is trusted, not even the leader's. The time lies in a range: a majority's clocks have reached its start,
 and a majority's have not passed its end. When all members answer, both are the median clock. When one of three is down
@@ -12,7 +12,10 @@ from collections.abc import Sequence
 from falconq_cluster.clock import Clock
 
 AGREEMENT_MS = 1000
-"""Clocks that differ by no more than this agree. The leader's own then counts, because it is read without a delay."""
+"""Clocks that differ by no more than this agree.
+
+If a majority agrees with the leader's clock, that clock is used, because it is read without a network delay.
+"""
 
 
 class WallClocks:

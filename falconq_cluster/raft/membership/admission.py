@@ -3,7 +3,7 @@
 Rules:
 - A disk of another cluster is refused, even when both clusters were restored from one backup (P5).
 - A replaced disk is refused for good, and a node that learns that its own disk was replaced stops (P4).
-- A node whose settings name other members than the record stops, until they have changed while the cluster served.
+- A node stops if its settings name other members than the record, unless the membership has been changed online.
 - A node whose release can't read the cluster's version is refused, and stops (P18).
 - Of two processes with one name, the one whose disk is on record stays connected; otherwise the first one.
 """
@@ -31,11 +31,11 @@ more if what the killed process had sent arrives late; only two live processes g
 
 @dataclass(slots=True)
 class _Takeovers:
-    """Two processes with one disk, by their starts, and how often the connection went from one to the other."""
+    """Counts how often two processes with the same disk id, identified by start time, took over the connection."""
 
     processes: frozenset[int]
     last_ms: int = 0
-    """Start of the one that took the connection last."""
+    """The start time of the process that took over the connection last."""
     count: int = 0
 
 
@@ -56,7 +56,7 @@ class Admission:
         """Connections that were refused because another process of the name is connected."""
 
     def check_hello(self, hello: Hello) -> str | None:
-        """The reason to refuse this peer, or None; stops this node when the hello shows that it has no place."""
+        """Returns the reason to refuse this peer, or None. Stops this node if the hello shows that it must not run."""
         membership = self._membership
         if hello.shard != membership.shard:
             return f"the connection is for the shard {hello.shard[:64]!r}, and this is {membership.shard!r}"
@@ -92,7 +92,7 @@ class Admission:
         if not record.cluster_id:
             return None
         settings = own.configuration.settings
-        # A new node or disk applies the log from its start, with the members of then.
+        # A new node or disk replays the log from its start, so it passes through outdated lists of members.
         is_catching_up = not own.is_forming and record.members.get(own.node_id) != own.disk_id
         may_wait = own.node_id not in record.members or is_catching_up
         if set(record.members) != set(settings) and own.configuration.is_set_by_settings(record) and not may_wait:
@@ -151,7 +151,10 @@ class Admission:
         )
 
     def _of_a_copy(self, hello: Hello) -> str | None:
-        """A restarted process replaces its former connection; two live ones would replace each other's for ever."""
+        """Returns the reason to refuse a second process that has the connected peer's disk id, or None.
+
+        A restarted process may replace its former connection, but two live ones would replace each other's forever.
+        """
         connected_ms = self._membership.start_of(hello.node)
         processes = frozenset((connected_ms, hello.started_ms))
         if len(processes) == 1:
@@ -171,7 +174,7 @@ class Admission:
         return None
 
     def _met_rival(self, hello: Hello, connected: str) -> None:
-        """Count and show the refused process; `connected` is the disk of the other one."""
+        """Count, report and log a refused second process. `connected` is the disk id of the connected process."""
         self.rivals_count += 1
         self._membership.obstacles.met_rival(hello.node, (connected, hello.disk_id))
         key, now = (hello.node, hello.disk_id), self._now_ms()

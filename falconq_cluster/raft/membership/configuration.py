@@ -1,9 +1,9 @@
-"""The configuration: which members make up the majorities of one node (docs/internals/design.md).
+"""The Raft configuration: the members among which this node counts majorities (docs/internals/design.md).
 
 Rules:
 - It is the record in this node's store, changed by the later entries of its log, applied or not. So a truncated entry
   is undone, and a restart finds it again.
-- A record that was only heard makes no majority of this node.
+- This node never counts majorities by a record that it knows only from a peer's report.
 - While the cluster forms, the settings name the members.
 """
 
@@ -33,7 +33,7 @@ class Configuration:
         """`settings` are the members' names in this node's settings, sorted."""
         self.settings = settings
         self.is_about_to_change = False
-        """Whether the log, as it was at the start, asks for other members: the settings may name them already."""
+        """Whether the settings and the store named different members at startup, perhaps due to an unapplied change."""
         self.forms_from_ms = 0
         """Monotonic time before which this node forms no cluster; see `ALONE_WAIT_MS`."""
         self._own_record = own_record
@@ -72,7 +72,7 @@ class Configuration:
         return self.logged.counts_since(node, after=max(record.index, self.applied_index()))
 
     def has_pending_change(self) -> bool:
-        """Whether an entry after the applied ones counts or drops a member."""
+        """Whether an unapplied entry promotes a learner to a voter, or drops a member."""
         return self.logged.has_member_changes and not self.is_settled()
 
     def is_settled(self) -> bool:

@@ -1,4 +1,4 @@
-"""Why the membership keeps a node from serving, in words for people."""
+"""Builds the human-readable reasons why the state of the membership keeps a node from serving."""
 
 from __future__ import annotations
 

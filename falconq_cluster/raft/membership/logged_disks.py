@@ -46,7 +46,7 @@ class LoggedDisks:
         self._changes: list[_Change] = []
         """Changes of the members, in log order."""
         self.version = 0
-        """Differs after each change of what is known here."""
+        """A counter that increases with each change here, so that callers can invalidate their caches."""
 
     def appended(self, index: int, entry: bytes) -> None:
         """Note the disks and members that the log's new last entry names."""
@@ -77,7 +77,7 @@ class LoggedDisks:
 
     @property
     def has_member_changes(self) -> bool:
-        """Whether the log counts or drops a member, as far as the record may not have it."""
+        """Whether an entry that the record may not include yet promotes a learner or drops a member."""
         return any(not isinstance(change.operation, Form) for change in self._changes)
 
     def names_any(self, after: int) -> bool:
@@ -92,7 +92,7 @@ class LoggedDisks:
         return None
 
     def members_after(self, after: int, names: Collection[str]) -> set[str]:
-        """The members, who were these at index `after`, once all later entries are applied."""
+        """Returns the members after all log entries, given that `names` were the members at index `after`."""
         members = set(names)
         for change in self._changes:
             if change.at > after and isinstance(change.operation, CountMember):

@@ -43,12 +43,15 @@ class _Peer:
 
 @dataclass(slots=True)
 class _Roster:
-    """What follows from the records, the log and the peers' reports; each step asks for it many times."""
+    """A cache of the membership as derived from the records, the log and the peers' reports. Steps read it often."""
 
     own: MembersRecord
     log_version: int
     applied_index: int | None
-    """None if no unapplied entry names a member: then applying changes nothing."""
+    """The applied index for which this cache is valid.
+
+    It is None if no unapplied entry names a member, because applying entries then changes nothing here.
+    """
     newest: MembersRecord
     voters: tuple[str, ...]
     members: tuple[str, ...]
@@ -95,12 +98,12 @@ class Membership:
         self.versions = versions
         self.obstacles = Obstacles(now_ms)
         self.disk_depth = Depth.WITHIN
-        """How far this node's free space is below the mark."""
+        """How far this node's free disk space is below the threshold at which it refuses new messages."""
         self.is_repairing: Callable[[], bool] = lambda: False
         """Whether this node's store is damaged (P27)."""
         self._peers: dict[str, _Peer] = {}
         self._known: _Roster | None = None
-        """None after a report or a proposal."""
+        """The cached roster. A peer's report or a proposal to form the cluster resets it to None."""
         self._proposed: Mapping[str, str] | None = None
 
     def _roster(self) -> _Roster:
@@ -133,7 +136,7 @@ class Membership:
 
     @property
     def stamp(self) -> object:
-        """Another object whenever the members, or who of them counts, may have changed."""
+        """A token to compare with `is`. It is replaced whenever the members, or which ones count, may have changed."""
         return self._roster()
 
     @property
@@ -153,7 +156,7 @@ class Membership:
 
     @property
     def others(self) -> tuple[str, ...]:
-        """All of them but this node."""
+        """The names in `members`, without this node."""
         return self._roster().others
 
     # Reports of peers.
@@ -193,7 +196,7 @@ class Membership:
         self.versions.lost(peer)
 
     def has_low_disk(self, member: str, allowed: Depth = Depth.WITHIN) -> bool | None:
-        """Whether the member has no room for a write that may go this deep; None while it is not connected."""
+        """Whether the member's free space is below the level `allowed` for a write; None while it is not connected."""
         if member == self.node_id:
             return self.disk_depth > allowed
         peer = self._peers.get(member)
@@ -208,15 +211,16 @@ class Membership:
         return sorted(name for name, peer in self._peers.items() if peer.is_repairing)
 
     def disks_low(self, allowed: Depth = Depth.WITHIN) -> list[str]:
-        """Members without room for such a write, if those that are known to have room are no majority.
+        """Returns the voters whose free space is below `allowed`, or none if a majority is known to have space.
 
-        A member that is not connected may have ended on a full disk, and then the cluster needs what is left.
+        A disconnected member is not assumed to have space: it may have exited on a full disk, and then the cluster
+        needs the space that the others have left.
         """
         known = {name: self.has_low_disk(name, allowed) for name in self.voters}
         room_count = sum(is_low is False for is_low in known.values())
         return sorted(name for name in known if known[name]) if 2 * room_count <= len(known) else []
 
-    # The record that counts.
+    # The membership record in effect.
 
     def record(self) -> MembersRecord:
         """The newest record that this node has applied or heard of; while forming, one without a cluster id."""
@@ -322,11 +326,16 @@ class Membership:
         return has_waited and self.heard_all_forming() and self._brings_the_data(self.node_id)
 
     def may_vote_for(self, peer: str) -> bool:
-        """Whether disks and forming let this node vote for the peer; who the voters are, the candidate decides."""
+        """Whether the rules for disks and forming let this node vote for the peer.
+
+        The candidate's configuration, not this node's, decides who the voters are.
+        """
         record = self.record()
         if not record.cluster_id:
             return self.heard_all_forming() and self._brings_the_data(peer)
-        # This log may lack a change or have an uncommitted one; a committed one makes it the better log (thesis, 4.1).
+        # The list of voters is not checked, because this log may lack a membership change or have an uncommitted one.
+        # If it has a committed change that the candidate lacks, the comparison of logs refuses the vote (Raft thesis,
+        # 4.1).
         may_vote = record.is_learner(self.node_id) or self._has_disk_on_record(record, self.node_id, self.disk_id)
         disk_id = self.disk_of(peer)
         return may_vote and disk_id not in ("", *record.retired) and record.members.get(peer, disk_id) == disk_id

@@ -1,4 +1,4 @@
-"""Obstacles: why other members can't connect, in words for people.
+"""Keeps the human-readable reasons, called obstacles, why other members can't connect.
 
 Rules:
 - Only settings and data that people must change are obstacles; a member that is merely down is none.
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from falconq_cluster.raft.ports import REFUSED_BY_PEER
 
 RIVAL_MS = 5000
-"""A second process of a member's name tries again about once a second."""
+"""How long a second process with a member's name is reported after its last attempt. It retries about once a second."""
 
 
 class Obstacles:
@@ -22,10 +22,10 @@ class Obstacles:
         self._now_ms = now_ms
         self._refusals: dict[str, str] = {}
         self._rivals: dict[str, tuple[int, str]] = {}
-        """Member -> (when it was met, sentence)."""
+        """For each member, when a second process with its name was last seen, and the message that reports it."""
 
     def refused(self, member: str, reason: str) -> None:
-        """The member was reached and no connection came about; without a reason the obstacle is gone."""
+        """Records why a reachable member could not be connected. An empty reason clears the obstacle."""
         if reason:
             self._refusals[member] = reason
         else:

@@ -1,8 +1,10 @@
 """Succession: the next change of the members that a leader may append (docs/internals/design.md).
 
 Rules:
-- One change at a time, and a replaced disk is one, too: nothing after the applied entries names a member or a disk.
-- Nobody counts before it has caught up. Members leave after the learners have joined, who may replace them.
+- Only one change is in progress at a time, and replacing a disk is a change too. So none is appended while an unapplied
+  entry names a member or a disk.
+- A learner becomes a voter only after it has caught up. Voters are removed only after all learners have joined, because
+  these may be their replacements.
 - A change never leaves the cluster without a majority that is connected.
 - A leader never drops itself.
 """
@@ -34,13 +36,15 @@ def next_change(
 
     for name in _joining(record):
         disk_id = membership.disk_of(name)
-        # Whoever may have to vote for the new member has heard of it, from a majority.
+        # A majority must have applied the addition, so that any node that may have to vote for the new member hears of
+        # it.
         is_known = is_known_to_most(voters)
         if name in caught_up and is_known and disk_id not in record.retired and _serves(membership, {*voters, name}):
             return CountMember(name, disk_id)
     for name in changes.leaving:
         is_next = name not in voters or (_may_leave(record) and name != membership.node_id)
-        # A member with a hung disk is connected, too; those that stay must also have applied the wish.
+        # Being connected is not enough, since a member's disk may hang. A majority of the remaining voters must also
+        # have applied the request for removal.
         if is_next and _serves(membership, voters - {name}) and is_known_to_most(voters - {name}):
             return DropMember(name)
     return None
@@ -64,7 +68,7 @@ def _joining(record: MembersRecord) -> list[str]:
 
 
 def _may_leave(record: MembersRecord) -> bool:
-    """Whether no learner is to take over first: it may replace a member that leaves."""
+    """Whether voters may be removed now. They wait while a learner is joining, since it may be their replacement."""
     return not _joining(record)
 
 

@@ -1,4 +1,4 @@
-"""Checkpoints: the record of the members outside the store, so that a member can vote and lead without that (P27).
+"""Checkpoints are copies of the membership record that let a member vote and lead without its store (P27).
 
 The file has the last two. A snapshot's checkpoint is written before the journal restarts at it, so after a crash the
 journal may hold only the entry of the earlier one.
@@ -39,7 +39,7 @@ class Checkpoints:
         self._data_dir = data_dir
         self._path = f"{data_dir}/{FILE_NAME}"
         self._lock = threading.Lock()
-        """A flush and the switch to a snapshot run in different threads."""
+        """The lock is needed because a flush and the switch to a snapshot call `advance` from different threads."""
         body, _, checksum = (files.read_file(self._path) or b"").rpartition(b"\n")
         is_whole = checksum == b"%08x" % zlib.crc32(body)
         self._kept = msgspec.json.decode(body, type=list[Checkpoint]) if is_whole and body else []

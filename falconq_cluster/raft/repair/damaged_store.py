@@ -1,4 +1,4 @@
-"""The files of a store that is being repaired, which may be the last copy of something until that is done (P27)."""
+"""Manages the files of a damaged store, which may hold the only copy of some data until the repair is done (P27)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Step = Callable[[], None]
 
 @dataclass(slots=True)
 class DamagedStore:
-    """Its methods and their steps block, and may raise OSError."""
+    """A store that waits for its replacement. Its methods, and the steps they return, block and may raise OSError."""
 
     files: FileSystem
     notes: DamageNotes
@@ -27,7 +27,7 @@ class DamagedStore:
     wall_ms: Callable[[], int]
     room: SnapshotRoom
     has_room: bool = True
-    """Whether the next snapshot is stored. Otherwise it is only a trial."""
+    """Whether the disk has space for the next snapshot. If not, that pull is a trial: it is read but not stored."""
 
     def measure(self) -> None:
         """Decides `has_room`, assuming that the snapshot will be as large as this store."""
@@ -39,7 +39,10 @@ class DamagedStore:
         self.has_room = self.room.fits_beside()
 
     def look_for_room(self) -> None:
-        """Notices room that was made since `measure`. A snapshot that has begun to use it does not take it away."""
+        """Sets `has_room` if disk space was freed since `measure`.
+
+        It never clears the flag, because the incoming snapshot itself may be using that space.
+        """
         self.has_room = self.has_room or self.room.fits_beside()
 
     def replacing(self, switch: Sequence[Step]) -> list[Step]:
@@ -55,11 +58,18 @@ class DamagedStore:
         self.room.damaged_bytes = 0
 
     def mend_pointer(self, pointer: str) -> None:
-        """Lets a damaged pointer name this store, after the note that keeps every start from opening it."""
+        """Rewrites a damaged pointer file to name this store.
+
+        The damage note is written first, so that no later start opens the store.
+        """
         self._note()
         self.files.replace_file(pointer, b"%d" % self.generation)
 
     def _note(self) -> None:
-        """Damage that a start finds has no note so far: if its cause goes away, the next start can use the store."""
+        """Writes the damage note, unless it exists already.
+
+        Damage that is found at startup has no note until now, so that the next start can use the store if the cause
+        goes away.
+        """
         if self.notes.read() != (note := DamageNote(self.finding, self.generation)):
             self.notes.write(note)

@@ -22,7 +22,8 @@ def repair_journal(
 
     `failed` gets the error if a later entry is damaged and no longer in memory.
     """
-    core.journal.touch()  # After a crash, a damaged last group would pass for a torn write, and be cut off.
+    # Write another group, because recovery would take a damaged last group for a torn write and drop it.
+    core.journal.touch()
     core.request_step()
     index, flush = core.replica.flush_job()
 

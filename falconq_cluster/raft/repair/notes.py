@@ -1,7 +1,8 @@
 """The files of a data directory that record damage and its repair (P27).
 
-`damaged` names the store that must not be opened again. The repair is over as soon as the pointer names another store,
-so a crash leaves either the whole damaged store or the whole new one. `finish` then tidies up, and can be repeated.
+The file `damaged` names the store that must not be opened again. The repair is over as soon as the pointer file
+`store/CURRENT` names another store, so a crash leaves either the whole damaged store or the whole new one. `finish`
+then cleans up, and is idempotent.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ class StoreRepair:
         self._background = background
         self._next_ms = 0
         self._measured_ms: int | None = None
-        """When the last trial ended."""
+        """When the last trial ended. A trial is a pull that measures a snapshot without storing it."""
 
     @property
     def needs_room(self) -> bool:
@@ -46,7 +46,7 @@ class StoreRepair:
         return ["its store is damaged, and the repair waits for a leader with an intact one"]
 
     def beat(self) -> None:
-        """Starts a pull if one is needed, and as a leader opens the way for those of others."""
+        """Starts a snapshot pull if one is needed. A leader also opens bulk connections to the peers under repair."""
         core = self._core
         if core.library.leads:
             for peer in core.membership.repairing_peers():
@@ -70,7 +70,8 @@ class StoreRepair:
         damaged, pull = self._core.replica.damaged, self._puller.pull
         if damaged is None or pull is None or pull.is_whole or pull.store.is_trial:
             return None
-        if not pull.written_count or not damaged.room.is_running_out():  # A deletion ends before the first write.
+        # Free space is checked only after the first write, when any deletion of the damaged store has finished.
+        if not pull.written_count or not damaged.room.is_running_out():
             return None
         self._puller.give_up()
         damaged.room.ran_out(pull.size_bytes)
@@ -78,7 +79,10 @@ class StoreRepair:
         return "the disk has no room for it"
 
     def trial_received(self, pull: SnapshotPull) -> None:
-        """The source has read its whole store. So the damaged one may go, if that snapshot fits and can replace it."""
+        """Handles the end of a trial pull, which proves that the source can read its whole store.
+
+        The damaged store is deleted if the snapshot needs its space, fits there, and can replace it.
+        """
         core, damaged = self._core, self._core.replica.damaged
         self._puller.give_up()
         if damaged is None:
@@ -91,7 +95,7 @@ class StoreRepair:
         if missing_bytes := self._missing_bytes():
             core.log("store_repair_needs_room", missing_bytes=missing_bytes)
         elif pull.index >= damaged.checkpoint.index and self._are_others_enough():
-            damaged.has_room = True  # The next pull waits for the same worker.
+            damaged.has_room = True  # The next pull uses the same worker, so it writes only after the deletion.
             self._background.submit([damaged.delete], self._deleted)
             core.log("damaged_store_deleted", source=pull.source)
 

@@ -36,7 +36,7 @@ class SnapshotRoom:
     """The expected size of the new store. Until a snapshot has been seen, it is that of the damaged one."""
 
     def fits_beside(self) -> bool:
-        """Whether both stores fit. The damaged one is not kept at the price of a low disk."""
+        """Whether both stores fit. Keeping the damaged one must not push the free space below `FreeSpace.mark`."""
         space = self.space()
         reserve = max(2 * space.burst_bytes, space.mark if self.damaged_bytes else 0)
         return self.snapshot_bytes <= max(0, space.free - reserve)

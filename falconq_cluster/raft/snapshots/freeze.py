@@ -1,4 +1,4 @@
-"""Keeps a standalone restore as the backup has it, for as long as clients only read.
+"""Keeps a node that was restored as standalone in the backup's exact state, for as long as clients only read.
 
 Rules:
 - While a node is frozen, log time and elapsed time stay at the backup's last entry, and the leader does no upkeep. So

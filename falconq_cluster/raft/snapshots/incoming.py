@@ -25,7 +25,7 @@ class IncomingStore:
     def __init__(
         self, replica: Replica, background: DiskWorker, fatal: Callable[[StopProcess], None], *, is_trial: bool = False
     ) -> None:
-        """Request its opening; `fatal` gets errors for as long as the store is wanted."""
+        """Queue the opening of the store. `fatal` receives errors until the store is released or discarded."""
         self.is_trial = is_trial
         """Whether nothing is stored, because the pull only has to show that the source can read its data (P27)."""
         self._replica = replica
@@ -46,7 +46,7 @@ class IncomingStore:
         self._do(self._finish, finished)
 
     def release(self) -> None:
-        """Close the store but keep its files: the pointer may name them already."""
+        """Close the store but keep its files, because the pointer file may already name it as the current store."""
         self._end(self.store.close)
 
     def discard(self) -> None:

@@ -72,7 +72,10 @@ class SnapshotInstall:
         self._witnesses = Witnesses(members_count=1, digest=b"", asked=())
         """Other members' hashes for the verified pull."""
         self._switching: SnapshotPull | None = None
-        """Its store may be the current one on disk already: until `_switched`, no other pull may replace it."""
+        """The pull that is being installed.
+
+        Its store may be the current one on disk already, so no other pull may replace it until `_switched` has run.
+        """
         self._is_pointer_moved = False
         self.server = SnapshotServer(
             freeze=self._freeze,
@@ -97,7 +100,7 @@ class SnapshotInstall:
         return self.puller.pull is not None
 
     def frame_received(self, peer: str, frame: Frame) -> None:
-        """Handle a frame of a transfer, or a witness's hash."""
+        """Handle a frame of a transfer, or another member's hash for the snapshot's index."""
         if isinstance(frame, SnapshotFetch):
             self.server.fetch_received(peer, frame)
         elif isinstance(frame, SnapshotChunk):
@@ -122,7 +125,10 @@ class SnapshotInstall:
         self._cut_large_journal()
 
     def _cut_large_journal(self) -> None:
-        """What was kept for a follower is given back even if no entry comes, and so no flush."""
+        """Periodically truncate the front of an oversized journal.
+
+        This frees the entries that were kept for a follower even when no new entry arrives to trigger a flush.
+        """
         core = self._core
         now = core.clock.monotonic_ms()
         if now - self._cut_ms >= CUT_AGAIN_MS and not self.is_installing:
@@ -175,7 +181,7 @@ class SnapshotInstall:
             core.library.follow(peer)
         core.election.leader_heard()
         if self.puller.pull is None and frame.index <= core.library.last_applied:
-            # The leader has missed this node's replies, and would offer a snapshot that is too late for ever.
+            # The leader has missed this node's replies. Without this one, it would keep offering an obsolete snapshot.
             core.promise(peer, SnapshotInstalled(frame.term, frame.index))
             core.request_step()
             return
@@ -284,7 +290,10 @@ class SnapshotInstall:
     # Flushes.
 
     def flush(self, *, is_urgent: bool = False) -> None:
-        """Flush the store, then cut the journal. During another flush only an urgent one is remembered."""
+        """Flush the store, then cut the journal.
+
+        If a flush is running, an urgent request is run after it, and any other request is ignored.
+        """
         core = self._core
         replica = core.replica
         if self._is_flushing or replica.unflushed_count <= 0:

@@ -114,7 +114,10 @@ def convert(
 
 
 def _check_members(store: Store, data_dir: str, members: Sequence[str]) -> None:
-    """A converted node forms a cluster with any members, so one with a wrong list could form a second cluster."""
+    """Raises ConfigurationError if `members` differ from the stored ones.
+
+    A converted node forms a cluster with any members, so one with a wrong list could form a second cluster.
+    """
     record = store.get(keys.CLUSTER)
     recorded = [] if record is None else sorted(decode_row(record, ClusterRow).members)
     if recorded and recorded != sorted(members):

@@ -3,8 +3,8 @@
 Rules:
 - The journal is replayed, or a clean stop has flushed the store, before the change.
 - A crash at any point leaves either the old cluster or a command that can be run again.
-- Entries from before the change name the old members, so they are never sent to new ones: a floor under the journal
-  makes new members pull a snapshot.
+- Entries from before the change name the old members, so they are never sent to new ones. `FLOOR_FILE` records the
+  index up to which no entries are sent, which makes new members pull a snapshot.
 """
 
 from __future__ import annotations
@@ -119,7 +119,10 @@ def reconfigure(
 
 
 def _check_applied(node: OfflineNode) -> None:
-    """An entry that changes the record must find the same members in it on every node, or their hashes differ."""
+    """Raises ConfigurationError if an unapplied entry changes the membership record.
+
+    Such an entry must be applied to the same list of members on every node, or their hashes would differ.
+    """
     applied_index = node.replica.machine.applied_index
     refuse_gap(node.journal.first_index, applied_index)
     if any(changes_record(entry) for entry, _, _ in node.journal.entries(applied_index + 1, node.journal.last_index)):

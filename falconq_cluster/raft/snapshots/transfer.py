@@ -204,7 +204,10 @@ def add_to_digest(digest: hashlib.blake2b, key: bytes, value: bytes) -> None:
 
 
 def seal_of(chunk: SnapshotChunk) -> bytes:
-    """Covers what the digest does not: else one flipped bit would make any chunk the last one."""
+    """Returns a hash of the chunk's fields that its digest does not cover.
+
+    Without it, one flipped bit could mark any chunk as the last one.
+    """
     around = f"{chunk.number} {chunk.index} {chunk.term} {chunk.is_last} ".encode() + chunk.digest
     return hashlib.blake2b(around, digest_size=16).digest()
 

@@ -1,8 +1,9 @@
 """The vote of the members on a snapshot's rolling hash, before it is installed (P8, P18).
 
 Rules:
-- The snapshot's source has one vote, and so has each witness; more than half of the votes must be for the snapshot.
-- A majority of all members decides at once. Otherwise the vote ends when all witnesses have answered, or with time.
+- The snapshot's source has one vote, and so has each *witness*, which is another member that is asked for its hash.
+  More than half of the votes must be for the snapshot.
+- A majority of all members decides at once. Otherwise the vote ends when all witnesses have answered, or on a timeout.
 - So a single diverged member blocks nothing, and a diverged source is outvoted.
 """
 

@@ -256,7 +256,7 @@ class PeerConnection(asyncio.Protocol):
             _finish(self.settled)
 
     def _is_impostor(self) -> bool:
-        """Whether the other side has a certificate, and not one of the node that it says it is; it is refused then."""
+        """Refuses the peer and returns True if its TLS certificate does not name the node that it claims to be."""
         names = certified_names(self._transport) if self.peer else None
         if names is None or self.peer.lower() in names:
             return False

@@ -110,7 +110,7 @@ class PeerIdentity:
     """The reason to refuse a member with this hello, or None."""
 
     def may_be_new(self, name: str) -> bool:
-        """Whether a node that is no known member may go on to show that it was added.
+        """Whether an unknown node may continue the handshake, in which it can show that it was added as a member.
 
         It needs the secret: a certificate alone may be that of a removed node, or of any host of the same authority.
         """

@@ -2,7 +2,8 @@
 
 Rules:
 - At most one connection is current; a newer one replaces it, and frames of the older one are dropped (L11).
-- Both sides dial while there is no connection. Of two crossing dials, the one from the smaller member is kept.
+- Both sides dial while there is no connection. If both dial at once, the connection from the member with the smaller
+  node id is kept.
 - A name is resolved again for each dial (L9), with at most one lookup in progress.
 """
 
@@ -32,11 +33,12 @@ _log = structlog.get_logger(__name__)
 
 
 class PeerLink:
-    """Keeps one connection to a peer on one channel, as the referee between crossing dials.
+    """Keeps one connection to a peer on one channel, and chooses which to keep when both sides dial at once.
 
-    The smaller member decides alone: once it has proven itself on its own dial it welcomes no other, and once it has
-    welcomed one it proves itself on no other. The larger member drops its own dial when it has welcomed the peer's. So
-    both always choose the same connection, and an announced one is never replaced by its twin.
+    The member with the smaller node id decides. Once it has sent `Proof` on its outgoing connection, it sends no
+    `Welcome` on an incoming one, and the other way round. The member with the larger id drops its outgoing connection
+    once it has sent `Welcome`. So both always choose the same connection, and one that was reported as connected is
+    never replaced by the simultaneous one.
     """
 
     def __init__(
@@ -96,7 +98,7 @@ class PeerLink:
     def may_take(self) -> str | None:
         if self.current is not None:
             return _YIELDED
-        # Only the larger member can have both: the smaller one never proves itself on one dial and welcomes the other.
+        # Only the member with the larger id can have both connections: the other never sends both Proof and Welcome.
         return _YIELDED if self._welcomed is not None else None
 
     def may_welcome(self, connection: PeerConnection) -> str | None:
@@ -181,7 +183,7 @@ class PeerLink:
     async def _dial_one(self, host: str, port: int) -> tuple[str, bool]:
         """Connect and wait for the handshake; returns the reason of a failure, "" on success.
 
-        Also whether one of the two sides refused the other, who was there.
+        The second value says whether the peer was reached, and one of the two sides refused the other.
         """
         loop = asyncio.get_running_loop()
         connection = self.begin_dial(loop)

@@ -31,9 +31,9 @@ _LOG_LINES_PER_SECOND = 10
 """Limit for lines about refused connections: strangers must not be able to fill the disk."""
 
 _SAME_REFUSAL_SECONDS = 60.0
-"""A member that is refused tries again about once a second: one line a minute, and one for each new reason."""
+"""The same refusal of the same member is logged only once in this time, since it retries about once a second."""
 _REFUSALS_MAX = 64
-"""Remembered reasons: strangers can make up any number."""
+"""How many logged refusals are remembered. Unauthenticated peers can cause any number of different ones."""
 
 _log = structlog.get_logger(__name__)
 
@@ -88,7 +88,7 @@ class PeerTransport:
         self._peers = {name: self._make_peer(name) for name in sorted(self._names)}
         """Former peers stay: the ends of their connections are still to be reported."""
         self._is_started = False
-        # Both channels of every peer, and as many unknown connections.
+        # File descriptors are reserved for both channels of every peer, and for as many unknown connections.
         self._listener = PeerListener(self._accepted, reserve_count=4 * len(self._peers))
         self._pending: dict[PeerConnection, None] = {}
         """Accepted connections in their handshake, oldest first."""
@@ -143,7 +143,7 @@ class PeerTransport:
 
     def send(self, peer: str, frame: Frame) -> None:
         """Queue the frame to the peer; without a connection it is dropped. Raises: ValueError when it is too large."""
-        # Others may have said of a new member before `set_peers` did.
+        # The peer may be unknown here: other members can report a new member before `set_peers` is called.
         connection = self._peers[peer].main.current if peer in self._peers else None
         if connection is None or connection.is_over or self._is_stopping:
             return
@@ -185,7 +185,7 @@ class PeerTransport:
         """Connect to these peers from now on; what is queued for others is still sent."""
         self._added = addresses
         gone = self._names - set(peers)
-        # The handshakes read the same set.
+        # The set is changed in place, because the handshakes hold a reference to it.
         self._names -= gone
         self._names |= set(peers)
         for name in sorted(peers):
