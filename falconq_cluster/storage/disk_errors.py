@@ -1,4 +1,4 @@
-"""Exit codes and messages for a process that disk work has ended.
+"""Chooses the exit code and message when a failed disk operation stops the process.
 
 Rules:
 - Exit code 74 blames the disk, and the message says what to do; 70 means a bug in this program, 78 that the node can't

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from falconq_cluster.storage.store import Change
 
 RANGES_MAX = 4
-"""So many ranges are kept for each first byte, since every write is compared with them."""
+"""At most this many ranges are kept for each first byte of a key, since every write is compared with them."""
 _BEYOND_TABLES = b"\xff"
 
 
@@ -25,7 +25,7 @@ class EmptyRanges:
         return any(low <= start and stop <= high for low, high in self._ranges.get(start[0], ())) if start else False
 
     def add(self, start: bytes, next_key: bytes | None) -> None:
-        """Notes that the first key from `start` on is this one, or that there is none."""
+        """Records that there is no key from `start` up to `next_key`. None means that no key follows at all."""
         stop = _BEYOND_TABLES if next_key is None else next_key
         for first in range(start[0], stop[0] + 1) if start else ():
             low, high = max(start, bytes([first])), stop if first == stop[0] else bytes([first + 1])

@@ -53,7 +53,7 @@ class HeldTables:
             self._folder.rmdir()
 
     def _names(self) -> set[str]:
-        """Tables have numbers. Any other file, such as one that a file manager has left, is not ours."""
+        """Returns the names of the links, which are numbers. Other files, such as a file manager's, are ignored."""
         try:
             return set(filter(str.isdigit, os.listdir(self._folder)))  # noqa: PTH208 (paths are slow to make)
         except FileNotFoundError:

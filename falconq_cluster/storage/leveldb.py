@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     """A damaged table, or a failed read or write."""
 
 _KEY_SPACE_END = b"\xff" * 32
-"""No table covers it, so compacting this range only flushes."""
+"""No table contains this key, so a compaction of only this key just flushes the write buffer."""
 
 _MARKER = b"\xff" * 31 + b"\xfe"
 """No stored key is as high as the keys with this prefix. `LevelStore.compact` says why they are deleted."""
@@ -51,7 +51,10 @@ _MARKER = b"\xff" * 31 + b"\xfe"
 _LEVEL0_SLOWDOWN = 8
 """With this many level-0 tables LevelDB delays each write by 1 ms, and with 12 it blocks them: on the event loop."""
 _LEVEL0_MARGIN = 2
-"""LevelDB begins to merge at 4 tables, so it is at work when only this many are left before the slowdown."""
+"""The store is nearly behind this many level-0 tables before the slowdown.
+
+LevelDB starts compacting at 4 tables, so it is already doing so by then.
+"""
 
 _ERROR_NUMBERS = sorted(errno.errorcode)
 
@@ -63,7 +66,10 @@ _LOST_TABLE = tuple(
 )
 """How LevelDB's errors end for a read beyond the end of a table, and for a table that has vanished."""
 _FLUSH_ATTEMPTS = 5
-"""The log of a finished flush is visible until LevelDB unlinks it; another flush waits for that."""
+"""How often a flush is tried.
+
+LevelDB may not have unlinked the log of a finished flush yet, and the next attempt waits until it has.
+"""
 
 
 def _ignore(_trouble: Trouble) -> None:
@@ -181,7 +187,10 @@ class LevelSnapshot(_LevelReader):
         return pairs if start or reverse else self._with_checked_indexes(pairs)
 
     def _with_checked_indexes(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        """A copy of the whole store must not end as if it were complete when a damaged index has hidden rows."""
+        """Yields the pairs, and checks the tables' indexes along the way.
+
+        A damaged index can hide rows, and a copy of the whole store must then fail instead of appearing complete.
+        """
         steps, size = self._check_indexes(), 0
         for pair in pairs:
             yield pair
@@ -214,7 +223,10 @@ class LevelStore(_LevelReader):
         self._marker_numbers = count(2**64 - 1, -1)
         self._held = HeldTables(path)
         self._watched_ns = (0, 0)
-        """The directory's time at the last two rounds of `watch_merges`. It is coarse, so one could miss a change."""
+        """The directory's modification time at the last two rounds of `watch_merges`.
+
+        The timestamp is coarse, so comparing it with only one round could miss a change.
+        """
 
     @classmethod
     def open(
@@ -258,9 +270,9 @@ class LevelStore(_LevelReader):
         return store
 
     def watch_merges(self) -> None:
-        """Checks and frees the tables that have been merged, and holds the new ones.
+        """Checks and frees the tables that LevelDB has merged, and hard-links the new ones (see held.py).
 
-        It blocks, and belongs in the thread of `compact` and `close`.
+        It blocks, and must run in the same thread as `compact` and `close`.
         Raises: StoreDamageError, which `on_trouble` gets too; OSError, for example without hard links.
         """
         if isinstance(self._source, _Retired):
@@ -323,7 +335,7 @@ class LevelStore(_LevelReader):
                         batch.put(key, value)
         except plyvel.Error as error:
             trouble = trouble_of(self._path, error)
-            if isinstance(trouble, CorruptionError):  # Found by a merge of tables; LevelDB refuses writes since.
+            if isinstance(trouble, CorruptionError):  # A compaction found the damage, and LevelDB now refuses writes.
                 self._on_trouble(trouble)
             raise trouble from error
 
@@ -460,7 +472,7 @@ class LevelStore(_LevelReader):
                 self._release_all(in_use)
 
     def discard(self) -> None:
-        # Closing LevelDB waits for a table that is being written while plyvel holds the GIL, so that wait happens here.
+        # Flush first. Otherwise the close would wait for a table that is being written, while plyvel holds the GIL.
         self._shut(lambda: self._database.compact_range(start=_KEY_SPACE_END, stop=_KEY_SPACE_END))
 
     def _shut(self, finish: Callable[[], None]) -> None:

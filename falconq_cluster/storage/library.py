@@ -1,7 +1,7 @@
-"""LevelDB for Python, from the package that has it ready for this interpreter.
+"""Imports the LevelDB binding, `plyvel` or `plyvel_next`, whichever is prebuilt for this interpreter.
 
 Rules:
-- Both packages have the same names, and read each other's files.
+- Both packages have the same API, and read each other's files.
 """
 
 from falconq_cluster.config.platform import LEVELDB

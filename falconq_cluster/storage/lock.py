@@ -21,7 +21,7 @@ class DirectoryLock:
     """Holds the directory, which must exist, from enter to exit. Raises: ConfigurationError when it is taken."""
 
     def __init__(self, directory: Path, *, is_for_reading: bool = False, wait_ms: int = 0) -> None:
-        """For reading, nothing is created: a directory without a lock file never had a process.
+        """With `is_for_reading`, no lock file is created. If there is none, no process has ever used the directory.
 
         Entering blocks for up to `wait_ms`, because an orchestrator may start a node before its predecessor has exited.
         """

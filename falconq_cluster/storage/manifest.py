@@ -85,7 +85,10 @@ def _are_whole(records: Collection[bytes]) -> bool:
 
 
 def _refuse_false_end(page: bytes, end: int, start: int) -> None:
-    """A write that has not finished is the last one, and its checksum can't match yet."""
+    """Raises FileDamageError if the bytes from `end` on can't be an unfinished write.
+
+    An unfinished write has no matching checksum, and no complete record follows it.
+    """
     starts = range(end + 1, len(page) - _HEADER_BYTES + 1)
     later = (page[at : _end_of(page, at)] for at in starts if page[at + 6] in _TYPES and _end_of(page, at) <= len(page))
     if starts and (_are_whole([page[end:]]) or any(_are_whole([record]) for record in later)):

@@ -80,7 +80,7 @@ class Store(Reader, Protocol):
 
     @property
     def is_nearly_behind(self) -> bool:
-        """Whether writes that can wait should, so that the others are not slowed down."""
+        """Whether writes that are not urgent should be deferred, so that the urgent ones are not slowed down."""
 
     def compact(self, start: bytes, stop: bytes) -> None:
         """Block until deleted data of the range takes no space. May run in another thread during `write`.
@@ -95,13 +95,17 @@ class Store(Reader, Protocol):
         """
 
     def check_indexes(self) -> Iterator[int]:
-        """Verify what could have hidden rows from earlier reads, in steps like those of `check`.
+        """Verify the tables' indexes and filters, whose damage could have hidden rows from earlier reads.
 
-        The reading side calls it, and damage is reported like that of a read. Raises: StoreDamageError, OSError.
+        It runs in steps like those of `check`. The thread that reads the store calls it, and damage is reported like
+        that of a read. Raises: StoreDamageError, OSError.
         """
 
     def drop_history(self, bytes_min: int) -> None:
-        """Drop the records of the store's own work once they have this size. Raises: OSError, CorruptionError."""
+        """Reset the store's housekeeping files (LevelDB's `LOG` and `MANIFEST`) once they have grown by `bytes_min`.
+
+        Raises: OSError, CorruptionError.
+        """
 
     def retire(self) -> None:
         """End all use: from now on reads and writes raise, also on snapshots. Does not block; idempotent."""

@@ -48,7 +48,8 @@ def check_table(path: Path, size: int, *, reads_data: bool) -> Iterator[int]:
             if span[1] - spans[0][0] >= STEP_BYTES or span is blocks[-1]:
                 yield len(table.read(spans, "a data block"))
                 spans = []
-        # The check must not displace what the node reads, and its next pass should meet the disk.
+        # Drop the file from the page cache, so that it does not displace data that the node reads, and so that the next
+        # check reads from the disk.
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
