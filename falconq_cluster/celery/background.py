@@ -34,7 +34,10 @@ class Background:
         hub.on_tick.add(on_tick)
 
     def tick_after(self, delay_s: float) -> None:
-        """Makes the loop tick at this time. A tick itself can't ask for that, since the loop has read its timers."""
+        """Wakes the loop after this delay.
+
+        It doesn't work from `on_tick`, because the loop has already read its timers by then.
+        """
         self._hub.call_later(delay_s, lambda: None)
 
     def start(self, request: Callable[[], int], on_ended: Ended) -> None:

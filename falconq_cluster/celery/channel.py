@@ -102,7 +102,7 @@ class QoS(virtual.QoS):
 
     def settle(self, delivery_tag: str, error: BaseException | None) -> None:
         session = self.channel.session
-        # The outcome comes first, so that the pull which finds room can carry it.
+        # Report the outcome before freeing the prefetch slot, so that the next pull can include the acknowledgement.
         session.leases.finish(delivery_tag, error)
         if (received_at := getattr(self._delivered.get(delivery_tag), RECEIVED_AT, None)) is not None:
             self.channel.pacing.settled(time.monotonic() - received_at)
@@ -155,7 +155,7 @@ class TopicChannel(virtual.Channel):
             session.durable.add(queue)
 
     def _prepare(self, queue: str, step: Step) -> None:
-        """Runs a step that a queue needs. A worker leaves the queue out until the step has succeeded."""
+        """Runs a setup request for a queue. A worker does not pull from the queue until the request has succeeded."""
         if not self.connection.is_of_worker:
             step()
         elif not self.session.left_out.run(queue, step, DECLARE_S):
@@ -194,7 +194,8 @@ class TopicChannel(virtual.Channel):
         source = Source(self._exchange_topic(exchange), name_of(queue))
         if self.session.subscriptions.get(queue) == source:
             return
-        self._look_up_again(source.topic)  # The consumer would create a deleted topic with the wrong settings.
+        # Otherwise, creating the consumer would recreate a deleted topic with the wrong settings.
+        self._look_up_again(source.topic)
         self.session.client.put_consumer(*source, SUBSCRIPTION)
         if queue in self.session.exclusive or exchange.endswith(MAILBOX):
             # A dead process may have left a queue of this name, with commands that are out of date.
@@ -202,7 +203,7 @@ class TopicChannel(virtual.Channel):
         self.session.subscriptions[queue] = source
 
     def _queue_bind(self, *_binding: Any) -> None:
-        """`queue_bind` has already told the cluster."""
+        """Does nothing, because `queue_bind` has already sent the necessary requests."""
 
     def _ensure_queue(self, topic: str, settings: Mapping[str, Any] = QUEUE_SETTINGS) -> None:
         """Looks up the levels of a queue's own topic, which is created if it is missing."""
@@ -317,7 +318,11 @@ class TopicChannel(virtual.Channel):
         topics: list[str],
         key: str,
     ) -> None:
-        """A repeat with the same key publishes nothing more. Its delay is shorter, so the node may refuse the key."""
+        """Publishes the message to each topic, with `key` as the idempotency key.
+
+        A retry publishes no duplicate. It computes a shorter delay, so the node may refuse it with `KeyReused`, which
+        means that an earlier attempt has succeeded.
+        """
         headers, priority = message["headers"], self._get_message_priority(message)
         send: Callable[..., object]
         if (collect := message["properties"].get(SCHEDULE_OPTION)) is not None:
@@ -370,7 +375,7 @@ class TopicChannel(virtual.Channel):
 
     def _durable_targets(self, exchange: str, routing_key: str) -> list[str]:
         durable = self._bound(exchange, routing_key) - self.session.subscriptions.keys()
-        # A subscription that is postponed is not known as one yet.
+        # Temporary queues are excluded too, because one whose subscription is postponed is not in `subscriptions` yet.
         return [self.source_of(queue).topic for queue in sorted(durable - self.session.temporary)]
 
     def _bound(self, exchange: str, routing_key: str) -> set[str]:
@@ -480,7 +485,10 @@ def delay_ms_of(headers: Mapping[str, Any]) -> int | None:
 
 
 def ttl_ms_of(message: Mapping[str, Any]) -> int | None:
-    """A task gets no TTL: its caller would wait forever unless a worker receives it and marks it as revoked."""
+    """Returns the message's time to live, or None if it has none.
+
+    A task with `expires` gets none: its caller would wait forever unless a worker receives it and marks it as revoked.
+    """
     if "task" in message["headers"] and message["headers"].get("expires"):
         return None
     return int(message["properties"].get("expiration") or 0) or None

@@ -49,7 +49,10 @@ def send_body(app: Any, body: Any, results: list[Any]) -> None:
 
 @cache
 def end_replacements_with_one_task() -> None:
-    """Before 5.7, each task of a group that ends a replacing chain would report to the chord of the replaced task."""
+    """Patches `Task.replace` before Celery 5.7, so that a chain that replaces a chord's task ends with a single task.
+
+    If the chain ended with a group, each task of that group would report to the chord.
+    """
     if celery.VERSION >= (5, 7):
         return
     replace = celery.Task.replace
@@ -66,7 +69,7 @@ def end_replacements_with_one_task() -> None:
 
 @cache
 def mask_addresses_in_reports() -> None:
-    """An earlier kombu raises an error when Celery has it hide the token of an address with several hosts."""
+    """Patches Celery before 5.7 to mask the tokens in `falconq://` URLs without kombu, which fails on several hosts."""
     if (sanitize := getattr(celery.app.utils, "maybe_sanitize_url", None)) is None:
         return  # From 5.7 on, Celery hides them itself.
 
@@ -78,7 +81,10 @@ def mask_addresses_in_reports() -> None:
 
 
 def keep_running_tasks(pool: Any) -> None:
-    """After a lost connection, an earlier prefork pool forgets its running tasks, whose leases would then never end."""
+    """Patches the prefork pool of Celery before 5.7 to keep track of its running tasks after a lost connection.
+
+    The pool would forget them, and their leases would then never end.
+    """
     children = getattr(pool, "_pool", None)
     if celery.VERSION >= (5, 7) or not hasattr(children, "_busy_workers"):
         return
@@ -96,7 +102,10 @@ def keep_running_tasks(pool: Any) -> None:
 
 
 def read_results_whole(pool: Any) -> None:
-    """An earlier prefork pool forgets a half-read result when its event loop ends, and then waits for it for ever."""
+    """Patches the prefork pool of Celery before 5.7 to finish reading a result before it returns to the event loop.
+
+    The pool would forget a half-read result when its event loop ends, and then wait for it forever.
+    """
     handler: Any = getattr(getattr(pool, "_pool", None), "_result_handler", None)
     if celery.VERSION >= (5, 7) or (receive := getattr(handler, "_recv_message", None)) is None:
         return
@@ -110,13 +119,20 @@ def read_results_whole(pool: Any) -> None:
 
 
 def settle_at_once(consumer: Any) -> None:
-    """Without an event loop, an earlier worker would acknowledge only after its next pull, which waits for that."""
+    """Makes a worker of an older Celery acknowledge tasks immediately when it has no event loop.
+
+    It would otherwise acknowledge only after its next pull, while that pull waits for the acknowledgement.
+    """
     if not hasattr(consumer, "call_soon_ack"):
         consumer.create_task_handler = partial(_create_task_handler, consumer, consumer.create_task_handler)
 
 
 def _create_task_handler(consumer: Any, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """The handler keeps the `call_soon` that it finds, and uses it only to acknowledge and to reject."""
+    """Creates Celery's task handler.
+
+    Without an event loop, `call_soon` is temporarily replaced by a direct call. The handler captures `call_soon` when
+    it is created, and uses it only to acknowledge and to reject.
+    """
     if consumer.hub is not None:
         return create(*args, **kwargs)
     consumer.call_soon = _call_now

@@ -38,14 +38,17 @@ def _replaced_key(headers: Mapping[str, Any]) -> str | None:
 
 
 def _with_key(signature: Any, key: object) -> Any:
-    """Returns a copy of one or several signatures, because the caller may use its own again for another tenant."""
+    """Returns a copy of one or several signatures with the key added.
+
+    The originals stay unchanged, because the caller may reuse them for another tenant.
+    """
     if not isinstance(signature, Mapping):
         return [_with_key(each, key) for each in signature]
     options = {KEY_OPTION: key, **(signature.get("options") or {})}
     names = MEMBERS.get(signature.get("subtask_type") or "")
     if names is None:
         return {**signature, "options": options}
-    # As an option of the whole, the key would override the keys that members have of their own.
+    # The key is set on each member. As an option of the composite signature, it would override the members' own keys.
     kwargs = signature["kwargs"]
     members = {name: _with_key(kwargs[name], options[KEY_OPTION]) for name in names if kwargs.get(name)}
     return {**signature, "kwargs": {**kwargs, **members}}

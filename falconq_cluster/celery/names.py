@@ -27,11 +27,17 @@ CONSUMER = "celery"
 NAME_CHARS_MAX = 200
 DIGEST_CHARS = 8
 WARNING_S = 1.0
-"""The old topic may be in another shard, whose outage must not stop this queue."""
+"""The timeout for checking the topic of release 0.1.0.
+
+That topic may be in another shard, whose outage must not block this queue.
+"""
 NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9._-]")
 EXACT_NAME_LEASE_MS = 60_001
-"""This `leaseMs` marks a new topic such as `build_large` as belonging to exactly that name, so that the queue
-`build:large` does not take it for its old topic. Every token can read the setting, and pulls name their own lease."""
+"""This `leaseMs` value marks a new topic as belonging only to the queue of exactly its name.
+
+Without it, the queue `build:large` would mistake the topic `build_large` for its own from release 0.1.0. The setting
+works as a marker because every token can read it, and because pulls specify their own lease duration.
+"""
 
 
 def name_of(text: str) -> str:
@@ -55,7 +61,7 @@ class TopicNames:
         return self._topics[name]
 
     def settings_for(self, name: str, settings: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Returns the settings for a new topic, with the mark if another name could have led to it."""
+        """Returns the settings for a new topic, with `EXACT_NAME_LEASE_MS` if 0.1.0 could map another name to it."""
         topic = self.topic_of(name)
         is_ambiguous = topic == name and ("_" in topic or len(topic) == NAME_CHARS_MAX)
         return {**settings, "leaseMs": EXACT_NAME_LEASE_MS} if is_ambiguous else settings

@@ -50,7 +50,10 @@ def briefly(seconds: float) -> Iterator[None]:
 
 
 def accepted_task() -> AcceptedTask | None:
-    """Returns the task for which requests wait here. There is none outside a worker, or in a block of `briefly`."""
+    """Returns the running task, on whose behalf requests are retried until they succeed (see tasks/accepted.py).
+
+    It is None outside a worker, and inside a `briefly` block.
+    """
     if patience_s.get() is not None:
         return None
     if (task := current_task.get()) is not None:
@@ -102,7 +105,7 @@ class Postponed:
             return self._steps.pop(name, None) is not None
 
     def close(self) -> None:
-        """Drops all steps. It takes no lock of its own, which a forked process may find held for good."""
+        """Drops all steps. It does not take the lock, because a forked process may inherit it in the locked state."""
         self._steps = {}
 
     def _retry(self, name: str, steps: deque[Step]) -> None:

@@ -1,9 +1,11 @@
 """Decides when a channel of a worker pulls, and for how many messages.
 
 - The pulls in flight and the messages that the channel holds never exceed its prefetch limit together.
-- Behind a backlog, a process that becomes free does not wait for the pull of another one. Two pulls may end in
-  either order, so they overlap only if the worker has no buffer of prefetched tasks, whose order that would change.
-- Quick tasks share one pull instead, because each pull costs every node a commit, which would take longer than they do.
+- While there is a backlog, a process that becomes free does not wait for another process's pull. Concurrent pulls may
+  complete in either order, which would reorder prefetched tasks. So they are used only if the worker has no prefetch
+  buffer.
+- Quick tasks are batched into one pull instead, because each pull costs every node a commit, which takes longer than
+  such a task.
 """
 
 from __future__ import annotations
@@ -12,7 +14,10 @@ PULLS_MAX = 4
 QUICK_PULLS = 2
 """Tasks are quick if the channel holds them for less than the time of this many pulls."""
 GATHER_S_MAX = 0.015
-"""An acknowledgement waits only a little longer than this for a pull that carries it."""
+"""The longest delay of a pull while it waits for quick tasks to finish.
+
+An acknowledgement waits only a little longer than this for a pull that can carry it.
+"""
 WEIGHT = 1 / 8
 """The share of the latest time in a moving average."""
 
@@ -28,7 +33,7 @@ class Pacing:
         self._pull_s = self._held_s = 0.0
         self._gather_until = 0.0
         self._full_room = 0
-        """The channel has this much room again once the tasks of its last delivery are settled."""
+        """The number of free prefetch slots that the channel will have once its last pull's tasks are settled."""
 
     def count_for(self, room: int, now: float) -> int:
         """Returns for how many messages a new pull should ask, which is 0 if none should begin."""
@@ -43,12 +48,13 @@ class Pacing:
     def ended(self, count: int, received_count: int, room: int, times: tuple[float, float]) -> float:
         """Notes a pull with the times of its start and its end. Returns for how long the next one may wait.
 
-        `room` is that of the channel before it gets the messages.
+        `room` is the channel's number of free prefetch slots before it gets the messages.
         """
         self._counts.remove(count)
         began_at, now = times
         self._has_backlog = received_count == count
-        if self._has_backlog:  # A long poll may have waited for its message.
+        # Only full pulls are timed, because any other may have been a long poll that waited for a message.
+        if self._has_backlog:
             self._pull_s += WEIGHT * (min(now - began_at, GATHER_S_MAX) - self._pull_s)
         wait_s = min(QUICK_PULLS * self._pull_s, GATHER_S_MAX) if self._has_backlog and self._are_quick else 0.0
         self._gather_until, self._full_room = now + wait_s, room

@@ -1,4 +1,4 @@
-"""Runs each task of a Celery worker's pool as accepted work, whose time limits leave out its waits for the cluster.
+"""Runs each task of a Celery pool as an `AcceptedTask`, whose time limits exclude time spent waiting for the cluster.
 
 Two pools have time limits. With gevent, a timer of our own replaces Celery's. With prefork, the main process has the
 timers, so each child keeps its clock in a small file, and a timer that has fired reads that before it acts.
@@ -33,7 +33,11 @@ from falconq_cluster.tasks.leases import source_of_lease
 log = logging.getLogger(__name__)
 
 CLOCK = struct.Struct("dd")
-"""A child's record: when its task would have started without its waits, and since when it has been waiting."""
+"""A child's record in the clock file.
+
+It has the task's start time plus the time waited so far, and the start of the current wait. The latter is `inf` while
+the task is not waiting, and `-inf` once it has finished.
+"""
 RECHECK_S = 0.1
 """How often a time limit that is due is checked while its task waits."""
 NEVER_S = 1e9
@@ -61,7 +65,10 @@ class PoolTask(AcceptedTask):
                 os.pwrite(_descriptor_of(self._clock_path), record, CLOCK.size * current_process_index(0))
 
     def raise_if_abandoned(self) -> None:
-        """Celery can't end a thread, and would acknowledge the task of a greenlet that it has killed."""
+        """Ends the task's wait with `WorkerTerminate` during a cold shutdown.
+
+        Celery itself can't end a thread, and would acknowledge the task of a greenlet that it has killed.
+        """
         if is_terminating():
             raise WorkerTerminate(state.should_terminate)
 
@@ -80,13 +87,14 @@ def run_task(
     task.write_clock(math.inf)
     with processing(task), _green_time_limit(task, green_limit_s) if green_limit_s else nullcontext():
         result = target(*args)
-    # After an outage, the main process may run its timers before it reads the results.
+    # Mark the task as finished, so that no time limit fires. After an outage, the main process may run its timers
+    # before it reads the results.
     task.write_clock(-math.inf)
     return result
 
 
 def adapt_pool(pool: Any) -> None:
-    """Applies to the tasks whose strategies are made from now on."""
+    """Makes the pool run tasks through `run_task`. It affects only the task strategies that Celery creates later."""
     apply_async, clocks = pool.apply_async, _PreforkClocks(pool)
     is_gevent = pool.is_green and hasattr(pool, "timeout")
 
@@ -131,7 +139,10 @@ def _green_time_limit(task: PoolTask, limit_s: float) -> Iterator[None]:
 
 
 def _leave_out_waits_for_producers(producers: Any) -> None:
-    """Greenlets share a few producers, so most of them wait for one that waits for the cluster."""
+    """Excludes the wait for a pooled producer from a task's time limit.
+
+    Greenlets share a few producers, so most of them wait for a producer that is itself waiting for the cluster.
+    """
     if "acquire" in vars(producers):
         return
     acquire = producers.acquire

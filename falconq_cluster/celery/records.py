@@ -2,9 +2,9 @@
 
 The main process records the end of a task that was revoked, rejected, killed or timed out, and sends its errbacks.
 Those writes may have to wait, and meanwhile the loop must send heartbeats, answer commands and enforce time limits. So
-one thread runs these handlers of Celery in order, and a task is settled only after its own.
+one thread runs these handlers of Celery in order, and a task is acknowledged or rejected only after its handlers.
 
-The loop waits briefly for each handler. While the cluster is well, nothing therefore runs beside the loop.
+The loop waits briefly for each handler. So while the cluster is healthy, no handler runs concurrently with the loop.
 """
 
 from __future__ import annotations
@@ -157,7 +157,11 @@ class RecordingRequest:
             self._record(handle)
 
     def cancel(self, pool: Any, *args: Any, **kwargs: Any) -> None:
-        """Celery counts on a closing connection to return the task, but a running one outlasts a lost connection."""
+        """Cancels the task, and releases its lease where Celery would not.
+
+        Celery relies on the closing connection to requeue the task, but here a running task keeps its lease after the
+        connection is lost.
+        """
         channel = self.message.channel
         is_held = isinstance(channel, TopicChannel) and self.task.acks_late and self.time_start
         if is_held and pool.is_green:
@@ -173,7 +177,10 @@ class RecordingRequest:
         self._settle(partial(super().reject, requeue=requeue))  # type: ignore[misc]
 
     def _settle(self, settle: Callable[[], None]) -> None:
-        """Celery settles some tasks before it records them, and a shutdown in between would lose their ends."""
+        """Acknowledges or rejects the task, but only after its pending handlers have run.
+
+        Celery settles some tasks before it records their outcomes, which a shutdown in between would lose.
+        """
         if pending_count(self.message):
             recorder().run(self.message, settle)
         else:
@@ -187,7 +194,10 @@ class RecordingRequest:
             handle()
 
     def _may_write(self) -> bool:
-        """The handlers of other tasks stay in the loop's thread, to which a database's connection may belong."""
+        """Returns whether this task's handlers may write to the cluster, and so must run in the recorder's thread.
+
+        The handlers of other tasks stay in the loop's thread, because a database connection may be bound to it.
+        """
         has_follow_ups = self.errbacks or self.chord or getattr(self.task, "retry_on_worker_lost", False)
         return bool(has_follow_ups or uses_cluster(self.task.backend))
 

@@ -1,7 +1,7 @@
 """Gives each run of a scheduled task what `celery beat` would give it when it sends the task.
 
-A schedule stores one message for all runs. It has no task id, and has durations where a task has times. A worker
-derives both from the message of each run, so a redelivery keeps them.
+A schedule stores one message for all runs. That message has no task id, and stores `eta` and `expires` as durations
+instead of timestamps. A worker derives the id and the timestamps from each run's message, so a redelivery keeps them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from falconq_cluster.client import Message
 SCHEDULE_OPTION = "falconq_schedule"
 """The option of `apply_async` with a function, which the channel calls in place of `Client.publish`."""
 DURATION_HEADERS = {"eta": "celery-countdown-ms", "expires": "celery-expires-ms"}
-"""For each time of a task, the header of the run's message that says how long after the run it is."""
+"""For `eta` and `expires`, the message header that holds the offset from the run's timestamp in milliseconds."""
 
 
 def headers_of_run(message: Message, queue: str) -> dict[str, str]:

@@ -43,16 +43,16 @@ _OWN_OPTIONS = ("missed", "skip_if_unsettled")
 _CALLS_CLASS = "call_apply_async"
 """The option of an entry that says whether the task class's own `apply_async` is called for the declaration."""
 _END_HOOKS = ({"after_return"}, {"on_success", "on_failure"})
-"""With each of these sets of methods, a class sees every end of a run."""
+"""A task class that defines all methods of one of these sets is notified of every outcome of a task."""
 _KEPT_HEADERS = frozenset(
     ("lang", "task", "shadow", "eta", "expires", "group", "group_index", "retries", "timelimit", "argsrepr",
      "kwargsrepr", "ignore_result", "replaced_task_nesting", "stamped_headers", "stamps", "compression", KEY_OPTION)
 )  # fmt: skip
 _KEPT_PROPERTIES = frozenset(("priority", "delivery_mode", "delivery_info", "body_encoding", KEY_OPTION))
 _OF_ONE_CALL = re.compile(r"(root_|parent_)?id|origin|trace(parent|state)|baggage|headers|sentry-.*|x-datadog-.*")
-"""Nobody misses these headers, so they are left out without a warning."""
+"""Headers that belong to a single call, such as ids and trace context. A schedule drops them without a warning."""
 _NO_EVENTS = SimpleNamespace(publish=lambda *_, **__: None)
-"""A monitor would show a task that was sent and never received."""
+"""An event dispatcher that sends nothing. Otherwise a monitor would show a task that was sent and never received."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,7 +236,10 @@ def _plan(app: Any, name: str, signature: Any, arguments: Mapping[str, Any]) -> 
 
 
 def _may_lock(task_class: type) -> bool:
-    """A class that acts both when a task is sent and when it ends may take a lock that only a run frees."""
+    """Returns whether a class that overrides `apply_async` also has hooks for the end of a task.
+
+    Such a class may take a lock when the task is sent, which only a run of the task releases.
+    """
     return any(hooks <= vars(task_class).keys() for hooks in _END_HOOKS)
 
 

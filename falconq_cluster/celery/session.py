@@ -36,13 +36,17 @@ class ConnectionLost(ProblemError):
 class KombuClient(TaskClient):
     """A client that raises transient errors as `ConnectionLost`, because kombu tells errors apart by their class.
 
-    For an accepted task, its lookups and declarations wait instead. Kombu then never fails over, so this client does.
+    Inside a worker's task, GET and PUT requests are retried until they succeed. Kombu then sees no error and never
+    fails over to another address, so this client does that itself.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._choices = deque([copy.copy(self)])
-        """The clients for attempts, of which the first is in use. The copy shares this client's connections."""
+        """One client for each failover address, with the current one first.
+
+        The copy shares this client's connections.
+        """
 
     def fail_over_to(self, other: KombuClient) -> None:
         """Lets the attempts of a waiting step use the other client's address after this one has failed."""

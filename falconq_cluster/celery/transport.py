@@ -41,9 +41,9 @@ WAIT_S = 10.0
 BACKGROUND_WAIT_S = 1.0
 """This long poll is short, because a worker waits for it when it stops or adds a queue."""
 CONTROL_S = 0.5
-"""How often the channels with room are polled while another one is full."""
+"""How often the other channels are polled while one channel is at its prefetch limit."""
 PULL_S = 5.0
-"""After a worker's pull has failed for this long, the worker looks for queues to leave out."""
+"""After a worker's pull has failed for this long, the worker checks which queues are unavailable, and skips them."""
 COUNT_MAX = 100
 DEFAULT_PORT = 8080
 CONNECT_S = 5

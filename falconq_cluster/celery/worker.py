@@ -52,7 +52,7 @@ def _settle_tasks_of_lost_connections(**_: Any) -> None:
 
 
 class CompleteAcceptedTasks(bootsteps.Step):
-    """A step of the worker's consumer, after which the requests for accepted tasks wait for the cluster."""
+    """A boot step of the consumer, which makes tasks retry their requests while the cluster is full or down."""
 
     requires = (Control,)
 
@@ -91,12 +91,15 @@ def _on_unknown_task(app: Any, handle: Callable[..., Any], body: Any, message: A
 
 
 def _reply_without_tokens(reply: Callable[..., Any], data: Any, *args: Any, **kwargs: Any) -> Any:
-    """Every reply to a command passes here. Any reader of its topic, and Flower, may see it."""
+    """Removes tokens from each reply to a control command, since Flower and any reader of its topic may see it."""
     return reply(without_tokens(data), *args, **kwargs)
 
 
 def _revoke_briefly(handlers: Any, *args: Any, **kwargs: Any) -> Any:
-    """The command writes states in the event loop. If that fails, each is written when its task is delivered."""
+    """Runs the `revoke` command with a short timeout, because it writes task states in the event loop.
+
+    If a write fails, that state is written when its task is delivered.
+    """
     with briefly(EVENT_S), use_reserve():
         return handlers["revoke"](*args, **kwargs)
 

@@ -38,16 +38,22 @@ TOPIC = "celery.results"
 INTERVAL_S = 0.5
 PAUSE_S_MIN = 0.005
 PAUSE_SHARE = 0.2
-"""The requests of a wait begin at least this share of its time so far apart, up to its `interval`."""
+"""Polls for a result start at least this fraction of the time waited so far apart, up to the caller's `interval`."""
 NOTIFY_SHARE = 0.05
-"""`on_interval` may take this share of a wait. Celery's own reads all earlier tasks of a chain or chord, one by one."""
+"""The fraction of a wait that `on_interval` may use.
+
+It is limited because Celery's own callback reads all earlier tasks of a chain or chord, one by one.
+"""
 POLL_S_MIN, POLL_S_MAX = 2.0, 30.0
-"""The timeout of a poll is the rest of its wait, within these bounds."""
+"""The timeout of a poll is the caller's remaining wait time, clamped to these bounds."""
 ERROR_CHARS_MAX = 200
 CHILDREN_KEPT = 10
 COPY, COPY_S = ".success", 300.0
-"""Celery sends a retry before it stores RETRY, which may thus overwrite the retry's success. So a retry keeps a copy of
-its success for this long, and whoever has stored RETRY puts that back."""
+"""The key suffix and the lifetime of the copy that a retried task keeps of its SUCCESS state.
+
+Celery sends a retry before it stores RETRY, which may thus overwrite the retry's success. So the process that has
+stored RETRY restores the success from this copy.
+"""
 RANKS = dict.fromkeys(states.READY_STATES, 1) | {states.SUCCESS: 2}
 
 UNFINISHED_MAX = 1000
@@ -62,7 +68,7 @@ Watch = tuple[dict[str, str], float]
 
 
 class _EveryState:
-    """It contains the states of an application's own too."""
+    """A container that matches every task state, including an application's custom states."""
 
     def __contains__(self, _: object) -> bool:
         return True
@@ -106,7 +112,7 @@ class ResultBackend(KeyValueStoreBackend):
         return str(self.url) if include_password else masked(self.url)
 
     def prepare_expires(self, value: Any, type: Any = None) -> Any:  # noqa: A002 (Celery)
-        """A setting that comes from the environment is text."""
+        """Also accepts a string, because a setting that comes from an environment variable is one."""
         found = super().prepare_expires(value, type)
         return float(found) if isinstance(found, str) else found
 
@@ -127,7 +133,10 @@ class ResultBackend(KeyValueStoreBackend):
         self.store.delete(key, unless=self._has_changed(key))
 
     def _has_changed(self, key: str) -> Check | None:
-        """Returns the check that keeps a waiting write from overwriting a newer value. Only a task's writes wait."""
+        """Returns a check for whether the key's value has changed, so that a retried write can't overwrite a newer one.
+
+        It returns None outside a task, where writes don't wait for the cluster.
+        """
         return None if accepted_task() is None else partial(operator.ne, self.store.get(key))
 
     def _write(self, key: str, value: str | bytes, keep_s: float | None, unless: Check | None) -> None:
@@ -173,10 +182,10 @@ class ResultBackend(KeyValueStoreBackend):
             return False
 
     def _write_state(self, key: str, meta: Meta, keep_s: float | None) -> None:
-        """As in Celery's other backends, a success is final, so that a repeated task can't undo it.
+        """Stores a state unless the task has succeeded. As in Celery's other backends, a repeat can't undo a success.
 
-        While the write waits, a retry or a redelivery of the task may store a state. That one stays, unless this one
-        says more: a success says the most, and any other end says more than a task in progress.
+        While the write waits for the cluster, a retry or a redelivery of the task may store a state. That state is
+        overwritten only by one of a higher rank: SUCCESS ranks highest, then the other final states, then the rest.
         """
         before, rank = self.store.get(key, WRITE_S), RANKS.get(meta["status"], 0)
         if self._rank_of(before) < RANKS[states.SUCCESS]:
@@ -213,7 +222,8 @@ class ResultBackend(KeyValueStoreBackend):
     ) -> Metas:
         """Returns the results of those tasks that have ended. With a `watch`, it first waits for a new state."""
         keys = [self.get_key_for_task(each) for each in task_ids]
-        with briefly(timeout_s):  # A wait keeps its timeout inside a task too.
+        # The caller's timeout also applies inside a task, where requests are otherwise retried without a limit.
+        with briefly(timeout_s):
             values = self.store.watch(keys, *watch) if watch and 0 < len(keys) <= KEYS_MAX else []
             values += self.store.get_many(keys[len(values) :])
         return dict(self._filter_ready(zip(task_ids, map(_payload_of, values), strict=True), ready))
@@ -227,7 +237,7 @@ class ResultBackend(KeyValueStoreBackend):
         return [None if each is None else self._decode_part(each) for each in payloads]
 
     def _decode_part(self, payload: Any) -> Meta:
-        """A result that can't be read fails its chord, which would otherwise wait for ever."""
+        """Decodes a stored state. An undecodable one becomes a FAILURE, so that its chord does not wait forever."""
         try:
             return dict(self.decode_result(payload))
         except exceptions.SoftTimeLimitExceeded:
@@ -349,11 +359,12 @@ class ResultBackend(KeyValueStoreBackend):
         )
         try:
             note_end()
-        except exceptions.SoftTimeLimitExceeded:  # The task has ended, but Celery would call its errbacks.
+        # The task has already finished, but Celery would call its errbacks if this exception escaped.
+        except exceptions.SoftTimeLimitExceeded:
             note_end()
 
     def take_over_chord(self, request: Any) -> None:
-        """Tells a chord what its task's process could not, and sends the body if that is due. See `orphans`."""
+        """Reports to its chord for a task whose process has died, and sends the body if that is due. See `orphans`."""
         [end] = [None] if request.ignore_result else self.read_parts([self.get_key_for_task(request.id)])
         if end and "task_id" in end:  # Otherwise it could not be decoded, which fails the chord.
             if end["status"] != states.SUCCESS:
@@ -388,7 +399,7 @@ class ResultBackend(KeyValueStoreBackend):
 
 
 def _adapt_worker(sender: Any, **_: Any) -> None:
-    """With FalconQ as the broker, the worker is adapted already."""
+    """Adapts a worker that uses this backend with another broker. With FalconQ as the broker, it is adapted already."""
     from falconq_cluster.celery.worker import complete_accepted_tasks  # noqa: PLC0415 (it imports Celery's worker)
 
     if isinstance(sender.app.backend, ResultBackend) and complete_accepted_tasks(sender):
@@ -410,7 +421,10 @@ def _joined(url: str) -> str:
 
 
 def _place_of(request: Any) -> Place:
-    """Celery makes up a request, without a delivery, for each signature that a failure has kept from being sent."""
+    """Returns the request's index in its group, and whether its task has run.
+
+    For each signature that a failure has kept from being sent, Celery creates a request without `delivery_info`.
+    """
     return Place(getattr(request, "group_index", None), has_run=bool(getattr(request, "delivery_info", None)))
 
 

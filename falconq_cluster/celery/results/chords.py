@@ -5,9 +5,9 @@ whether another one is missing. Reads are linearizable, so the last task finds n
 a claim chooses the one that sends the body. A chord has these values in the store:
 
 - `header` has the ids of the tasks, nested as their results will be, and `run` names the latest start of the chord.
-- A part has a task's end in one run. The task's own state won't do: it may be forgotten, be from an earlier use of its
-  id, or be set while the task still runs.
-  A task that has replaced a member under an id of its own stores the part of the member at its `group_index`.
+- A part holds one task's outcome in one run. The task's own state can't be used instead: it may be forgotten, be from
+  an earlier use of its id, or be set while the task still runs. A task that has replaced a member under a different id
+  stores the part of the member at its `group_index`.
 - `missing` names a task that had not ended, whereas all later ones had. Most tasks need to check only that one.
 - `sender` names the only task that may send the body. It outlasts any wait of that task for the cluster.
 - `claim` keeps two deliveries of that task from sending it together. It expires, because a delivery may die.
@@ -46,11 +46,14 @@ CLAIM_S = 60.0
 """The time for sending the body. If its sender dies unseen, the redelivered task takes over after this long."""
 CLAIM_POLL_S = 0.5
 SENDER_S = 86_400.0
-"""How long the sender is kept in a chord that never expires."""
+"""How long the `sender` value is kept in a chord that never expires."""
 READ_COUNT_MAX = 256
 KNOWN_RUNS_MAX = 16
 RENEWAL_S_MAX = 3600.0
-"""The renewal interval is the expiry, but at most this long, because all parts are kept longer by as much."""
+"""The longest renewal interval.
+
+The interval normally equals the chord's expiry, and is capped because it is added to the lifetime of every part.
+"""
 
 Members = list["str | Members"]
 Meta = dict[str, Any]
@@ -58,7 +61,7 @@ Metas = dict[str, Meta]
 
 
 class Place(NamedTuple):
-    """What a report says about its sender besides its id."""
+    """The position of a reporting task in its chord's header, and whether the task has actually run."""
 
     position: int | None
     """Its `group_index`."""
@@ -148,7 +151,8 @@ class Chord:
             and place.position < len(members)
         ):
             return str(members[place.position])
-        return None if place.has_run else task_id  # The latter is an unsent group, whose tasks are reported too.
+        # An unknown id that has not run belongs to a group that was never sent, whose tasks are reported separately.
+        return None if place.has_run else task_id
 
     def _join(self, run: str, task_id: str, body: Any, *, is_abandoned: bool) -> None:
         missing = self._store.get(self._missing, WRITE_S)
@@ -196,7 +200,8 @@ class Chord:
         map_concurrently(self._renew_part, [self._part(run, each) for each in _ids_in(members)])
         if self._store.get(self._run, WRITE_S) != run:
             return  # The chord has begun again meanwhile, or has expired.
-        # These times count from the first part. A header that outlived a part would wait for it forever.
+        # These lifetimes count from the start of the renewal, so that the header expires before any part. Otherwise the
+        # chord would wait forever for an expired part.
         for name, value in (self._header, members), (self._run, run):
             self._store.set(name, value, keep_s, since=began, unless=partial(operator.ne, value))
         self._store.set(self._fresh, "yes", renewal_s, since=began)
@@ -222,8 +227,9 @@ class Chord:
     def _take_claim(self, run: str, task_id: str, *, is_abandoned: bool) -> bool:
         """Returns whether this task must send the body.
 
-        A claim with the task's own id is from an earlier delivery, which may have died. Nobody else would take over
-        from that one, so the task waits until the chord or the claim has ended, unless that delivery `is_abandoned`.
+        A claim that already holds this task's id comes from an earlier delivery of the task, which may have died. No
+        other task would take over, so this one waits until the chord has ended or the claim has expired. With
+        `is_abandoned`, the earlier delivery is known to be dead, and this one takes over at once.
         """
         if not self._store.add(self._sender + run, task_id, self._backend.chord_keep_s or SENDER_S):
             return False

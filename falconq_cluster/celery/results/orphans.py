@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 def watch_tasks() -> None:
-    """Applies to the tasks that this process receives from now on. A repeated call changes nothing."""
+    """Watches the chord tasks that this process receives from now on. A repeated call changes nothing."""
     signals.task_received.connect(_watch)
 
 

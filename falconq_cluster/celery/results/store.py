@@ -1,8 +1,9 @@
-"""Values by name, stored as the unique jobs of a topic that has no consumer.
+"""A key-value store whose values are the unique jobs of a topic that has no consumer.
 
 Rules:
-- A write replaces the job of its name. Its retries share one idempotency key, so none overwrites a newer value.
-  The write of an accepted task may wait for longer than a key is remembered, so its caller can make it check first.
+- A write replaces the job of its name. Its retries share one idempotency key, so none overwrites a newer value. A write
+  inside a task may be retried for longer than the cluster remembers that key, so the caller can pass `unless` to check
+  the stored value before each retry.
 - Each value has its own time to live, and the topic's retention must not drop it earlier.
 - A read is linearizable, and finds only the latest job of a name. So the values stay right even if somebody adds a
   consumer, whose deliveries keep older jobs from being replaced. Only `set_first` takes `CONSUMERS_S` to notice one.
@@ -54,11 +55,11 @@ WRITE_S = 120.0
 KEYS_MAX = 100
 """One request reads this many names."""
 RECHECK_S = 60.0
-"""For this long the store remembers whether the nodes know that request."""
+"""After a node has refused a batched read, the store reads names one by one for this long before it tries again."""
 CONSUMERS_S = 5.0
-"""For this long it remembers whether its topic has consumers."""
+"""How long the store caches whether its topic has consumers."""
 READERS = 16
-"""The number of such lookups that are sent at a time. A node confirms them with the majority together."""
+"""The number of single-name requests that are sent concurrently. A node confirms such reads in one quorum round."""
 
 
 class Store:
@@ -95,7 +96,7 @@ class Store:
     def watch(
         self, names: Sequence[str], seen: dict[str, str], wait_s: float, timeout_s: float | None = None
     ) -> list[Any]:
-        """Returns the values of the first of up to `KEYS_MAX` names, and notes their versions in `seen`.
+        """Returns the values of up to `KEYS_MAX` names, or of only the leading ones, and notes versions in `seen`.
 
         It first waits up to `wait_s` for a value that is not in `seen`, unless the cluster is too old for that.
         """
@@ -133,7 +134,8 @@ class Store:
 
         def write() -> bool:
             is_repeat = next(tries) > 1
-            if self._has_consumers():  # A delivery lets a name's job give way, whatever its value.
+            # Once a consumer has received a name's job, a new publish supersedes it, whatever its value.
+            if self._has_consumers():
                 return False
             if self._publish(name, value, key, ttl_ms=_ttl_ms_of(keep_s or math.inf)).unique == "created":
                 return True
@@ -240,7 +242,8 @@ def map_concurrently(call: Callable[[str], Any], names: Sequence[str]) -> list[A
     if len(names) <= 1:
         return list(map(call, names))
     context = copy_context()
-    context.run(current_task.set, accepted_task())  # The threads' requests wait if the caller's do.
+    # The threads' requests are retried on behalf of the caller's task, if there is one.
+    context.run(current_task.set, accepted_task())
     with ThreadPoolExecutor(READERS, "falconq-results") as threads:
         try:
             values = threads.map(lambda name: context.copy().run(call, name), names)
