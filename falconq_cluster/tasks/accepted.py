@@ -1,8 +1,8 @@
 """The requests that a worker makes for a task that it has accepted.
 
-Task libraries take an error of the broker or the result backend for a failure of the task. So such a request uses the
-nodes' reserve, and is repeated for as long as the cluster has no room or is down. The task keeps its lease meanwhile,
-because other threads extend it.
+Task libraries treat an error of the broker or the result backend as a failure of the task. So such a request may use
+the nodes' reserve, the extra capacity that they keep for accepted work, and is retried for as long as the cluster is
+full or down. The task keeps its lease meanwhile, because other threads extend it.
 
 Rules:
 - A *step* is a function that makes requests. It is repeated as a whole, so its publishes need one idempotency key.
@@ -35,9 +35,9 @@ log = logging.getLogger(__name__)
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 5.0
 PAUSE_SHARE = 0.1
-"""A wait pauses for about this share of the time that it has lasted."""
+"""The pause between two attempts is about this fraction of the time waited so far."""
 SLOW_S = 0.5
-"""A step that takes less counts toward the time limit, so that a task which loops over requests still reaches it."""
+"""A step shorter than this counts toward the time limit, so that a task which loops over requests still times out."""
 LOG_S = 60.0
 
 current_task: ContextVar[AcceptedTask | None] = ContextVar("falconq_accepted_task", default=None)
@@ -68,7 +68,7 @@ class AcceptedTask:
         return min(self._starts, default=math.inf)
 
     def left_s(self, deadline: float) -> float:
-        """Returns the time until this monotonic deadline, which the task's waits put off."""
+        """Returns the time until this monotonic deadline, extended by the time spent waiting for the cluster."""
         return left_s(deadline + self.waited_s, self.waiting_since)
 
     def adjust_time_limit(self) -> None:
@@ -88,7 +88,7 @@ class AcceptedTask:
             yield
         finally:
             with self._lock:
-                if began in self._starts:  # A signal's exception may have come first.
+                if began in self._starts:  # An exception from a signal handler may have prevented the append.
                     self._starts.remove(began)
                 if (now := time.monotonic()) - began >= SLOW_S:
                     self.waited_s += now - max(began, self._waited_until)
@@ -103,7 +103,7 @@ def left_s(deadline: float, waiting_since: float) -> float:
 
 @contextmanager
 def processing(task: AcceptedTask) -> Iterator[None]:
-    """Makes the block's steps those of this task."""
+    """Makes this the current task during the block."""
     token = current_task.set(task)
     try:
         yield
@@ -178,7 +178,7 @@ class _Wait:
 
 
 class TaskClient(Client):
-    """A client that does not pause within an attempt. The whole step is repeated instead, with its checks."""
+    """A client that does not back off within an attempt of `complete`, which retries the whole step with its checks."""
 
     def ask(self, call: Call[T]) -> T:
         if (timeout_s := attempt_s.get()) is None:

@@ -210,7 +210,10 @@ class _RunningActor(AcceptedTask):
             self._deadline = time.monotonic() + (math.inf if limit_ms is None else limit_ms) / 1000
 
     def end(self) -> None:
-        """The middleware is the last to see that the actor has ended, after the others have sent its follow-ups."""
+        """Cancels the time limit as soon as the actor has ended.
+
+        `TimeLimit` itself would do so only after the other middleware has sent the actor's follow-up messages.
+        """
         if self._limiter is not None:
             self._limiter.manager.remove_timeout(self._thread_id)
             self._limiter = None
@@ -231,7 +234,10 @@ class _LeasedMessage(dramatiq.MessageProxy):
         super().__init__(message)
         self.job_id, self.lease_id = pulled.id, lease_of(pulled)
         self.room = room
-        """The semaphore of the consumer that pulled it. After an error, Dramatiq settles it through a new consumer."""
+        """The prefetch semaphore of the consumer that pulled this message.
+
+        It is kept here because, after an error, Dramatiq settles the message through a new consumer.
+        """
         self.instead_of_ack: BaseException | None = None
         self.failure = ""
         """The actor's exception, as the end of a sentence."""

@@ -40,7 +40,7 @@ LEASE_MS_MIN, LEASE_MS_MAX = 100, 43_200_000
 LINGER_S = 0.02
 """How long an ack waits for a pull that can carry it."""
 APART_S = 60.0
-"""After a node has refused acks in a pull of several topics, they get requests of their own for this long."""
+"""After a node has refused the acks in a pull of several topics, acks are sent in separate requests for this long."""
 POLL_S = 0.002
 
 
@@ -78,7 +78,10 @@ class LeaseKeeper:
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
         self._unanswered: dict[tuple[Source, ...], list[str]] = {}
-        """The ids of pulls that may have leased messages, although no response has arrived. Later ones repeat them."""
+        """The ids of pulls that got no response but may have leased messages.
+
+        Later pulls reuse these ids as retries.
+        """
 
     def pull(
         self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True
@@ -160,7 +163,10 @@ class LeaseKeeper:
     def _ack_and_pull(
         self, client: Client, sources: tuple[Source, ...], count: int, wait_s: float, *, is_fair: bool
     ) -> list[tuple[Source, Message]]:
-        """A pull that carries acks does not wait, because only its response tells whether they worked."""
+        """Sends one pull, with the pending acks if possible.
+
+        A pull that carries acks does not long-poll, because only its response tells whether they succeeded.
+        """
         earlier_id, is_single = self._take_unanswered(sources), len(sources) == 1
         pull_id, is_retry = earlier_id or new_key(), earlier_id is not None
         may_carry = not is_retry and (is_single or time.monotonic() >= self._carries_from)
@@ -259,7 +265,7 @@ _KEEPERS: weakref.WeakSet[LeaseKeeper] = weakref.WeakSet()
 
 
 def close_detached_keepers() -> None:
-    """Settles their last outcomes, which the end of the process would cut off."""
+    """Sends the last outcomes of all detached keepers, which would otherwise be lost when the process exits."""
     for keeper in list(_KEEPERS):
         if keeper.is_detached:
             keeper.close()

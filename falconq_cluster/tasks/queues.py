@@ -31,7 +31,7 @@ QUEUE_SETTINGS = {
     WORK_QUEUE: True,
 }
 QUEUE_MAY_BE_GONE = (UnknownPriority, TopicNotFound)
-"""After these refusals of a publish, a broker makes sure of the queue again, and retries once."""
+"""After these refusals of a publish, a broker calls `ensure_queue` again, and retries once."""
 
 
 def ensure_queue(client: Client, source: Source, settings: Mapping[str, Any] = QUEUE_SETTINGS) -> Topic:
@@ -95,7 +95,8 @@ def keep_consumer(client: Client, source: Source) -> None:
 def count_unfinished(client: Client, source: Source, *, with_leased: bool) -> int:
     """Returns the number of tasks that are waiting or delayed, and optionally those that workers hold."""
     try:
-        # A task moves from delayed to waiting, and by a retry back again. Two looks at the delayed ones miss neither.
+        # A task moves from delayed to waiting, and a retry moves it back. The delayed count is read both before and
+        # after the consumer, so that neither move hides a task.
         topic = client.topic(source.topic)
         consumer = client.consumer(*source)
         delayed_count = max(topic.delayed_count, client.topic(source.topic).delayed_count)

@@ -1,11 +1,11 @@
-"""Retries that find no room in their own queue.
+"""Handles the retry of a task whose own queue is full.
 
-A library retries a task by sending it again, with a counter and perhaps a traceback. If all tasks of a full queue do
-that, they outgrow the reserve, and all workers would wait for room that only they can free. So a broker postpones the
-message that it holds instead, which takes no room.
+A library retries a task by publishing it again, with a counter and perhaps a traceback. If all tasks of a full queue do
+that, they use up the nodes' reserve for accepted work, and all workers would wait for space that only they can free. So
+a broker postpones the original message instead, which takes no space.
 
-That message lacks the new counter. This process remembers the retry, and runs it if it gets the message again. Another
-process runs the old one, so a task may be tried more often than its library allows.
+The original lacks the new counter. This process remembers the retry, and runs it if it gets the message again. Another
+process would run the original, so a task may be tried more often than its library allows.
 """
 
 from __future__ import annotations

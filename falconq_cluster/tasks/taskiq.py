@@ -243,7 +243,11 @@ class _Delivery(AcceptedTask):
 
     @property
     def is_running(self) -> bool:
-        """What the task has left running in the background may outlive it, and a cancelled task must end soon."""
+        """Whether the asyncio task that processes this delivery is still running, and is not being cancelled.
+
+        Only then do publishes wait for the cluster: background work may outlive the task, and a cancelled task must end
+        soon.
+        """
         return self._processor is not None and not self._processor.done() and not self._processor.cancelling()
 
     def adjust_time_limit(self) -> None:
@@ -296,7 +300,11 @@ def _outermost_scope(task: asyncio.Task[Any]) -> Any:
 
 
 class _WatchedMessage(AckableMessage):
-    """Taskiq reads `ack` first thing in the asyncio task that processes a message, and offers no other hook there."""
+    """A message that starts watching the asyncio task that reads its `ack` attribute.
+
+    That read is the first thing that Taskiq does in the task that processes a message, and it offers no other hook
+    there.
+    """
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)

@@ -1,6 +1,6 @@
 """The versions of the task libraries that the adapters support.
 
-An extra's bounds bind only those who install that extra, so each adapter checks its library when it is imported.
+The version bounds of a package extra apply only if it is installed, so each adapter checks its library on import.
 """
 
 from __future__ import annotations

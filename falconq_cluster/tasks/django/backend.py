@@ -170,7 +170,10 @@ class Backend(BaseTaskBackend):
         return result
 
     def _publish_committed(self, result: Result, call: Call) -> None:
-        """An exception would skip the commit's other callbacks, and fail a request that has taken effect."""
+        """Publishes the task after the commit, and logs any error instead of raising it.
+
+        An exception would skip the commit's other callbacks, and fail a request that has taken effect.
+        """
         try:
             self._publish(result.task.queue_name, call)
             self._announce(result)
@@ -247,7 +250,11 @@ def _due_at(call: Call) -> datetime | None:
 
 
 def _level(priority: int, levels: Levels) -> str:
-    """Returns the level of a priority's band. In a topic with other levels, 0 is its default, and ±100 are its ends."""
+    """Returns the topic's priority level for a Django priority, which is first rounded to one of `BANDS`.
+
+    In a topic with custom levels, -100 and 100 map to the first and the last level. 0 maps to the default level, or to
+    the middle one if the default is the first.
+    """
     band = max(each for each in BANDS if each <= abs(priority))
     own = f"minus{band}" if priority < 0 and band else str(band)
     if set(LEVELS) <= set(levels.names):

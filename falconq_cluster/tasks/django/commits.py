@@ -11,7 +11,8 @@ from django.db import connections, transaction
 def open_transactions() -> list[str]:
     """Returns the aliases of the databases in which this thread has an atomic block.
 
-    A `TestCase` has one in every database. Those count only if there is no other, and then as one.
+    A `TestCase` opens an atomic block in every database. Those blocks are ignored if any other is open. If none is,
+    only the first database is returned.
     """
     opened = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
     own = [each for each in opened if not all(getattr(block, "_from_testcase", False) for block in each.atomic_blocks)]

@@ -1,4 +1,4 @@
-"""A task as a message, and a job as a `TaskResult`."""
+"""Converts a Django task to a message, and a job to a `TaskResult`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ SECRET_CHARS = 12
 RESULT_ID = re.compile(rf"({QUEUE_NAME.pattern})-([0-9]{{1,14}})-([0-9]{{1,5}})-([A-Za-z0-9]{{{SECRET_CHARS}}})")
 """A result's id has its queue, the two numbers of its job's id, and its secret. Django allows 63 characters."""
 NO_JOB_ID = "0.0"
-"""No job has this id. It stands in the id of a task that waits for a commit, whose secret is its job's unique key."""
+"""The placeholder for the job id in the result id of a task that waits for a commit.
+
+No job has this id. Such a task's job is looked up by its unique key, which is the result's secret.
+"""
 SEALED_BYTES_MAX = 750
 """In base64, this fits into a job's progress. A larger call is kept without its arguments."""
 _ERROR = re.compile(r"(\w+(?:\.[\w<>]+)+)(?:: |$)")
@@ -53,7 +56,7 @@ class Call(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     secret: str
     """The random part of the result's id. Applications put these ids into URLs, and a job's id can be guessed."""
     is_keyed: bool = False
-    """Whether it had its id before it was published."""
+    """Whether the result's id was issued before the publish, so that the job is found by `secret` as its unique key."""
 
     def load(self, queue_name: str, alias: str) -> Any:
         """Returns the task. Raises: ImportError, and InvalidTask if the name is that of anything else."""
@@ -64,9 +67,10 @@ class Call(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
 
 def sealed(call: Call) -> str:
-    """Returns the call as a job's last progress, which outlives its message in a work queue.
+    """Returns the call encrypted, to be stored as the job's last progress, which outlives its message in a work queue.
 
-    A token that may only publish can read progress, but no message. So only the secret in the result's id opens it.
+    A token that may only publish can read progress, but must not read messages. So the key is the secret in the
+    result's id.
     """
     data = zlib.compress(msgspec.json.encode(call))
     if len(data) > SEALED_BYTES_MAX:

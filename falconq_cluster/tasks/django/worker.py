@@ -35,11 +35,14 @@ POSTPONE_S = 1.0
 
 
 class _OutOfTime(BaseException):
-    """Ends a task that can't wait for the cluster any longer. It passes the task's own `except Exception`."""
+    """Ends a task that can't wait for the cluster any longer. The task's own `except Exception` does not catch it."""
 
 
 class _RunningTask(AcceptedTask):
-    """The supervisor's time limit can't be put off, and would count a failure. So the task is postponed before it."""
+    """A task that stops waiting for the cluster before its time limit, so that it can be postponed.
+
+    The supervisor's time limit can't be extended, and reaching it would count as a failure.
+    """
 
     def __init__(self, name: str, time_limit_s: float) -> None:
         super().__init__(name)

@@ -30,7 +30,10 @@ from falconq_cluster.tasks.django.backend import Backend
 from falconq_cluster.tasks.queues import keep_consumer
 
 CHECK_S = 3.0
-"""The probes are served only after the check of the topics, so that must not wait for the end of an outage."""
+"""The timeout for checking the topics at startup.
+
+Health probes are served only after that check, so it must not wait for the end of an outage.
+"""
 WORKER_OPTIONS = (
     ("concurrency", int, f"Run so many tasks of each queue at a time in each process. Defaults to {CONCURRENCY}."),
     ("time_limit_s", float, "End a task that runs for so many seconds."),
@@ -41,7 +44,10 @@ WORKER_OPTIONS = (
 class Command(BaseCommand):
     help = "Run the tasks of a FalconQ backend."
     _script: Script | None = None
-    """It is None after `call_command`, whose caller may be any program, which the children must not repeat."""
+    """How this process was started, so that children can start the same way.
+
+    It is None with `call_command`, whose caller may be any program, which the children must not run again.
+    """
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("queues", nargs="*", metavar="QUEUE", help="Defaults to all QUEUES of the backend.")
