@@ -502,7 +502,10 @@ class Settings(FromAllSources):
 
     @cached_property
     def sqs_secrets(self) -> tuple[str, ...]:
-        """The secret of new key pairs, followed by one that is still accepted. Without any use for SQS it is empty."""
+        """The secret from which new SQS key pairs derive, followed by one that is still accepted during a rotation.
+
+        It is empty if neither an SQS secret nor `sqs_address` is set.
+        """
         own = read_secrets("sqs_secret", self.sqs_secret.get_secret_value(), self.sqs_secret_file)
         return own if own or self.sqs_address is None else self.secrets or self.admin_tokens
 
@@ -578,7 +581,11 @@ class Settings(FromAllSources):
 
     @property
     def is_cluster(self) -> bool:
-        """Whether the node listens for other members. The only member does so if its Raft port is protected."""
+        """Whether the node listens for other members.
+
+        A sole member does so only if its Raft port is on loopback, has TLS, or has a cluster secret together with
+        `insecure`.
+        """
         if len(self.peers) == 1:
             return bool(self.raft_bind.is_loopback or self.raft_tls or (self.insecure and self.secrets))
         return bool(self.peers)
@@ -600,5 +607,5 @@ def load_settings(flags: Mapping[str, object] | None = None) -> Settings:
 
 
 def _is_taken(address: Address | None, *others: Address | None) -> bool:
-    """Port 0 collides with nothing, because the system chooses a free port each time."""
+    """Whether the address equals one of the others. Port 0 never does, because the system chooses a free port."""
     return address is not None and address.port != 0 and address in others
