@@ -415,13 +415,16 @@ tests:
           - exp_labels: {severity: warning, job: falconq, topic: t, limit: quotas.storedBytes}
             exp_annotations:
               summary: Accepted work waits for room in t, at the limit quotas.storedBytes.
-              description: For five minutes, forwards, results or runs of schedules have been refused although they may use the limit's reserve. Their jobs keep their leases and don't fail, but more workers would not help.
+              description: >-
+                For five minutes, this limit has refused forwards, results or runs of schedules, and its reserve has not
+                been enough to let them through. The affected jobs keep their leases and don't fail, but they can't
+                finish until there is room. More workers for those jobs would not help.
               runbook: >-
-                If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and
-                if a consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the
-                topic's retention or quotas, a quota of the writer's token, or a setting of the nodes; with
-                disk_low_bytes, see FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its
-                advice.
+                If the workers of the full topic have stopped, start them. If dead letters fill the topic, retry or
+                delete them. If the topic keeps its messages for a consumer that nobody uses, delete that consumer.
+                Otherwise raise the limit that the alert names. It is the topic's retention, a quota of the topic or of
+                the writer's token, or a setting of the nodes. If it is disk_low_bytes, free disk space instead, as
+                described for FalconQDiskLow. The dashboard shows which consumer is waiting, and the error that it gets.
 
   - name: A burst fills one topic briefly, and another stays nearly full through a change of leader
     interval: 15s
@@ -695,13 +698,17 @@ tests:
           - exp_labels: {severity: warning, job: falconq, instance: a, shard: shard-0}
             exp_annotations:
               summary: a has 14% of its disk left.
-              description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
+              description: >-
+                Less than 15% of the disk has been free for five minutes. New messages are refused with 429 disk_low
+                once a majority of the members has less than disk_low_bytes free. All members store the same data, so
+                their disks fill at the same pace.
               runbook: >-
                 Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only
-                unfinished and dead jobs, so let its workers finish them, and don't give it an age limit, which would
-                drop them. On another topic, a shorter retention frees room, but also drops what slow consumers have not
-                read; name its size limit again, because a new retention replaces all limits. falconq topic
-                delete-outcomes frees results. Never delete a node's files to make room.
+                unfinished and dead jobs, so let its workers finish them. Don't give it an age limit, which would drop
+                those jobs. On any other topic, a shorter retention frees room, but also drops messages that slow
+                consumers have not read. A new retention replaces all limits of such a topic, so repeat its size limit.
+                To delete the stored results of jobs, run falconq topic delete-outcomes. Never delete a node's files to
+                make room.
 
   - name: Healthy shards with logs of different lengths are silent
     interval: 15s

@@ -43,8 +43,14 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes fail."
-          description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days.
-          runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the error code says why (docs/reference/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
+          description: >-
+            Server errors have hit more than 1.44% of the publishes in both the last hour and the last five minutes, or
+            more than 0.6% in both the last six hours and the last 30 minutes. The objective allows 0.1% to fail over 30
+            days. These two rates use up that allowance in about two and five days.
+          runbook: >-
+            Check whether other alerts fire, above all FalconQNoLeader and FalconQNodeNotReady. If none does, look up
+            the error code of the responses in docs/reference/errors.md. For 504, see FalconQUnknownOutcomes. For 500,
+            read the error in the node's log.
       - alert: FalconQFailedPublishesAddUp
         expr: namespace_job:falconq_failed_publishes:ratio_rate3d > 0.001 and namespace_job:falconq_failed_publishes:ratio_rate6h > 0.001
         for: 1h
@@ -52,8 +58,13 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes failed within three days."
-          description: Failures have slowly exceeded the objective of 0.1%, and continue.
-          runbook: Find what they have in common in the Requests dashboard. Each change of leader fails some, see FalconQLeaderChanges; so does a load balancer that still sends requests to a node that stops.
+          description: >-
+            More than 0.1% of the publishes have failed in both the last three days and the last six hours. If that goes
+            on, the cluster misses its objective that 99.9% succeed over 30 days.
+          runbook: >-
+            Use Grafana's Requests dashboard to find what the failed publishes have in common. Some publishes fail at
+            each change of leader (see FalconQLeaderChanges). They also fail if a load balancer keeps sending requests
+            to a node that is stopping.
       - alert: FalconQPublishesSlow
         expr: >-
           (namespace_job:falconq_slow_publishes:ratio_rate1h > 14.4 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate5m > 14.4 * 0.01)
@@ -63,8 +74,15 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes take longer than 0.25 s."
-          description: At this pace the slow publishes that the objective allows for 30 days (1 %) are used up within two to five days. Nothing is lost.
-          runbook: The log line request_slow says where the time went, with slow_request_ms = 250. sync_ms is this node's disk (FalconQSyncSlow), replication_ms other disks or the network, queue_ms too much load (FalconQOverloaded).
+          description: >-
+            More than 14.4% of the publishes were this slow in both the last hour and the last five minutes, or more
+            than 6% in both the last six hours and the last 30 minutes. The objective allows 1% to be slow over 30 days.
+            These two rates use up that allowance in about two and five days. Publishers wait longer, but no message is
+            lost.
+          runbook: >-
+            Set slow_request_ms to 250, and read the log event request_slow, which shows where each slow request spent
+            its time. A high sync_ms points to this node's disk (FalconQSyncSlow). A high replication_ms points to the
+            other members' disks or the network. A high queue_ms means too much load (FalconQOverloaded).
       - alert: FalconQSlowPublishesAddUp
         expr: namespace_job:falconq_slow_publishes:ratio_rate3d > 0.01 and namespace_job:falconq_slow_publishes:ratio_rate6h > 0.01
         for: 1h
@@ -72,5 +90,9 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes took longer than 0.25 s within three days."
-          description: Slow publishes have gradually exceeded the objective of 1%, and continue.
-          runbook: Proceed as for FalconQPublishesSlow. If you publish batches of thousands of messages, they take this long; then raise the limit in slo.yaml.
+          description: >-
+            More than 1% of the publishes were this slow in both the last three days and the last six hours. If that
+            goes on, the cluster misses its objective that 99% take under 0.25 s over 30 days.
+          runbook: >-
+            Find the cause as described for FalconQPublishesSlow. It is normal for a batch of thousands of messages to
+            take this long, so if you publish such batches, raise the threshold of 0.25 s in slo.yaml.

@@ -143,5 +143,11 @@ tests:
           - exp_labels: {severity: critical, job: falconq, namespace: shop}
             exp_annotations:
               summary: 50% of all publishes fail.
-              description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days.
-              runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the error code says why (docs/reference/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
+              description: >-
+                Server errors have hit more than 1.44% of the publishes in both the last hour and the last five minutes,
+                or more than 0.6% in both the last six hours and the last 30 minutes. The objective allows 0.1% to fail
+                over 30 days. These two rates use up that allowance in about two and five days.
+              runbook: >-
+                Check whether other alerts fire, above all FalconQNoLeader and FalconQNodeNotReady. If none does, look
+                up the error code of the responses in docs/reference/errors.md. For 504, see FalconQUnknownOutcomes. For
+                500, read the error in the node's log.

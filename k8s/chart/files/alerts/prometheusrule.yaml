@@ -16,26 +16,38 @@ spec:
             severity: critical
           annotations:
             summary: No node of the cluster can be scraped.
-            description: Either all nodes are down, or Prometheus does not reach them; nothing else would be noticed now.
-            runbook: Request a node's /readyz. If it responds, fix the scrape job or the network policy; if none does, look at why the processes ended (their logs' last lines, exit codes 70, 74, 78).
+            description: >-
+              For two minutes, either all nodes have been down, or Prometheus has not been able to reach them. Without
+              metrics, the other alerts can't tell you what is wrong with the cluster.
+            runbook: >-
+              Request /readyz from each node. If a node responds, fix the scrape job or the network policy. If none
+              responds, read the last lines of their logs and their exit codes, which FalconQNodeDown explains.
         - alert: FalconQNoLeader
           expr: max by (namespace, job, shard) (falconq_raft_is_leader) < 1
           for: 30s
           labels:
             severity: critical
           annotations:
-            summary: No node of {{ $labels.shard }} leads; its topics accept no publish or pull.
-            description: There has been no leader for 30 s, although an election takes under a second. Writes are refused with 503 no_leader and lose nothing.
-            runbook: Check /readyz on each node; it names who is missing. Bring back members until a majority runs and is connected. Never delete volumes to get there.
+            summary: "{{ $labels.shard }} has no leader, so its topics accept no publish or pull."
+            description: >-
+              There has been no leader for 30 seconds, although an election takes under a second. Writes are refused with
+              503 no_leader, and no acknowledged message is lost.
+            runbook: >-
+              Request /readyz from each node, whose response names the missing members. Bring back members until a
+              majority is running and connected. Never delete a volume to make a node start.
         - alert: FalconQQuorumCritical
           expr: (falconq_raft_is_leader == 1) and (falconq_raft_configured_members > 1) and (falconq_raft_connected_peers + 1 <= floor(falconq_raft_configured_members / 2) + 1)
           for: 1m
           labels:
             severity: critical
           annotations:
-            summary: With one more node of {{ $labels.shard }} gone, its writes stop.
-            description: The leader is connected to just enough members for a majority.
-            runbook: Bring back the missing member before anything else; drain, update and restart nothing meanwhile.
+            summary: If one more node of {{ $labels.shard }} fails, the shard accepts no writes.
+            description: >-
+              For a minute, the leader and the members that are connected to it have been only just a majority, such as
+              two of three.
+            runbook: >-
+              Bring back the missing member first; falconq cluster status shows which one it is. Until it is back, don't
+              drain, update or restart any other member.
         - alert: FalconQNodeDown
           expr: up{job="falconq"} == 0
           for: 2m
@@ -43,17 +55,25 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.instance }} can't be scraped."
-            description: The node has been down, or out of reach of Prometheus, for two minutes.
-            runbook: Look at its last log lines and exit code. 70 is a bug or a divergence, 74 a disk error, 78 a start that can't work; the log says which.
+            description: >-
+              The node has been down, or out of reach of Prometheus, for two minutes. While it is down, its shard can
+              survive one failure fewer.
+            runbook: >-
+              Read the node's last log lines, which name the cause, and its exit code. Code 70 means a bug, or that its
+              data differs from that of the majority. Code 74 means a disk error, and 78 means that it can't start with
+              its settings or data. If the node is running, check the scrape job and the network.
         - alert: FalconQNodeNotReady
           expr: falconq_node_is_ready == 0
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.instance }} runs and does not serve."
-            description: It has not been ready for five minutes, so the cluster has one node less than it seems to have.
-            runbook: Its /readyz says why, in words. While it catches up, its applied index grows; without a leader, see FalconQNoLeader.
+            summary: "{{ $labels.instance }} is running, but does not serve clients."
+            description: >-
+              It has not been ready for five minutes, so the other nodes have to serve its clients.
+            runbook: >-
+              Request the node's /readyz, whose response gives the reason. If the node is catching up, wait, and check
+              that its falconq_raft_applied_index grows. If there is no leader, see FalconQNoLeader.
         - alert: FalconQNodeLags
           expr: max by (namespace, job, shard) (falconq_raft_commit_index) - on (namespace, job, shard) group_right () falconq_raft_applied_index > 5000
           for: 3m
@@ -61,8 +81,13 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.instance }} is {{ $value }} entries behind."
-            description: It applies more slowly than the cluster commits, and the gap exceeds 5,000 entries. It shows old data, and its clients wait for their responses.
-            runbook: Compare its sync time and CPU with the others'. A member that falls behind the journal gets a snapshot by itself.
+            description: >-
+              For three minutes, the node has had more than 5,000 committed log entries left to apply. Reads from this
+              node return old data, and its clients wait longer for their responses.
+            runbook: >-
+              Compare its disk sync time and CPU use with those of the other members, and give it a faster disk or more
+              CPU time. You need not copy any data. If the leader's journal no longer has the entries that the node lacks,
+              the leader sends it a snapshot.
         - alert: FalconQLeaderChanges
           expr: max by (namespace, job, shard) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
           for: 1m
@@ -70,17 +95,27 @@ spec:
             severity: warning
           annotations:
             summary: The leader of {{ $labels.shard }} changed {{ $value }} times within 15 minutes.
-            description: Each change halts writes for up to a second. A restart causes one, and more than four in 15 minutes suggest another cause.
-            runbook: Look for slow syncs (FalconQSyncSlow), CPU limits, and packets lost between nodes. Logs have campaign_started, leader_elected and leader_stepped_down, with terms and reasons.
+            description: >-
+              Each change of leader halts writes for up to a second. Restarting the leader causes one change, but more
+              than four in 15 minutes suggest a fault.
+            runbook: >-
+              Look for slow disk syncs (FalconQSyncSlow), CPU limits, and packet loss between the nodes. The log events
+              campaign_started, leader_elected and leader_stepped_down give the Raft terms and the reasons for the
+              changes.
         - alert: FalconQSyncSlow
           expr: histogram_quantile(0.99, sum by (namespace, job, shard, instance, le) (rate(falconq_journal_sync_seconds_bucket[5m]))) > 0.1
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} for a sync (99 %)."
-            description: More than 1% of its syncs take over 100 ms, and every publish waits for a sync on a majority. Above 800 ms a leader steps down.
-            runbook: Look at the volume's IOPS and throughput limits, and at what else writes there. Move the node to a faster disk, one node at a time.
+            summary: The 99th percentile of the disk sync time of {{ $labels.instance }} is {{ $value | humanizeDuration }}.
+            description: >-
+              For five minutes, more than 1% of its syncs have taken over 100 ms. Every publish waits until a majority has
+              synced it to disk. A leader steps down if its disk stalls for sync_stall_ms (800 ms by default) while the
+              other members are much faster.
+            runbook: >-
+              Check the volume's IOPS and throughput limits, and whether other programs write to it. If the nodes need
+              faster disks, move one node at a time.
         - alert: FalconQDiskLow
           expr: falconq_disk_free_bytes / falconq_disk_size_bytes < 0.15
           for: 5m
@@ -88,30 +123,40 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left."
-            description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
+            description: >-
+              Less than 15% of the disk has been free for five minutes. New messages are refused with 429 disk_low once a
+              majority of the members has less than disk_low_bytes free. All members store the same data, so their disks
+              fill at the same pace.
             runbook: >-
               Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished
-              and dead jobs, so let its workers finish them, and don't give it an age limit, which would drop them. On
-              another topic, a shorter retention frees room, but also drops what slow consumers have not read; name its
-              size limit again, because a new retention replaces all limits. falconq topic delete-outcomes frees results.
-              Never delete a node's files to make room.
+              and dead jobs, so let its workers finish them. Don't give it an age limit, which would drop those jobs. On
+              any other topic, a shorter retention frees room, but also drops messages that slow consumers have not read.
+              A new retention replaces all limits of such a topic, so repeat its size limit. To delete the stored results
+              of jobs, run falconq topic delete-outcomes. Never delete a node's files to make room.
         - alert: FalconQDiskFillsSoon
           expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
           for: 15m
           labels:
             severity: critical
           annotations:
-            summary: At this pace the disk of {{ $labels.instance }} is full within four hours.
-            description: Free space is below 40 % and shrinks by the hour.
-            runbook: Act now as for FalconQDiskLow, and slow down publishers if you can.
+            summary: The disk of {{ $labels.instance }} will be full within four hours if it keeps filling as in the last hour.
+            description: >-
+              Less than 40% of the disk is free. New messages will be refused with 429 disk_low before the disks are
+              completely full.
+            runbook: >-
+              Enlarge the volumes or free room now, as described for FalconQDiskLow. Slow down the publishers if you can.
         - alert: FalconQStoreDamaged
           expr: falconq_store_is_repairing == 1 or time() - falconq_store_repaired_timestamp_seconds < 3600 and falconq_store_repaired_timestamp_seconds > 0
           labels:
             severity: warning
           annotations:
             summary: "{{ $labels.instance }} has found its store damaged."
-            description: It is repairing the store from the other members, or has done so within the last hour. If damage comes back within a day, the node stops.
-            runbook: Look at the kernel's log and the disk's health, and plan to replace the disk. If the node is not ready, its /readyz says what the repair waits for; keep its data until then.
+            description: >-
+              The node is copying an intact store from another member, or has done so within the last hour. It serves no
+              clients during that repair. If it finds damage again within a day, it stops.
+            runbook: >-
+              Look at the kernel's log and the disk's health, and plan to replace the disk. If the node is not ready, its
+              /readyz says what the repair is waiting for. Don't delete the node's data while the repair is unfinished.
         - alert: FalconQStoreNotChecked
           expr: falconq_store_check_overdue_seconds > 86400
           for: 1h
@@ -119,17 +164,30 @@ spec:
             severity: warning
           annotations:
             summary: The check of the data of {{ $labels.instance }} is more than a day late.
-            description: Damage in data that nobody reads stays unnoticed, so there may be fewer intact copies than members.
-            runbook: See its progress in falconq cluster status. Raise store_check_bytes_per_s if a pass takes too long; a restart begins it again. Look for store_check_failed in the log.
+            description: >-
+              Each node regularly reads all its data to find damage. Without that check, damage in data that no client
+              reads stays unnoticed, so you may have fewer intact copies than you expect.
+            runbook: >-
+              Run falconq cluster status to see the progress of the check, and look for store_check_failed in the node's
+              log. If the check takes too long, raise store_check_bytes_per_s. A node that restarts begins its check from
+              the start.
         - alert: FalconQLogTimeDiffers
           expr: abs(falconq_raft_log_time_skew_seconds) > 5
           for: 2m
           labels:
             severity: warning
           annotations:
-            summary: Log time is {{ $value }} s off the clock of {{ $labels.instance }}.
-            description: Timestamps, delays, times to live and schedules run by log time, which follows the clocks of a majority. If one node differs, only its own clock is wrong. If log time is ahead on all nodes, a majority's clocks were wrong.
-            runbook: Check the clocks of all nodes (chronyc tracking). Once they are right, log time steps forward by itself, but comes back by only 3 s a minute. If it stays far ahead, run falconq cluster reset-clock, with --shard if there are several.
+            summary: Log time differs by {{ $value }} s from the clock of {{ $labels.instance }}.
+            description: >-
+              The difference has been more than five seconds for two minutes. Log time is the cluster's clock for
+              timestamps, delays, times to live and schedules, and it follows the clocks of a majority. If the alert fires
+              for one node only, that node's own clock is wrong. If log time is ahead on all nodes, the clocks of a
+              majority were ahead earlier.
+            runbook: >-
+              Check the clocks of all nodes, for example with chronyc tracking, and correct them. If log time is behind,
+              it then jumps forward by itself. If it is ahead, the difference shrinks by only three seconds a minute. To
+              remove a large difference at once, run falconq cluster reset-clock, and add --shard if the cluster has
+              several shards.
         - alert: FalconQLagGrows
           expr: >-
             (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
@@ -141,8 +199,13 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
-            description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
-            runbook: Check whether its workers run or fail. If they are too slow, start more with the same consumer name. If nobody wants the messages, delete the consumer. Stop its workers first, or they will create it again and repeat finished jobs.
+            description: >-
+              For ten minutes, this consumer's backlog has been growing, and its oldest message has been more than five
+              minutes old. If that goes on, jobs run later and later, and the topic may fill up or drop them.
+            runbook: >-
+              Check that the consumer's workers are running, and that their jobs succeed. If they are too slow, start more
+              with the same consumer name. If nobody needs the messages, stop the workers and then delete the consumer. A
+              worker that still runs would create the consumer again, and repeat finished jobs.
         - alert: FalconQRateTooLow
           expr: >-
             (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
@@ -154,8 +217,13 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }} at its delivery rate: {{ $value }} messages wait."
-            description: For ten minutes, more has been published than the consumer's rate or ratePerKey allows it to take. More workers would not help.
-            runbook: Raise the rate with falconq consumer set, or publish less. With ratePerKey, falconq consumer keys shows whose messages wait.
+            description: >-
+              For ten minutes, more has been published than the consumer's rate or ratePerKey allows it to take, and its
+              oldest message has been more than five minutes old. Jobs run later and later, and more workers would not
+              help.
+            runbook: >-
+              Raise the rate with falconq consumer set, or publish less. If the consumer has a ratePerKey, falconq
+              consumer keys shows which partition keys have a backlog.
         - alert: FalconQScheduleRefused
           expr: sum by (namespace, job, shard) (increase(falconq_schedule_runs_total{outcome="refused"}[10m])) > 0
           labels:
@@ -163,13 +231,14 @@ spec:
           annotations:
             summary: The message of a schedule was refused.
             description: >-
-              In the last ten minutes, a schedule was due and could not publish, as when its topic is full. A run that
-              lacks room waits for it, and the schedule then goes on as after an outage. A run that was refused for
-              another reason is not repeated.
+              At least once in the last ten minutes, a schedule was due and could not publish, for example because its
+              topic was full. A run that lacks room waits until there is room, and the schedule treats the runs that were
+              due meanwhile as it would after an outage. A run that was refused for another reason is not repeated.
             runbook: >-
-              The leader's log event schedule_run_refused names the schedule, and falconq schedule show has the error. If
-              the run lacks room, make room and it is published by itself, unless it has become too late and the schedule
-              has missed=skip. After fixing any other cause, run falconq schedule run.
+              Find the schedule's name in the leader's log event schedule_run_refused, and read the error with falconq
+              schedule show. If the run lacks room, make room. The run is then published automatically, unless it is late
+              enough to count as missed and the schedule has missed=skip. If the cause is another one, fix it, and publish
+              the message with falconq schedule run.
         - alert: FalconQScheduleSkipping
           expr: max by (namespace, job, topic, schedule) (max_over_time(falconq_schedule_runs_skipped_in_a_row[1m])) > 0
           for: 5m
@@ -177,11 +246,14 @@ spec:
             severity: warning
           annotations:
             summary: "The schedule {{ $labels.schedule }} of {{ $labels.topic }} has skipped {{ $value }} runs in a row."
-            description: It has skipIfUnsettled, and the job of its last run is still not settled.
+            description: >-
+              The schedule has been skipping its runs for at least five minutes. It has the setting skipIfUnsettled, so it
+              publishes nothing until the job of its last run has ended.
             runbook: >-
-              The schedule's field waitsFor names the job, the consumer and the reason. Restart a worker that hangs, retry
-              or give up a failing job, or resume a paused consumer. If FalconQWaitingForRoom fires too, the job may only
-              wait for room. Delete a consumer only if no program will use it again.
+              Read the schedule's field waitsFor, which names that job, its consumer and the reason why it has not ended.
+              Depending on the reason, restart the worker that hangs, retry or give up the failing job, or resume the
+              paused consumer. If FalconQWaitingForRoom fires too, handle that first, because the job may just be waiting
+              for room. Delete a consumer only if no program will use it again.
         - alert: FalconQLongJob
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_long_job_seconds[1m])) > 0
           for: 5m
@@ -189,11 +261,15 @@ spec:
             severity: warning
           annotations:
             summary: "A job of {{ $labels.consumer }} on {{ $labels.topic }} has been running for {{ $value }} seconds."
-            description: That is more than long_job_ms, and three times as long as any job that this consumer has lately finished. Its worker still holds the lease.
+            description: >-
+              The job has run for longer than long_job_ms (five minutes by default), and three times as long as any job
+              that this consumer has recently finished. It may hang, and no other worker can take it while its worker
+              keeps extending the lease.
             runbook: >-
-              The consumer's list of workers names the job, its host and its process. If it hangs, restart that worker,
-              and give its handlers a time limit. But if FalconQWaitingForRoom fires too, a Celery task may only wait to
-              store its result. If such jobs are normal, raise long_job_ms.
+              Run falconq consumer workers to find the job and its worker's host and process. If the job hangs, restart
+              that worker, and give its handlers a time limit. If FalconQWaitingForRoom fires too, handle that first,
+              because a Celery task may just be waiting for room to store its result. If such long jobs are normal, raise
+              long_job_ms.
         - alert: FalconQConsumerFailing
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_failing[1m])) > 0
           for: 5m
@@ -201,15 +277,22 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.consumer }} fails to process the messages of {{ $labels.topic }}."
-            description: At least half of its deliveries, or its last five, end in a nack, a rejection or an expired lease.
-            runbook: Read its last errors with falconq consumer show or falconq top. If there is none, its workers crash or outlast their leases. While you fix the cause, falconq consumer pause keeps the messages from using up their deliveries.
+            description: >-
+              For five minutes, at least half of its deliveries, or all of its last five, have ended in a nack, a
+              rejection or an expired lease. Jobs that keep failing become dead letters.
+            runbook: >-
+              Read its last errors with falconq consumer show or falconq top. If no error is shown, its workers are
+              crashing, or are taking longer than their leases last. Run falconq consumer pause while you fix the cause,
+              so that the jobs don't use up their tries.
         - alert: FalconQDeadLetters
           expr: sum by (namespace, job, topic) (increase(falconq_topic_dead_letters_total[10m])) > 0
           labels:
             severity: warning
           annotations:
             summary: Messages of {{ $labels.topic }} have become dead letters.
-            description: In the last ten minutes, workers rejected messages, or failed at them as often as the topic or SQS queue allows.
+            description: >-
+              In the last ten minutes, at least one message was rejected by a worker, or failed as often as its topic or
+              SQS queue allows. Such a job does not run again until you retry it.
             runbook: Read the reasons with falconq dlq list. After fixing the cause, run falconq job retry TOPIC --status dead, or for an SQS queue falconq dlq redrive TOPIC --to failed.
         - alert: FalconQDeadLettersExpire
           expr: min by (namespace, job, topic) (min_over_time(falconq_topic_dead_letter_expiry_seconds[1m])) < 3 * 86400
@@ -218,34 +301,43 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.topic }} drops its oldest dead letter in {{ $value | humanizeDuration }}."
-            description: A dead letter that nobody has handled reaches the age limit in less than three days, which leaves time for a weekend. It may be the only copy of a failed job.
+            description: >-
+              In less than three days, a dead letter that nobody has handled will reach the topic's age limit and be
+              deleted. It may be the only copy of a failed job. The alert comes this early so that you can still act after
+              a weekend.
             runbook: >-
-              Read the letters with falconq dlq list, and retry or delete them. To keep them for longer, give the topic
-              that the alert names a longer retention, and repeat its size limit if it has one. Or raise the
-              MessageRetentionPeriod of an SQS queue.
+              Read the dead letters with falconq dlq list, and retry or delete them. To keep them for longer, set a longer
+              retention on the topic that the alert names. The new retention replaces all limits, so repeat the size limit
+              if there is one. For an SQS queue, raise its MessageRetentionPeriod instead.
         - alert: FalconQDeadLettersNearlyFull
           expr: max by (namespace, job, topic) (max_over_time(falconq_topic_dead_letter_fill_ratio[1m])) >= 0.5
           labels:
             severity: warning
           annotations:
-            summary: Dead letters take {{ $value | humanizePercentage }} of the size at which {{ $labels.topic }} drops them.
-            description: That is at least half, and an outage can use up the rest within minutes. At the limit, each new dead letter pushes out the oldest one.
+            summary: Dead letters fill {{ $value | humanizePercentage }} of the size limit of {{ $labels.topic }}.
+            description: >-
+              The alert fires at 50%, because an outage that fails every job can fill the rest within minutes. At the
+              limit, the oldest dead letters are deleted to make room for new ones.
             runbook: >-
-              Pause the failing consumer, and retry or delete the letters. To keep all of them, make the topic that they
-              come from a work queue with a size limit, and then set retention=forever on the topic that the alert names.
-              They then count toward the queue's limit.
+              Pause the failing consumer, and retry or delete the dead letters. You can also prevent any from being
+              dropped. If the alert names jobs.dead, for example, make jobs a work queue with a size limit, and then set
+              retention=forever on jobs.dead. The dead letters then count toward the limit of jobs, which refuses new
+              messages when it is full.
         - alert: FalconQMessagesLost
           expr: max by (namespace, job, topic) (falconq_topic_recently_lost_messages) > 0
           labels:
             severity: critical
           annotations:
             summary: The retention of {{ $labels.topic }} has dropped {{ $value }} messages that somebody still needed.
-            description: In the last 15 minutes, a limit of age or size has removed messages that a consumer had not settled, jobs of a work queue, or dead letters. They can't be brought back, and more may follow. A purge does not count.
+            description: >-
+              In the last 15 minutes, an age or size limit has removed at least one message that a consumer had not
+              settled, a job of a work queue, or a dead letter. The cluster can't bring these messages back, and may drop
+              more. Messages that you purge don't trigger this alert.
             runbook: >-
-              Raise the topic's retention at once, or make it a work queue, which refuses new messages instead. For dead
-              letters, see FalconQDeadLettersNearlyFull. Each consumer's field lost says whose messages they were; start
-              its workers, or delete it if nobody uses it. If the topic is meant to drop what slow consumers miss, silence
-              this alert for it.
+              Raise the topic's retention at once, or make it a work queue, which refuses new messages instead of dropping
+              old ones. For dead letters, see FalconQDeadLettersNearlyFull. Each consumer counts the messages that it has
+              missed in its field named lost. Start the workers of the affected consumer, or delete it if nobody uses it.
+              If the topic is meant to drop what slow consumers have not read, silence this alert for that topic.
         - alert: FalconQTopicNearlyFull
           expr: max by (namespace, job, topic) (max_over_time(falconq_topic_fill_ratio[1m])) >= 0.8
           for: 2m
@@ -253,12 +345,14 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.topic }} has used {{ $value | humanizePercentage }} of its limit."
-            description: That is at least 80% of its retention or of its quota storedBytes. At the limit, publishes get 429, while jobs that were accepted still end.
+            description: >-
+              For two minutes, the topic has used at least 80% of its retention limit or of its quota storedBytes. At the
+              limit, new publishes get 429, but workers can still finish the jobs that were already accepted.
             runbook: >-
-              falconq topic list shows whether messages, outcomes or dead letters take the room. Start more workers for
-              waiting jobs, retry or delete dead letters, or free results with falconq topic delete-outcomes. Otherwise
-              raise the limit, if the disks have room. For the topic (other), sort the dashboard's topics by their fill
-              level.
+              Run falconq topic list to see whether messages, outcomes or dead letters take the room. Accordingly, start
+              more workers, delete outcomes with falconq topic delete-outcomes, or retry or delete dead letters. Otherwise
+              raise the limit, if the disks have room. The name (other) stands for all topics that have no metrics of
+              their own. If the alert has that name, find the topic by sorting the dashboard's topics by their fill level.
         - alert: FalconQWaitingForRoom
           expr: max by (namespace, job, topic, limit) (max_over_time(falconq_waiting_for_room[1m])) > 0
           for: 5m
@@ -266,12 +360,16 @@ spec:
             severity: warning
           annotations:
             summary: Accepted work waits for room in {{ $labels.topic }}, at the limit {{ $labels.limit }}.
-            description: For five minutes, forwards, results or runs of schedules have been refused although they may use the limit's reserve. Their jobs keep their leases and don't fail, but more workers would not help.
+            description: >-
+              For five minutes, this limit has refused forwards, results or runs of schedules, and its reserve has not
+              been enough to let them through. The affected jobs keep their leases and don't fail, but they can't finish
+              until there is room. More workers for those jobs would not help.
             runbook: >-
-              If the topic's own workers have stopped, start them. If dead letters fill it, retry or delete them, and if a
-              consumer that nobody uses holds its messages, delete that. Otherwise raise the limit, which is the topic's
-              retention or quotas, a quota of the writer's token, or a setting of the nodes; with disk_low_bytes, see
-              FalconQDiskLow. The dashboard shows which consumer waits, and the refusal with its advice.
+              If the workers of the full topic have stopped, start them. If dead letters fill the topic, retry or delete
+              them. If the topic keeps its messages for a consumer that nobody uses, delete that consumer. Otherwise raise
+              the limit that the alert names. It is the topic's retention, a quota of the topic or of the writer's token,
+              or a setting of the nodes. If it is disk_low_bytes, free disk space instead, as described for
+              FalconQDiskLow. The dashboard shows which consumer is waiting, and the error that it gets.
         - alert: FalconQLagNotShown
           expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
           for: 5m
@@ -279,16 +377,26 @@ spec:
             severity: warning
           annotations:
             summary: The metrics leave out the lag of {{ $value }} consumers.
-            description: A scrape reads 20,000 levels of partitions, and at most 500 for one consumer. FalconQLagGrows can't see what is beyond.
-            runbook: Use GET /v1/topics/{topic}/consumers for the lag of those that matter. Delete consumers that nobody uses, or use fewer partitions in new topics.
+            description: >-
+              For five minutes, at least one consumer has been left out, so FalconQLagGrows can't fire for it. Measuring a
+              consumer's lag takes one lookup for each priority of each partition, such as 30 lookups for ten partitions
+              with three priorities. A scrape makes at most 20,000 lookups in all, and at most 500 for one consumer.
+            runbook: >-
+              Read the lag of important consumers from GET /v1/topics/{topic}/consumers. To reduce the number of lookups,
+              delete consumers that nobody uses, or give new topics fewer partitions.
         - alert: FalconQUnknownOutcomes
           expr: sum by (namespace, job, shard) (increase(falconq_broker_unknown_outcomes_total[5m])) > 0
           labels:
             severity: warning
           annotations:
             summary: Clients were told that an outcome is unknown (504).
-            description: Requests timed out while their operations were under way. Those may or may not have been applied; with an Idempotency-Key a retry is safe.
-            runbook: Look at what else fires now. If nothing does, clients' deadlines are too short for this load.
+            description: >-
+              In the last five minutes, at least one request timed out while its write was in progress. The client can't
+              know whether that write took effect. Retrying a publish is safe with an Idempotency-Key, but can store the
+              message twice without one.
+            runbook: >-
+              Check whether other alerts fire, such as FalconQLeaderChanges or FalconQSyncSlow, and handle those first. If
+              none does, raise the clients' timeouts, which are too short for this load.
         - alert: FalconQTwoProcesses
           expr: sum by (namespace, job, shard, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
           for: 1m
@@ -296,17 +404,28 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.instance }} refuses a second process under a member's name."
-            description: Two processes say that they are the same member; only the one whose disk is on record takes part. Nothing is lost, and the other one never gets ready.
-            runbook: The log line second_process_refused names the member and both disks. End the process whose disk is not on record for good, an old pod or machine that was thought dead.
+            description: >-
+              At least once in the last five minutes, two processes have claimed to be the same member. The cluster
+              records which disk each member has, and admits only the process with that disk. No data is lost, but the
+              other process never becomes ready.
+            runbook: >-
+              Read the log event second_process_refused, which names the member and both disks. Stop the process that does
+              not have the recorded disk, and make sure that it does not start again. Look for it in an old pod, or on a
+              machine that was thought to be dead.
         - alert: FalconQOverloaded
           expr: sum by (namespace, job, shard) (rate(falconq_broker_refused_operations_total[5m])) > 0
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.shard }} refuses operations with 429, because too many wait."
-            description: More comes in than the cluster can commit.
-            runbook: Spread clients over all nodes, publish in batches, find the slow part (FalconQSyncSlow, CPU). The limits are waiting_operations_max and waiting_bytes_max.
+            summary: "{{ $labels.shard }} refuses operations with 429, because too many are waiting to be committed."
+            description: >-
+              Writes arrive faster than the shard can commit them, so a node's queue has reached waiting_operations_max or
+              waiting_bytes_max. The alert fires when the five-minute rate of such refusals stays above zero. Clients have
+              to retry the refused requests.
+            runbook: >-
+              Spread the clients over all nodes, and publish in batches. Check whether slow disks (FalconQSyncSlow) or a
+              lack of CPU time hold the shard back.
         - alert: FalconQRequestsFail
           expr: sum by (namespace, job) (rate(falconq_http_requests_total{status=~"5..",route!~"/readyz|/livez"}[5m])) / sum by (namespace, job) (rate(falconq_http_requests_total{route!~"/readyz|/livez"}[5m])) > 0.01
           for: 5m
@@ -314,8 +433,12 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $value | humanizePercentage }} of all requests fail."
-            description: More than 1% of responses are server errors. After 503 nothing was done, after 504 the outcome is unknown, and 500 is a bug.
-            runbook: The error code says which (docs/reference/errors.md). With 503, see FalconQNoLeader and FalconQNodeNotReady; a 500 has a line in the node's log.
+            description: >-
+              For five minutes, more than 1% of the responses have been server errors. A request that got 503 had no
+              effect, and one that got 504 may or may not have taken effect. A 500 means a bug.
+            runbook: >-
+              Look up the error code of the responses in docs/reference/errors.md. For 503, see FalconQNoLeader and
+              FalconQNodeNotReady. For 500, read the error in the node's log.
         - alert: FalconQShardMissing
           expr: max by (namespace, job) (falconq_directory_shards) - count by (namespace, job) (count by (namespace, job, shard) (falconq_raft_current_term)) > 0
           for: 1m
@@ -323,8 +446,12 @@ spec:
             severity: critical
           annotations:
             summary: "{{ $value }} shards have no node that can be scraped."
-            description: All members of a shard are down or out of reach of Prometheus, so no other alert describes that shard.
-            runbook: Run falconq shard list. Start the members of a shard that does not respond. If all respond, add the missing ones to the scrape job.
+            description: >-
+              For a minute, all members of at least one shard have been down or out of reach of Prometheus. The shard's
+              topics may be unavailable, and the alerts that need its metrics can't fire.
+            runbook: >-
+              Run falconq shard list. If a shard does not respond, start its members. If all shards respond, add the
+              missing members to the scrape job.
         - alert: FalconQDirectoryCopyOld
           expr: min by (namespace, job, shard) (falconq_directory_copy_age_seconds) > 60
           for: 1m
@@ -332,8 +459,13 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.shard }} has not heard from shard-0 for {{ $value | humanizeDuration }}."
-            description: The shard serves its families, but still accepts tokens that were revoked since then.
-            runbook: Check that shard-0 has a leader, and that this shard reaches the addresses in its directory setting. Its log has directory_unreachable with the reason.
+            description: >-
+              This shard's copy of the directory, which lists the shards, their families and the tokens, is more than 60
+              seconds old. The shard still serves its topics, but it accepts tokens that were revoked after that copy was
+              made.
+            runbook: >-
+              Check that shard-0 has a leader, and that this shard can reach the addresses in its directory setting. The
+              event directory_unreachable in this shard's log gives the reason.
         - alert: FalconQFamiliesPaused
           expr: max by (namespace, job, shard) (falconq_families_moving) > 0
           for: 15m
@@ -341,8 +473,12 @@ spec:
             severity: critical
           annotations:
             summary: A split or a move has paused {{ $value }} families of {{ $labels.shard }} for 15 minutes.
-            description: Requests for the topics of these families get 503 until it is finished or aborted.
-            runbook: Run falconq shard list. Continue a split with falconq shard split, or abort it with falconq shard remove and the name of the new shard. For a move, bring both shards back, or run falconq shard move with --abort.
+            description: >-
+              Requests for the topics of these families get 503 until the split or move is finished or aborted.
+            runbook: >-
+              Run falconq shard list to see whether it is a split or a move. Continue a split with falconq shard split, or
+              abort it with falconq shard remove and the name of the new shard. For a move, make sure that both the source
+              and the target shard are running, or abort it by running falconq shard move with --abort.
         - alert: FalconQMoveFailing
           expr: max by (namespace, job, state) (falconq_family_moves{state!="running"}) > 0
           for: 5m
@@ -350,7 +486,9 @@ spec:
             severity: warning
           annotations:
             summary: The move of {{ $value }} families is in the state {{ $labels.state }}.
-            description: The families serve in their present shard, and do not reach the one that was wanted.
+            description: >-
+              For five minutes, a move to another shard has been in the state failed or retrying. The families are still
+              served by their present shard, so the move has not yet taken any load or data off that shard.
             runbook: Run falconq shard list, which shows the reason. After fixing that cause, run falconq shard move again, or give the move up with --abort.
     - name: falconq-publishes
       rules:
@@ -394,8 +532,14 @@ spec:
             severity: critical
           annotations:
             summary: "{{ $value | humanizePercentage }} of all publishes fail."
-            description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days.
-            runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the error code says why (docs/reference/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
+            description: >-
+              Server errors have hit more than 1.44% of the publishes in both the last hour and the last five minutes, or
+              more than 0.6% in both the last six hours and the last 30 minutes. The objective allows 0.1% to fail over 30
+              days. These two rates use up that allowance in about two and five days.
+            runbook: >-
+              Check whether other alerts fire, above all FalconQNoLeader and FalconQNodeNotReady. If none does, look up
+              the error code of the responses in docs/reference/errors.md. For 504, see FalconQUnknownOutcomes. For 500,
+              read the error in the node's log.
         - alert: FalconQFailedPublishesAddUp
           expr: namespace_job:falconq_failed_publishes:ratio_rate3d > 0.001 and namespace_job:falconq_failed_publishes:ratio_rate6h > 0.001
           for: 1h
@@ -403,8 +547,13 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $value | humanizePercentage }} of all publishes failed within three days."
-            description: Failures have slowly exceeded the objective of 0.1%, and continue.
-            runbook: Find what they have in common in the Requests dashboard. Each change of leader fails some, see FalconQLeaderChanges; so does a load balancer that still sends requests to a node that stops.
+            description: >-
+              More than 0.1% of the publishes have failed in both the last three days and the last six hours. If that goes
+              on, the cluster misses its objective that 99.9% succeed over 30 days.
+            runbook: >-
+              Use Grafana's Requests dashboard to find what the failed publishes have in common. Some publishes fail at
+              each change of leader (see FalconQLeaderChanges). They also fail if a load balancer keeps sending requests
+              to a node that is stopping.
         - alert: FalconQPublishesSlow
           expr: >-
             (namespace_job:falconq_slow_publishes:ratio_rate1h > 14.4 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate5m > 14.4 * 0.01)
@@ -414,8 +563,15 @@ spec:
             severity: critical
           annotations:
             summary: "{{ $value | humanizePercentage }} of all publishes take longer than 0.25 s."
-            description: At this pace the slow publishes that the objective allows for 30 days (1 %) are used up within two to five days. Nothing is lost.
-            runbook: The log line request_slow says where the time went, with slow_request_ms = 250. sync_ms is this node's disk (FalconQSyncSlow), replication_ms other disks or the network, queue_ms too much load (FalconQOverloaded).
+            description: >-
+              More than 14.4% of the publishes were this slow in both the last hour and the last five minutes, or more
+              than 6% in both the last six hours and the last 30 minutes. The objective allows 1% to be slow over 30 days.
+              These two rates use up that allowance in about two and five days. Publishers wait longer, but no message is
+              lost.
+            runbook: >-
+              Set slow_request_ms to 250, and read the log event request_slow, which shows where each slow request spent
+              its time. A high sync_ms points to this node's disk (FalconQSyncSlow). A high replication_ms points to the
+              other members' disks or the network. A high queue_ms means too much load (FalconQOverloaded).
         - alert: FalconQSlowPublishesAddUp
           expr: namespace_job:falconq_slow_publishes:ratio_rate3d > 0.01 and namespace_job:falconq_slow_publishes:ratio_rate6h > 0.01
           for: 1h
@@ -423,5 +579,9 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $value | humanizePercentage }} of all publishes took longer than 0.25 s within three days."
-            description: Slow publishes have gradually exceeded the objective of 1%, and continue.
-            runbook: Proceed as for FalconQPublishesSlow. If you publish batches of thousands of messages, they take this long; then raise the limit in slo.yaml.
+            description: >-
+              More than 1% of the publishes were this slow in both the last three days and the last six hours. If that
+              goes on, the cluster misses its objective that 99% take under 0.25 s over 30 days.
+            runbook: >-
+              Find the cause as described for FalconQPublishesSlow. It is normal for a batch of thousands of messages to
+              take this long, so if you publish such batches, raise the threshold of 0.25 s in slo.yaml.
