@@ -32,11 +32,13 @@ POLLS_MAX = 128
 class _PlannedPull:
     """A proposed operation and the polls that it serves."""
 
-    __slots__ = ("key", "nonces", "polls", "waiter")
+    __slots__ = ("key", "message_bytes", "nonces", "polls", "waiter")
     waiter: Waiter
 
-    def __init__(self, key: Hashable | None, first: Poll) -> None:
+    def __init__(self, key: Hashable | None, first: Poll, message_bytes: int) -> None:
         self.key = key
+        self.message_bytes = message_bytes
+        """The average size of the topic's messages, from which the bytes that the polls will read are estimated."""
         self.polls = [first]
         self.nonces = [first.nonce]
         """The nonce of each poll. A `LeaseEach` shares this list object, so a change here changes the operation."""
@@ -69,6 +71,7 @@ class PullPlanner:
                 self._widen(planned)
             planned.polls.append(poll)
             planned.nonces.append(poll.nonce)
+            planned.waiter.read_bytes += planned.message_bytes
             # Move the shared pull to the end of the outbox, so that it follows the acknowledgement that this worker may
             # just have sent.
             self._engine.join(planned.waiter, LEASE_BYTES, goes_last=True)
@@ -92,10 +95,14 @@ class PullPlanner:
         planned = self._latest.get(key)
         if planned is None or len(planned.polls) >= POLLS_MAX:
             return None
+        if planned.waiter.read_bytes + planned.message_bytes > self._engine.limits.pull_bytes_max:
+            return None
         return planned if self._engine.outbox.may_join(planned.waiter, poll.request.deadline_ms) else None
 
     def _propose(self, key: Hashable | None, poll: Poll) -> _PlannedPull:
-        planned, version = _PlannedPull(key, poll), self._engine.views().version
+        views = self._engine.views()
+        topic, version = views.state.topics.get(poll.request.topic), views.version
+        planned = _PlannedPull(key, poll, 0 if topic is None else topic.retained_bytes // (topic.retained_count or 1))
         waits = self._engine.room_waits
         is_awaited = waits.known and waits.is_relieved_by(poll.request.topic)
         planned.waiter = self._engine.submit(
@@ -104,6 +111,7 @@ class PullPlanner:
             done=partial(self._applied, planned),
             claim=Claim(self._engine.limits.reserve_percent) if is_awaited else NEW_WORK,
         )
+        planned.waiter.read_bytes = min(poll.request.count * planned.message_bytes, poll.bytes_max)
         if key is not None and version >= LeaseEach.since:
             self._latest[key] = planned
         return planned

@@ -320,16 +320,18 @@ class Outbox:
         """Takes the oldest waiting operations that fit into one command, and at least one.
 
         An operation that changes a topic gets a command of its own. Otherwise it could remove the messages of a pull in
-        the same command, which are read only after the whole command is applied (P13).
+        the same command, which are read only after the whole command is applied (P13). Those reads block the event
+        loop, so the pulls of a command together read only about as much as one pull may.
         """
         limits = self._limits
         taken: list[Waiter] = []
         keys = KeyCount()
-        size = 0
+        size = read_bytes = 0
         while self._waiting and len(taken) < limits.command_operations_max:
             waiter = next(iter(self._waiting))
             is_alone = waiter.operation.travels_alone
-            if taken and is_alone:
+            read_bytes += waiter.read_bytes
+            if taken and (is_alone or read_bytes > limits.pull_bytes_max):
                 break
             size += waiter.size_bytes
             keys.add(waiter.operation, waiter.partitions)

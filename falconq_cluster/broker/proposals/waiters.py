@@ -84,6 +84,7 @@ class Waiter:
         "keeps_route",
         "operation",
         "partitions",
+        "read_bytes",
         "request_count",
         "size_bytes",
         "submitted_ms",
@@ -115,6 +116,8 @@ class Waiter:
         """Whether its submitter, and not the outbox, reroutes the operation when the topic gains partitions (P16)."""
         self.claim = NEW_WORK
         """How far the operation may go beyond limits on room, as a forward may (machine/room.py)."""
+        self.read_bytes = 0
+        """An estimate of the message bytes that this node reads from its store when the operation is applied."""
         self.request_count = 1
         """The number of requests that share the operation."""
         self.is_sequenced = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from unittest.mock import patch
 
 import pytest
@@ -14,7 +15,7 @@ from falconq_cluster.broker.delivery import dispatcher as pulls
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.views import reading
-from tests.unit.broker import consume_rig
+from tests.unit.broker import consume_rig, lease_rig
 from tests.unit.broker.lease_rig import Worker
 from tests.unit.broker.loopback import append
 from tests.unit.broker.service_rig import Rig
@@ -188,3 +189,15 @@ async def test_the_pulls_of_one_entry_share_a_scan_and_those_of_the_next_have_an
     with patch.object(reading, "Reading", wraps=reading.Reading) as made:
         assert await rig.run(five()) + await rig.run(five()) == MESSAGES[:10]
     assert made.call_count == 2
+
+
+@pytest.mark.parametrize("count", [1, 2, 10])
+def test_one_entry_delivers_a_bounded_number_of_bytes_however_many_pull(count):
+    rig, message = lease_rig.Rig(), f'"{"x" * 100_000}"'
+    for _ in range(10):
+        rig.publish(*[message] * 10)
+    workers = [Worker(rig.pulls["n1"], count=count) for _ in range(100 // count)]
+    rig.cluster.settle()
+    counts = Counter(worker.answer.index for worker in workers for _ in worker.got)
+    assert counts.total() == 100
+    assert 3_000_000 < max(counts.values()) * len(message) <= BrokerLimits().pull_bytes_max
