@@ -146,7 +146,7 @@ class KeyTurns:
         queue = entry.queues[-1] if entry.queues else None
         if queue is None or queue.level != level or (queue.next_key and key != self._turn_key):
             return 0
-        count = self._take_from(entry, queue, count_max)
+        count = self._take_from(entry, queue, count_max) if count_max and queue.count else 0
         if not queue.next_key:
             self._queues.drop_if_empty(entry, queue)
         self._tx.consumer_changed(self._topic, self._consumer)

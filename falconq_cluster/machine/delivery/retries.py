@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from falconq_cluster.machine.delivery.consumers import add_in_flight, leave_run
+from falconq_cluster.machine.delivery.consumers import add_in_flight, leave_run, put_in_flight
 from falconq_cluster.machine.delivery.retry_rows import due_key_of, make_due, stored_retry, tally_of
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
@@ -163,7 +163,7 @@ def recall(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: In
     rows, key = tx.key_store.rows, held.row.order_key[:KEY_HASH_BYTES]
     if is_ranked(held.row.order_key):
         stored = StoredKey(tx, topic, consumer, key)
-        if not consumer.in_flight.holders.of(key) and (first := stored.first()) is not None:
+        if not consumer.in_flight.holders.of(key) and (first := stored.first(held)) is not None:
             rows.delete(due_key_of(topic, consumer, first))
         if tx.recalls_singly:
             stored.recall(held)
@@ -207,10 +207,13 @@ class StoredKey:
         self._positions = deque(tally_of(tx.key_store.rows, topic, consumer, key).positions)
         self._stored_count = len(self._positions)
 
-    def first(self) -> InFlightMessage | None:
-        """Returns the next one, and leaves it in the store."""
-        rows = self._tx.key_store.rows
-        return stored_retry(rows, self._topic, self._consumer, *self._positions[0]) if self._positions else None
+    def first(self, known: InFlightMessage | None = None) -> InFlightMessage | None:
+        """Returns the next one, and leaves it in the store. If that is the `known` one, its row is not read again."""
+        if not self._positions:
+            return None
+        if known is not None and self._positions[0] == (known.partition, known.offset):
+            return known
+        return stored_retry(self._tx.key_store.rows, self._topic, self._consumer, *self._positions[0])
 
     def recall(self, held: InFlightMessage) -> InFlightMessage:
         """Moves one of the key's stored retries into memory. It must not be listed in the index of due times."""
@@ -229,7 +232,7 @@ def _bring_back(tx: Transaction, topic: TopicState, consumer: ConsumerState, hel
         expiring = held.row.expires_ms, held.partition, held.offset
         tx.key_store.rows.delete(keys.retry_expiry_key(topic.number, consumer.number, expiring))
     _count(tx, topic, consumer, held, -1)
-    add_in_flight(tx, topic, consumer, (held.partition, held.offset), held.row)
+    put_in_flight(tx, topic, consumer, held.partition, held.offset, held.row)
     recalled = consumer.in_flight.get(held.partition, held.offset)
     assert recalled is not None
     return recalled

@@ -114,8 +114,10 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
 
     def forget_empty_retries(self) -> None:
         """Drops the retry summaries once nothing is left in them, so that pulls can skip all work for retries."""
-        if not any(summary.count or summary.queued_count for summary in self.retries):
-            self.retries = ()
+        for summary in self.retries:
+            if summary.count or summary.queued_count:
+                return
+        self.retries = ()
 
     def row(self) -> ConsumerRow:
         """The consumer as stored, without cursors, attempts and messages in flight."""
