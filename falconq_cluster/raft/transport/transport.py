@@ -15,6 +15,7 @@ import asyncio
 import functools
 import socket
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import structlog
@@ -90,8 +91,8 @@ class PeerTransport:
         self._is_started = False
         # File descriptors are reserved for both channels of every peer, and for as many unknown connections.
         self._listener = PeerListener(self._accepted, reserve_count=4 * len(self._peers))
-        self._pending: dict[PeerConnection, None] = {}
-        """Accepted connections in their handshake, oldest first."""
+        self._pending: dict[PeerConnection, socket.socket | None] = {}
+        """Accepted connections in their handshake with their sockets, oldest first."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
         self._entries = SharedEntries()
@@ -272,12 +273,12 @@ class PeerTransport:
         _log.info("peer_bulk_connected", peer=connection.peer)
 
     def _accepted(self, accepted: socket.socket) -> None:
-        connection = self.begin_accept(asyncio.get_running_loop())
+        connection = self.begin_accept(asyncio.get_running_loop(), accepted)
         task = self._own(self._adopt(accepted, connection), name="falconq-accept")
         # A task that is cancelled before its first step does not close the socket itself.
         task.add_done_callback(lambda _: None if connection.is_made else accepted.close())
 
-    def begin_accept(self, loop: asyncio.AbstractEventLoop) -> PeerConnection:
+    def begin_accept(self, loop: asyncio.AbstractEventLoop, accepted: socket.socket | None = None) -> PeerConnection:
         """Create the connection for an accepted socket; closes the oldest pending one when there are too many."""
 
         def may_welcome(peer: str, channel: Channel) -> str | None:
@@ -288,9 +289,19 @@ class PeerTransport:
 
         connection = PeerConnection(AcceptorHandshake(self._identity, may_welcome), self, self._limits, loop)
         if len(self._pending) >= self._limits.pending_count_max:
-            next(iter(self._pending)).end("too many connections are in their handshake", is_abrupt=True)
-        self._pending[connection] = None
+            self._close_oldest_pending()
+        self._pending[connection] = accepted
         return connection
+
+    def _close_oldest_pending(self) -> None:
+        oldest = next(iter(self._pending))
+        accepted = self._pending.pop(oldest)
+        oldest.end("too many connections are in their handshake", is_abrupt=True)
+        self._log_refused(oldest, oldest.end_reason)
+        if accepted is not None and not oldest.is_made:
+            # During the TLS handshake, the connection has no transport yet that `end` could close.
+            with suppress(OSError):
+                accepted.shutdown(socket.SHUT_RDWR)
 
     async def _adopt(self, accepted: socket.socket, connection: PeerConnection) -> None:
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,7 +14,7 @@ import pytest
 from falconq_cluster import tls as tls_files
 from falconq_cluster.tls import Tls
 from tests.certificates import Authority
-from tests.unit.raft.transport_rig import Caller, Member, on_both_loops, started, stopped, until
+from tests.unit.raft.transport_rig import QUICK, Caller, Member, on_both_loops, started, stopped, until
 
 DIRECTORIES: list[TemporaryDirectory[str]] = []
 
@@ -86,6 +87,21 @@ async def test_a_stranger_without_a_certificate_or_without_tls_gets_no_answer():
         await caller.ends()
         await caller.close()
     assert b.events.story == []
+    await stopped(b)
+
+
+@on_both_loops
+async def test_the_oldest_silent_strangers_are_closed_once_too_many_are_in_their_handshake():
+    tls = Tls(Authority().write(directory() / "b", "b"), lambda: 0)
+    b = Member("b", "a", tls=tls, limits=replace(QUICK, pending_count_max=4, handshake_timeout_ms=600_000))
+    await started(b)
+    strangers = [await Caller.connected(b.address) for _ in range(10)]
+    for each in strangers[:6]:
+        await each.ends()
+    assert len(b.transport._pending) == 4
+    for each in strangers:
+        await each.close()
+    await until(lambda: not b.transport._pending)
     await stopped(b)
 
 
