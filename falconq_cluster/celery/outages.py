@@ -118,6 +118,8 @@ class Postponed:
                 continue
             except ProblemError as error:
                 log.error("A postponed request for %s was refused: %s", name, error)
+            except Exception:  # If this thread ended, all later requests for the name would wait for ever.
+                log.exception("A postponed request for %s has failed.", name)
             with self._lock:
                 steps.popleft()
                 if not steps and self._steps.get(name) is steps:
