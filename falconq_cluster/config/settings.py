@@ -467,13 +467,14 @@ class Settings(FromAllSources):
             )
         if self.election_timeout_max_ms <= self.election_timeout_min_ms:
             raise ValueError("election_timeout_max_ms must be larger than election_timeout_min_ms, or elections tie")
-        if self.is_cluster and self.http_address == self.raft_bind:
+        raft_bind = self.raft_bind if self.is_cluster else None
+        if self.http_address == raft_bind:
             raise ValueError(f"http_address and raft_address are both {self.http_address}: give each a port of its own")
-        if _is_taken(self.admin_address, self.http_address, self.raft_bind):
+        if _is_taken(self.admin_address, self.http_address, raft_bind):
             raise ValueError(
                 f"admin_address is {self.admin_address}, which is also the HTTP or Raft address: choose another port"
             )
-        if _is_taken(self.sqs_address, self.http_address, self.admin_address, self.raft_bind):
+        if _is_taken(self.sqs_address, self.http_address, self.admin_address, raft_bind):
             raise ValueError(f"sqs_address is {self.sqs_address}, which is also another address of the node: change it")
         self._check_files()
         self._check_shard()

@@ -31,6 +31,11 @@ def no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.delenv(name)
 
 
+@pytest.mark.parametrize("name", ["admin_address", "sqs_address"])
+def test_a_single_node_may_use_the_raft_port_on_which_it_does_not_listen(name) -> None:
+    assert str(getattr(load_settings({name: "127.0.0.1:7000"}), name)) == "127.0.0.1:7000"
+
+
 def test_a_node_without_settings_is_alone_and_reachable_from_its_machine_only() -> None:
     settings = load_settings()
     assert str(settings.http_address) == "127.0.0.1:8080"
