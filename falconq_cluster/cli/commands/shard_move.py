@@ -57,9 +57,11 @@ def move(
             together = (each.families for each in _known_moves(client, shard) if {*families} & {*each.families})
             others = sorted({family for group in together for family in group} - {*families})
             with_consent(partial(client.abort_move, families, shard), force=force, yes=yes)
-            if others:
+            if others := [family for family in others if client.home(family).shard != shard]:
                 warn(f"the move of {', '.join(others)} is aborted too, because they were to move together")
-            _show_homes(client, families, as_json=as_json)
+            homes = _show_homes(client, families, as_json=as_json)
+            if arrived := ", ".join(family for family, home in homes.items() if home == shard):
+                warn(f"it is too late to abort, because {shard} is already the home of {arrived}; begin a move back")
         else:
             with_consent(partial(client.move_families, families, shard), force=force, yes=yes)
             _watch(client, [(shard, families)], no_wait=no_wait, as_json=as_json)

@@ -113,6 +113,7 @@ async def test_the_last_command_wins_although_the_target_is_dead(cluster, client
     await client.publish(marker := f"after-{family}", 1)
     await cluster.run("shard", "move", marker, "shard-1")  # The target would carry out an earlier move first.
     assert ((await client.home(family)).shard, await client.moves("shard-1")) == (home, [])
+    assert "too late" in (await cluster.run("shard", "move", marker, "shard-1", "--abort")).stderr
     for topic in (family, marker):
         await client.delete_topic(topic)
 
@@ -133,7 +134,7 @@ async def test_a_move_that_can_not_succeed_is_refused_or_ends_with_its_reason(cl
     assert 'falconq_family_moves{shard="shard-0",state="failed"} 1' in metrics
     events = (await cluster.until_ok("GET", "/v1/cluster/events")).body["events"]
     assert any("the move of many to shard-1 has failed" in each["text"] for each in events)
-    await cluster.run("shard", "move", "many", "shard-1", "--abort")
+    assert "too late" not in (await cluster.run("shard", "move", "many", "shard-1", "--abort")).stderr
     await wait_listed(cluster, "Move of", is_listed=False)
 
 
