@@ -161,6 +161,9 @@ class SupervisedHost(Host[Engine]):
     async def accompany(self) -> None:
         pairs = [(engine, source.topic) for engine in self.engines for source in engine.sources]
         self._queues = {pair: number for number, pair in enumerate(pairs)}
+        if (most := self._program.memory_bytes_max) is not None and (memory_bytes := processes.memory_bytes()) > most:
+            text = "The process starts with %.0f MiB, so it is replaced after its first jobs. Raise --max-memory-mib."
+            log.warning(text, memory_bytes / 2**20)
         while True:
             self._follow_orders()
             self._end_if_spent()

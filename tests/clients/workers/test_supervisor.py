@@ -415,6 +415,15 @@ def test_a_process_that_uses_too_much_memory_is_replaced_and_its_jobs_may_outlas
     site.wait_until_settled()
     site.stop(process)
     assert list(Counter(each[2] for each in site.starts()).values()) == [3, 1]
+    assert "Raise --max-memory-mib" not in site.read("output")
+
+
+def test_a_memory_limit_below_the_size_of_a_new_process_is_warned_of_and_jobs_still_run(site):
+    site.client.publish(site.topic, 1)
+    site.start("threads", "--max-memory-mib", "1")
+    site.wait_for_output("another will replace it")
+    site.wait_until_settled()
+    assert "Raise --max-memory-mib" in site.read("output")
 
 
 # A child is an ordinary program.
