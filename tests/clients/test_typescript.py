@@ -949,6 +949,7 @@ def test_the_second_thread_keeps_the_network_options_and_warns_if_it_reaches_no_
     assert (done.stdout, done.stderr.count("can't keep its leases: connect ECONNREFUSED")) == ("--tls-min-v1.3\n", 1), (
         done.stderr
     )
+    assert "NODE_EXTRA_CA_CERTS" not in done.stderr
 
 
 def test_a_wait_returns_each_result_and_says_why_a_job_has_failed(script, client, topic):

@@ -115,8 +115,9 @@ async function post(worker, body, { isQuiet } = {}) {
   }
   if (isQuiet || now() - (worker.warnedAt ?? -Infinity) < worker.warnAfterMs) return;
   worker.warnedAt = now();
+  const advice = /certificate/i.test(cause) ? " For a private authority, set NODE_EXTRA_CA_CERTS." : "";
   await warn("The worker of " + worker.name + " is blocked, and its second thread can't keep its leases: " + cause +
-    ". That thread does not use the program's dispatcher; for a private authority, set NODE_EXTRA_CA_CERTS.");
+    ". That thread does not use the program's dispatcher." + advice);
 }
 
 /** The first process of a container ignores its own SIGKILL, so the signal is only the last resort. */
