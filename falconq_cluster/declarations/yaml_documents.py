@@ -26,13 +26,13 @@ _NULLS = frozenset({"", "~", "null", "Null", "NULL"})
 _BOOLEANS = frozenset({"true", "True", "TRUE", "false", "False", "FALSE"})
 _NUMBER = re.compile(r"(?:\+|(-))?(?=\.?[0-9])(0|[1-9][0-9]*)?(?:\.([0-9]*))?([eE][-+]?[0-9]+)?")
 """A decimal number. With a leading zero it is text, such as a postcode, which YAML's versions read as two numbers."""
-_DOUBTFUL = re.compile(r"\+[0-9]+|0x[0-9a-fA-F]+|0o[0-7]+")
+_DOUBTFUL = re.compile(r"\+[0-9]+|[-+]?0(x[0-9a-fA-F_]+|o[0-7]+|b[01_]+)")
 """YAML reads these as numbers, but they are as likely to be a phone number or a hash."""
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 _OLD_BOOLEAN = re.compile(r"yes|no|on|off", re.IGNORECASE)
 _OF_PROGRAMS = frozenset({"None", "NaN", "Infinity", "-Infinity"})
 """Python prints these for values that are no text."""
-_OLD_NUMBER = re.compile(r"-?[1-9][0-9]*(_[0-9]+)+(\.[0-9]+)?")
+_OLD_NUMBER = re.compile(r"(?=.*_)[-+]?(0|[1-9][0-9_]*)(\.[0-9_]*([eE][-+][0-9]+)?)?")
 _WRONG_SPACE = re.compile(r"""(?: *|[^#"']*[:,{\[] *)\xa0""")
 _NOT_FOR_YAML = re.compile(r"[\x7f-\xa0\u2028\u2029\ufeff\ufffe\uffff]")
 

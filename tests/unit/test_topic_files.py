@@ -50,6 +50,7 @@ def test_a_message_has_the_types_of_yaml_1_2(typed, sent):
         *((typed, f'"{typed}"') for typed in ("+4930123", "0x1F", "0o17", ".inf", "-.Inf", ".NaN")),
         ("off", '"off"'),
         ("1_000", '"1_000"'),
+        *((typed, f'"{typed}"') for typed in ("0b101", "-0x1F", "0xFF_FF", "+1_000", "0.000_1", "1_000.5e+3")),
         ("{days:30}", '{"days:30":null}'),
     ],
 )
