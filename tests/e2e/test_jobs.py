@@ -44,6 +44,19 @@ async def fill(call, retrying_count=RETRYING_COUNT):
         retrying_count -= len(nacks)
 
 
+async def test_a_job_is_found_by_its_unique_key(browser, tmp_path):
+    async with visited(browser, tmp_path, False, "webhooks") as visit, Http() as http:
+        page, url = visit.page, f"{visit.url}/v1/topics/webhooks/messages"
+        published = await http.call("POST", url, json={"message": 1, "uniqueKey": CUSTOMER})
+        await opened(page, visit.url, "#/topics/webhooks/messages")
+        await expect(page.get_by_label("Unique key")).to_be_visible()
+        await page.get_by_label("Unique key").fill("mistyped")
+        await expect(page.locator("main .empty")).to_contain_text("key")
+        await page.get_by_label("Unique key").fill(CUSTOMER)
+        await page.get_by_role("link", name=f"Open job {published.body['id']}").click()
+        await expect(page.get_by_role("heading", name=f"Job {published.body['id']}")).to_be_visible()
+
+
 @pytest.mark.parametrize("is_secured", [False, True], ids=["plain", "tokens-and-shards"])
 async def test_a_stranger_finds_why_a_customers_jobs_fail_and_retries_just_those(browser, tmp_path, is_secured):
     async with visited(browser, tmp_path, is_secured, "webhooks") as visit, Http() as http:

@@ -7,7 +7,7 @@ import { bytes, exact } from "./format.js";
 import { Listing } from "./listing.js";
 import { jobHref } from "./route.js";
 import { listingView } from "./selection.js";
-import { PAGE_SIZE, badge, card, cursorOf, cursorPager, empty, facts, filters, link, muted, refreshButton, select, time, userText } from "./widgets.js";
+import { PAGE_SIZE, badge, card, cursorOf, cursorPager, empty, facts, filters, link, muted, refreshButton, searchBox, select, time, userText } from "./widgets.js";
 
 const PREVIEW_CHARS = 200;
 const HEX_BYTES = 4096;
@@ -129,6 +129,7 @@ export const messagesTab = {
   role: "consume",
   isStatic: true,
   async load({ topic }, query) {
+    if (query.unique) return { job: await get(topicPath(topic, "unique"), { key: query.unique }) };
     const { partitions, error } = await readPartitions(topic);
     if (error) return { error };
     const chosen = partitions.filter(({ id }) => String(id) === query.partition);
@@ -142,6 +143,7 @@ export const messagesTab = {
         partitions > 1 && select({ name: "partition", "aria-label": "Partition" }, partitions > MERGED_PARTITIONS_MAX ? numbers : [["", "All partitions"], ...numbers]),
         select({ name: "order", "aria-label": "Order", disabled: Boolean(query.at) }, [["", query.at ? "Oldest first" : "Newest first"], ["oldest", "Oldest first"]]),
         make("label", {}, "From", make("input", { name: "at", type: "datetime-local", step: 1, value: query.at })),
+        searchBox("Unique key", "unique"),
       ),
       make(
         "form",
@@ -151,6 +153,7 @@ export const messagesTab = {
       ),
       refreshButton(),
     ];
+    if (page.job) return card("Messages", controls, empty(page.job.id ? link(jobHref({ topic }, page.job.id), `Open job ${page.job.id}`) : page.job.error));
     const describe = (message) => ({ when: time(message.timestamp), actions: jobLink({ topic }, message.id) });
     const list = page.messages.length ? messageList(page.messages, "Published", describe) : empty("There are no messages here.");
     return card("Messages", controls, list, cursorPager(page.next));
