@@ -9,7 +9,8 @@ a whole lease time. A first try that is committed even later is not found; its l
 id.
 
 A delivery rate counted the first try at its own time, so handing out its messages later could exceed the rate. The node
-therefore releases the leases of a consumer with a rate, and the retry goes on as an ordinary pull.
+therefore releases the leases of a consumer with a rate, and the retry goes on as an ordinary pull. It also releases a
+unique job whose replacement another worker has received meanwhile, and the next pull cancels that job (P28).
 
 A pull over several topics is a pull from each of them. Its retry returns the leases in all of them, and takes new
 messages only if there are none.
@@ -56,11 +57,14 @@ def settlement(engine: BrokerEngine, request: PullRequest) -> Settle:
     held = _held(engine, request)
     topic = engine.views().state.topics[request.topic]
     consumer = topic.consumers[request.consumer]
-    if consumer.rates is None:
-        kind, duration_ms = SettleKind.EXTEND, request.lease_ms or lease_ms_of(topic, consumer)
-    else:
-        kind, duration_ms = SettleKind.RELEASE, 0
-    items = [SettleItem(kind, each.partition, each.offset, each.row.nonce, duration_ms) for each in held]
+    overtaken = engine.views().overtaken(request.topic, request.consumer, [*map(_range_of, held)])
+    items = []
+    for each in held:
+        if consumer.rates is None and (each.partition, each.offset) not in overtaken:
+            kind, duration_ms = SettleKind.EXTEND, request.lease_ms or lease_ms_of(topic, consumer)
+        else:
+            kind, duration_ms = SettleKind.RELEASE, 0
+        items.append(SettleItem(kind, each.partition, each.offset, each.row.nonce, duration_ms))
     return Settle(NO_DEADLINE, request.topic, request.consumer, items)
 
 
@@ -69,17 +73,14 @@ def redelivered(engine: BrokerEngine, request: PullRequest, index: int) -> Deliv
     held, raft = _held(engine, request), engine.raft
     if not held:
         return None
-    ranges = [
-        LeasedRange(
-            Range(each.partition, each.row.level, each.row.batch_offset, each.offset, 1),
-            each.row.failed_count + 1,
-            each.row.acquired_count,
-        )
-        for each in held
-    ]
+    ranges = [LeasedRange(_range_of(each), each.row.failed_count + 1, each.row.acquired_count) for each in held]
     expires_ms = raft.log_time_ms() + min(each.row.until_ms for each in held) - raft.elapsed_ms()
     result = Leased(request.topic, request.consumer, ranges, held[0].row.nonce, expires_ms)
     return leased(engine.views(), request, result, index)
+
+
+def _range_of(held: InFlightMessage) -> Range:
+    return Range(held.partition, held.row.level, held.row.batch_offset, held.offset, 1)
 
 
 def _held(engine: BrokerEngine, request: PullRequest) -> list[InFlightMessage]:

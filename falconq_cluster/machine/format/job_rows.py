@@ -421,6 +421,10 @@ class UniqueRow(Row, frozen=True):
     received: tuple[tuple[int, int, int], ...] = ()
     """While `older_count` is not 0, this has each consumer's number with the id of the newest job that it received."""
 
+    def received_by(self, consumer_number: int) -> tuple[int, int]:
+        """Returns the id of the newest job that the consumer has received, or (0, 0)."""
+        return next((each[1:] for each in self.received if each[0] == consumer_number), (0, 0))
+
     def of_earlier(self) -> UniqueRow | None:
         """Returns a row by which the job in `earlier` can be located, or None if there is no such job."""
         if not self.earlier:

@@ -1,8 +1,11 @@
 """Keeps a consumer from running a unique key's replaced content after it has received the newer content (P28).
 
 The key's row records the newest job that each consumer has received, and every delivery is checked against it. So it
-does not matter why an older job is delivered late, as after a retry or a seek. An older job still runs if the consumer
-has not received a newer one.
+does not matter why an older job is delivered late, as after a retry or a seek.
+
+A job is not delivered *again* while a newer one is due either. After a pause or an outage the two would start together,
+and the older could end last. An ordered key runs one job at a time, so it needs no such check. A first delivery is not
+left out for a job that only waits, because constant changes could then starve the key.
 """
 
 from __future__ import annotations
@@ -16,12 +19,18 @@ from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import UniqueRow
 from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, batch_records, read_batch_header, read_headers
+from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CANCELLED, DeadLettering
+from falconq_cluster.machine.operations.edit import is_undelivered
 from falconq_cluster.machine.operations.leases.returning import dead_letter
-from falconq_cluster.machine.operations.unique_rows import read_row, write_row
+from falconq_cluster.machine.operations.splitting import StoredMessage
+from falconq_cluster.machine.operations.unique_rows import locate, read_row, write_row
+from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.storage.store import Reader
 
 _ID = re.compile(r"([0-9]{1,19})\.([0-9]{1,9})")
 _HEADER_NAME = UNIQUE_KEY.encode()
@@ -36,12 +45,16 @@ def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
     For the other unique jobs, it records in the key's row the newest one that the consumer has received.
     """
     outdated: dict[tuple[int, int], str] = {}
-    for position, key, job_id in _unique_jobs(tx, topic, taken.ranges):
+    again = {position for position, held in taken.returned.items() if not is_ranked(held.order_key)}
+    # Redeliveries are checked last, so that they are compared with all first deliveries of this pull.
+    for position, key, job_id in sorted(_unique_jobs(tx, topic, taken.ranges), key=lambda job: job[0] in again):
         if (row := read_row(tx, topic, key)) is None or not row.older_count:
             continue
-        newest = next((each[1:] for each in row.received if each[0] == consumer.number), (0, 0))
-        if job_id < newest and job_id < row.replacing:
-            outdated[position] = "{}.{}".format(*newest)
+        successor = newest = row.received_by(consumer.number)
+        if position in again and newest <= job_id < row.replacing:
+            successor = _newest_due(tx, topic, consumer, row)
+        if job_id < successor and job_id < row.replacing:
+            outdated[position] = "{}.{}".format(*successor)
         elif job_id > newest:
             numbers = {each.number for each in topic.consumers.values() if each is not consumer} if row.received else ()
             received = (*(each for each in row.received if each[0] in numbers), (consumer.number, *job_id))
@@ -53,6 +66,23 @@ def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
     taken.ranges = [each for each, successor in found if not successor]
     taken.is_cut_short = True  # Other messages may be waiting behind them.
     return [(each, successor) for each, successor in found if successor]
+
+
+def _newest_due(tx: Transaction, topic: TopicState, consumer: ConsumerState, row: UniqueRow) -> tuple[int, int]:
+    """Returns the id of the key's newest job that is due and waits for the consumer, or (0, 0)."""
+    for job in filter(None, (row, row.of_earlier())):
+        found = locate(tx, topic, job, tx.last_key_of_ids)
+        if isinstance(found, StoredMessage) and is_undelivered(tx, consumer, found):
+            return job.log_index, job.number
+    return 0, 0
+
+
+def is_overtaken(reader: Reader, topic: TopicState, consumer: ConsumerState, key: str, job_id: str) -> bool:
+    """Whether the consumer has received a job that supersedes this one of the unique key. Reads only."""
+    if (value := reader.get(keys.unique_key(topic.number, key))) is None or (match := _ID.fullmatch(job_id)) is None:
+        return False
+    row = decode_row(value, UniqueRow)
+    return (int(match[1]), int(match[2])) < min(row.received_by(consumer.number), row.replacing)
 
 
 def _unique_jobs(

@@ -26,18 +26,22 @@ from falconq_cluster.machine.format.job_rows import PAGE_BITS, PositionsRow
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import (
     BATCH_HEADER_BYTES,
+    JOB_ID,
     LENGTHS,
     NO_HEADERS,
+    UNIQUE_KEY,
     BatchHeader,
     Record,
     as_json,
     batch_records,
     iter_records,
     read_batch_header,
+    read_headers,
     skip_records,
 )
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.operations.superseding import is_overtaken
 from falconq_cluster.machine.state.levels import LevelState, PartitionState, offset_at
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.storage.store import Reader
@@ -277,6 +281,16 @@ class StoredMessages:
         )
         found = (at for at in positions if (held := state.in_flight.get(*at)) is not None and held.row.has_progress)
         return {at: self._reader.get(keys.progress_key(topic.number, state.number, *at)) or b"" for at in found}
+
+    def overtaken(self, name: str, consumer: str, ranges: Sequence[Range]) -> list[tuple[int, int]]:
+        """Returns the partition and offset of each unique job here whose replacement the consumer has received."""
+        topic, found = self._machine.state.topics[name], []
+        for message in self.read_ranges(name, ranges) if topic.superseded_count else ():
+            headers = read_headers(message.headers)
+            key, job_id = headers.get(UNIQUE_KEY), headers.get(JOB_ID, message.id)
+            if key and is_overtaken(self._reader, topic, topic.consumers[consumer], key, job_id):
+                found.append((message.partition, message.offset))
+        return found
 
     def message_at(self, name: str, partition: int, offset: int) -> DeliveredMessage | None:
         """Returns the retained message at this position of an existing partition, or None. Raises: RecordError."""

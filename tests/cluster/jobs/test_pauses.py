@@ -1,12 +1,13 @@
 """Pauses and superseded unique jobs on real nodes."""
 
+import json
 import threading
 import time
 from collections import Counter
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.error import HTTPError
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -199,6 +200,47 @@ def test_an_old_job_never_comes_back_after_its_replacement(client, way, is_runni
     assert pull(client) == []
     job = client.job("t", old_id)
     assert (job.status, job.replaced_by, client.dead_letters("t").dead_letters) == ("cancelled", new_id, [])
+
+
+@pytest.mark.rule("P28")
+@pytest.mark.parametrize("fairness", ["key", "none"])
+@pytest.mark.parametrize("count", [1, 10])
+def test_an_old_job_does_not_start_again_beside_its_replacement(client, fairness, count):
+    client.put_topic("t", {"fairness": fairness})
+    old_id, [old] = edit(client, "Hel", priority="high"), pull(client)
+    old.nack(0)
+    new_id = edit(client, "Hello")
+    assert [job.message for _ in range(2) for job in pull(client, count)] == ["Hello"]
+    assert client.job("t", old_id).replaced_by == new_id
+
+
+@pytest.mark.parametrize("replacement", ["delayed", "removed", "cancelled", "ordered"])
+def test_an_old_job_is_retried_if_its_replacement_can_not_start_beside_it(client, replacement):
+    client.put_consumer("t", "c", {"ordering": "key" if replacement == "ordered" else "none"})
+    edit(client, "Hel", partition_key="a")
+    pull(client)[0].nack(0)
+    new_id = edit(client, "Hello", partition_key="a", delay_ms=HOUR if replacement == "delayed" else 0)
+    if replacement == "removed":
+        client.cancel_unique_job("t", "draft")
+    elif replacement == "cancelled":
+        client.cancel_jobs("t", "c", [new_id])
+    assert [job.message for job in pull(client)] == ["Hel"]
+
+
+@pytest.mark.rule("P28")
+def test_a_retried_pull_leaves_out_a_job_whose_replacement_was_delivered_meanwhile(client, falconq_node):
+    def pull_with_id(**more):
+        headers = {"Content-Type": "application/json", "Pull-Id": "ab" * 16, **more}
+        with urlopen(Request(f"{falconq_node.url}/v1/topics/t/consumers/c/pull", b'{"max": 9}', headers)) as response:
+            return [each["message"] for each in json.load(response)["deliveries"]]
+
+    old_id = edit(client, "Hel")
+    client.publish("t", "other")
+    assert pull_with_id() == ["Hel", "other"]
+    edit(client, "Hello")
+    pull(client)[0].ack()
+    assert pull_with_id(**{"Pull-Retry": "true"}) == ["other"]
+    assert (pull(client), client.job("t", old_id).status) == ([], "cancelled")
 
 
 @pytest.mark.rule("P28")

@@ -63,7 +63,7 @@ async def test_a_publish_during_a_run_or_a_retry_makes_another_job(rig):
     assert (unique, second != first) == ("created", True)
     await ask(rig, "POST", f"{TOPIC}/consumers/c/ack", {"nack": [{"id": running["lease"]["id"], "delayMs": 0}]})
     assert await publish(rig, 3, ifWaiting="replace") == ("replaced", second)
-    assert await messages(rig) == [1, 3]
+    assert await messages(rig) == [3]  # The first job is not retried beside its replacement.
 
 
 async def test_a_retried_request_does_not_overwrite_newer_content(rig):
