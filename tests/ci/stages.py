@@ -104,7 +104,7 @@ CORE = (
         workers=REAL_WORKERS,
         share=Share.WHOLE,
         # awscli is an SQS client that speaks the Query protocol, and faketime gives nodes other wall clocks.
-        packages=(*BASICS, *COMPILER, "strace", "nginx", "faketime", "awscli"),
+        packages=(*BASICS, *COMPILER, "strace", "nginx", "haproxy", "faketime", "awscli"),
         tools=("node",),
     ),
     Stage(
