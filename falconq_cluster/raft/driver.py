@@ -54,6 +54,8 @@ class RaftDriver:
         self._report_fatal = fatal
         self._inbox: collections.deque[tuple[str, f.Frame]] = collections.deque()
         self._is_scheduled = False
+        self._is_applying_deferred = False
+        """Whether a backlog waits for the scheduled step, so that one loop iteration does not apply two parts of it."""
         self._is_step_wanted = False
         self._is_busy = False
         self._is_round_due = False
@@ -278,7 +280,7 @@ class RaftDriver:
             self.core.clock.call_later(0, self._run_scheduled)
 
     def _run_scheduled(self) -> None:
-        self._is_scheduled = False
+        self._is_scheduled = self._is_applying_deferred = False
         self.guarded(self._advance)
 
     def _advance(self) -> None:
@@ -338,9 +340,10 @@ class RaftDriver:
         self.voting.after_tick()
 
     def _apply(self) -> None:
-        if self.applying.is_behind:
+        if self.applying.is_behind and not self._is_applying_deferred:
             self.applying.apply_committed()
             if self.applying.is_behind:
+                self._is_applying_deferred = True
                 self._schedule()
         self.leading.check_own_disk()
         self._observe()

@@ -184,6 +184,21 @@ def test_a_backlog_is_applied_during_a_sync_up_to_what_was_synced_before(make_be
     assert bench.applied_index == 70
 
 
+def test_the_end_of_a_sync_does_not_add_a_turn_to_the_one_that_is_scheduled(make_bench: MakeBench):
+    bench = make_bench(times=RaftTimes(apply_entries_max=10))
+    bench.connect()
+    turns = turns_of(bench)
+    bench.disk.is_held = True
+    bench.append(entries(3, 60, 2), term=2, commit=60)
+    bench.append(entries(61, 70, 2), term=2, previous=(60, 2), commit=70)
+    bench.disk.is_held = False
+    while bench.disk.run():  # Both syncs end before the loop runs a timer.
+        pass
+    assert turns == [10]
+    bench.settle()
+    assert bench.applied_index == 70
+
+
 # What stops a node.
 
 
