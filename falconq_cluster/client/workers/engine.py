@@ -78,6 +78,8 @@ COLLECT_S = 0.001
 
 Waking it for each outcome would cost a switch of threads.
 """
+PAUSING_S, SPREAD_PAUSING_S = 5.0, 1.0
+"""How long pulls wait for the response to a handler's pause. In a spread, a shard that is down must not stop others."""
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""
 
@@ -352,6 +354,9 @@ class Engine:
             if not count:
                 await self.wait_for_move()
                 continue
+            if (left_s := self._pausing_left_s()) > 0:  # A pull could overtake the pause, and lease its jobs.
+                await self.wait_for_move(left_s)
+                continue
             was_idle = self._is_idle
             self._requested_count += count
             try:
@@ -389,6 +394,10 @@ class Engine:
     @property
     def _is_idle(self) -> bool:
         return not self._unfinished and not any(self._leases.values())
+
+    def _pausing_left_s(self) -> float:
+        since = max(leases.pausing_since for leases in self._leases.values())
+        return since + (SPREAD_PAUSING_S if self._is_spread else PAUSING_S) - time.monotonic()
 
     def _room(self) -> tuple[int, int]:
         """Returns how many jobs to pull now, and how many the worker may hold beyond its concurrency."""

@@ -28,7 +28,7 @@ from falconq_cluster.client.answers import FailedLease, Message, Settled
 from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, Progress, settle
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, UnknownField, UnknownOutcome
-from falconq_cluster.client.workers.outcomes import Outcomes
+from falconq_cluster.client.workers.outcomes import Outcomes, Postpone
 
 log = logging.getLogger("falconq.client")
 
@@ -90,6 +90,8 @@ class Leases:
         self._outcomes: defaultdict[Source, Outcomes] = defaultdict(Outcomes)
         self._unsettled_count = 0
         """Outcomes that are waiting or being sent."""
+        self._pausing: dict[str, float] = {}
+        """The leases whose unsettled outcomes ask for a pause, and since when, oldest first."""
         self._result_bytes = 0
         """The size of the results in the outcomes that are waiting or being sent."""
         self._extensions: list[tuple[Source, list[str]]] = []
@@ -130,6 +132,12 @@ class Leases:
         return self._result_bytes > BACKLOG_BYTES_MAX
 
     @property
+    def pausing_since(self) -> float:
+        """The monotonic time of the oldest pause that the cluster has not responded to, or minus infinity."""
+        with self._lock:
+            return next(iter(self._pausing.values()), -math.inf)
+
+    @property
     def has_outcomes(self) -> bool:
         """Whether outcomes are waiting for a request."""
         return self._settle_at < math.inf
@@ -168,6 +176,9 @@ class Leases:
             if (source := self._held.pop(lease_id, None)) is not None:
                 self._outcomes[source].add(lease_id, error)
                 self._add_unsettled(1)
+                if isinstance(error, Postpone) and error.pause:
+                    self._pausing[lease_id] = time.monotonic()
+                    self._settle_at = 0.0
             else:
                 self._on_settled([lease_id])
 
@@ -385,6 +396,9 @@ class Leases:
             else:
                 self._unsettled_count -= len(outcomes)
                 self._result_bytes -= result_bytes
+                if self._pausing:
+                    for lease_id in outcomes.lease_ids:
+                        self._pausing.pop(lease_id, None)
                 self._on_settled(outcomes.lease_ids)
 
 

@@ -43,6 +43,8 @@ class Link(socketserver.ThreadingTCPServer):
         """The response that forwards get instead of the node's."""
         self.forward_bytes_max = 0
         """A forward whose body is smaller passes all the same."""
+        self.pause_delay_s = 0.0
+        """How long a request that asks for a pause is held up, while other requests pass."""
         self.loses_delivery = False
         """If this is set, the next response with a job is lost, and an outage begins."""
         self.up, self.down = threading.Lock(), threading.Lock()
@@ -58,6 +60,8 @@ class Link(socketserver.ThreadingTCPServer):
                 if direction is self.down and self.loses_delivery and b'"m0"' in part:
                     self.loses_delivery, self.refusal = False, refusal("no_leader", 503)
                     break
+                if direction is self.up and b'"pause":' in part:
+                    time.sleep(self.pause_delay_s)
                 if self.bits_per_second:
                     with direction:
                         time.sleep(len(part) * 8 / self.bits_per_second)

@@ -306,6 +306,22 @@ def test_retry_after_pauses_a_key_or_the_consumer_for_as_long_as_it_says(stage, 
     assert timedelta(minutes=55) < datetime.fromisoformat(pause.until) - datetime.now(UTC) < timedelta(minutes=61)
 
 
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_worker_waits_for_its_pause_before_it_pulls_again_but_not_for_ever(stage, is_answered):
+    stage.declare({"fairness": "key"})
+    stage.publish(["give", "pause"], key="acme", count=2)
+    slow = stage.link()
+    slow.pause_delay_s = 0.3 if is_answered else 10
+    worker = stage.start(concurrency=1, leaseAhead=False, program={"url": slow.url})
+    if not is_answered:
+        worker.wait_for_starts(2)
+        return
+    worker.wait_for("the pause has begun", lambda: stage.client.keys(stage.topic, CONSUMER).pauses)
+    stage.publish(key="birch")
+    worker.wait_for("the other key goes on", lambda: worker.names("ended")["m2"])
+    assert worker.names("started") == Counter(["m0", "m2"])
+
+
 def test_jobs_that_keep_failing_with_an_error_still_run_side_by_side(stage):
     stage.declare({"retry": {"minMs": 0, "maxMs": 0}})
     stage.publish(["wait"], count=3)

@@ -41,6 +41,8 @@ const EXTENSIONS_PER_LEASE = 4;
 const INTERVAL_MS_MAX = 7500;
 /** An extension tells the worker of a cancellation, so it may be only this late. */
 const CHECK_MS_MAX = 500;
+/** How long pulls wait for the response to a handler's pause. */
+const PAUSING_MS = 5000;
 
 interface Outcome {
   lease: Lease;
@@ -81,6 +83,8 @@ export class Leases {
   #unsettledCount = 0;
   /** The size of those of them that have a result. */
   #resultBytes = 0;
+  /** The leases whose unsettled outcomes ask for a pause, and since when, oldest first. */
+  readonly #pausing = new Map<Lease, number>();
   #hasWarnedOfPause = false;
   #noTracebacksUntil = 0;
   /** The functions that wake whoever waits until there is none. */
@@ -119,6 +123,12 @@ export class Leases {
     return this.#resultBytes > 2 * REQUEST_BYTES_MAX;
   }
 
+  /** Whether a pause is on its way. A pull could overtake it, and lease jobs that it covers. */
+  get isPausing(): boolean {
+    const [since] = this.#pausing.values();
+    return since !== undefined && performance.now() < since + PAUSING_MS;
+  }
+
   /** Extends the leases of a pull until `finish` is called for them. They last at least until that time. */
   hold(ids: string[], until: number): Lease[] {
     const table = newTable(ids, until);
@@ -138,6 +148,7 @@ export class Leases {
       return false;
     }
     this.#outcomes.push(this.#count(lease, settlement));
+    if (settlement.postpone?.[0]?.pause) this.#pausing.set(lease, performance.now());
     this.#settling ??= this.#settleAll();
     return true;
   }
@@ -304,6 +315,7 @@ export class Leases {
         if (isAboutContent(error) && this.#sendAgainSmaller(sent, error)) continue;
         this.#warn(count, "could not be settled, and will be redelivered", error);
       }
+      if (this.#pausing.size > 0) for (const { lease } of sent) this.#pausing.delete(lease);
       for (const outcome of sent) this.#forget(outcome);
     }
     this.#settling = undefined;

@@ -195,7 +195,8 @@ export class Run<T> {
       const room = concurrency + aheadCount - this.#handlers.count;
       if (isolation !== undefined) await waitAtMost(PAUSE_MS, isolation);
       else if (room < Math.max(aheadCount / 2, 1) || this.#forwards.isFull) await this.#handlerEnded();
-      else if (this.#leases.hasResultBacklog) await waitAtMost(AHEAD_MS, this.#leases.settled());
+      else if (this.#leases.hasResultBacklog || this.#leases.isPausing)
+        await waitAtMost(AHEAD_MS, this.#leases.settled());
       else {
         // Only an empty pull that follows all outcomes shows that nothing is left.
         const mayBeLast = isDrain && this.#handlers.isIdle;
