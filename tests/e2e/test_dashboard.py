@@ -424,6 +424,13 @@ async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_pause
     await page.fill("dialog[open] [name=reason]", "upkeep")
     await page.click("dialog[open] button.primary")
     await expect(rows.last).to_contain_text("upkeep")
+    notice = page.get_by_role("note", name="Pauses")
+    await expect(notice).to_contain_text(re.compile(r"acme.*in 2 h.*429 from <b>the CRM</b>"))
+    await expect(notice).to_contain_text(re.compile(r"birch.*upkeep"))
+    await expect(page.locator(".title .badge")).to_have_text("Waiting for a pause")
+    caught_up = page.locator(".tile", has_text="Caught up")
+    await expect(caught_up).to_contain_text("not yet")
+    await page.screenshot(path=tmp_path / "paused-both.png", full_page=True)
     await page.set_viewport_size({"width": 390, "height": 800})
     await page.screenshot(path=tmp_path / "paused-phone.png", full_page=True)
     await rows.first.get_by_role("button", name="Resume").click()
@@ -431,6 +438,14 @@ async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_pause
     await expect(page.locator("#toast")).to_have_text("Resumed the key.")
     pulled = (await shop.call("POST", f"{path}/pull", {"max": 9}))["deliveries"]
     assert [each["partitionKey"] for each in pulled] == ["acme", "acme"]
+
+    await shop.call("POST", f"{path}/ack", {"nack": [{"id": pulled[0]["lease"]["id"], "delayMs": 10**7}]})
+    await shop.call("POST", f"{path}/pause", {"forMs": 10**7, "reason": "migration"})
+    await expect(notice).to_contain_text(re.compile(r"consumer.*in 2 h.*migration"))
+    await expect(caught_up).to_contain_text("not yet")
+    await opened(page, shop.url, f"#/topics/{scratch}/messages/{pulled[0]['id']}")
+    await page.get_by_role("button", name="Retry now").click()
+    await expect(page.locator("dialog[open]")).to_contain_text("pause")
 
 
 async def test_a_shared_dead_letter_of_a_crash_is_explained_and_not_deleted_with_another_topics(

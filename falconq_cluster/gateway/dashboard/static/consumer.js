@@ -17,6 +17,7 @@ const ERROR_FILTER_CHARS = 100;
 const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
+const PAUSES_SHOWN = 5;
 const COUNTED_MAX = 25;
 const DEFAULT_EXPIRY_MS = 7 * 864e5;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
@@ -87,7 +88,7 @@ export const consumerPage = {
       Object.entries(JOB_LISTS).map(([status, { title }]) => link(consumerHref(owner, status, filter), [title, counts[status]], { "aria-current": status === current && "page" })),
     ];
     return [
-      pageTitle(consumer, { trail, notes: row && statusBadges(row), actions }),
+      pageTitle(consumer, { trail, notes: row && statusBadges(row, { hasRates: Boolean(state.rate || state.ratePerKey) }), actions }),
       make("nav", { class: "tabs", "aria-label": "Jobs of the consumer" }, tabs),
       current ? jobsCard(data, info, owner, current, query) : overview(owner, info, state, row, data),
     ];
@@ -107,11 +108,22 @@ function advice(owner, row) {
   return lines.length > 0 && make("div", { class: "notice warn" }, lines.map((line) => make("p", {}, line)));
 }
 
+function pausesNotice(pauses) {
+  const line = ({ partitionKey: key, until, reason }) => {
+    const subject = key === null ? "The consumer" : ["The key ", make("strong", {}, userText(key))];
+    return make("p", {}, subject, ` is paused, and resumes ${fromNow(until)}`, reason ? [": ", userText(reason)] : ".");
+  };
+  const more = pauses.length > PAUSES_SHOWN && make("p", {}, "More keys are paused. See the list of keys below.");
+  return pauses.length > 0 && make("div", { class: "notice", role: "note", "aria-label": "Pauses" }, pauses.slice(0, PAUSES_SHOWN).map(line), more);
+}
+
 function overview(owner, info, state, row, [leases, keys, workers, activity]) {
   const oldest = { title: "Oldest", class: "n", cell: (level) => duration(state.oldestAgeMs[level]) };
   const lost = { title: "Lost to retention", class: "n", cell: (level) => dimZero(state.lost[level]) };
   const maxInFlight = state.maxInFlight ?? info.maxInFlight;
   const isWaitingOut = row?.status === "keeping_up" && row.backlog > row.deliverable;
+  const pauses = [state.pause, ...(keys.pauses ?? [])].filter(Boolean);
+  const waitsForPause = row?.backlog > 0 && !state.paused && (state.pause || (pauses.length > 0 && row.status === "rate_limited"));
   const settings = [
     ["Lease", duration(state.leaseMs ?? info.leaseMs)],
     ["Maximum in flight", number(maxInFlight)],
@@ -122,6 +134,7 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
     ["Created", dateTime(state.createdAt)],
   ];
   return [
+    pausesNotice(pauses),
     row && advice(owner, row),
     row &&
       tiles(
@@ -130,7 +143,9 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
         tile("Returned", number(state.returned), "retrying or postponed", { address: consumerHref(owner, "retrying") }),
         tile("Failures", `${rate(row.failureRate)}/s`, state.failed ? `over 30 s; ${number(state.failed)} in all` : "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),
         tile("Last pull", lastPull(row), "on any node"),
-        tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the rates of the last 30 s"),
+        waitsForPause && row.catchUpMs === null
+          ? tile("Caught up", "not yet", "while a pause lasts")
+          : tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the rates of the last 30 s"),
       ),
     state.lastErrors?.length ? errorsCard(owner, state.lastErrors) : null,
     activity.error ? empty(activity.error) : activityCharts(activity),
