@@ -646,7 +646,10 @@ def _is_failing(consumer: _Consumer, now_ms: int) -> bool:
 
 
 def _position(topic: TopicState, consumer: ConsumerState) -> tuple[int, int]:
-    """Returns how many messages the consumer's cursors have passed, without lost ones, and how many lie ahead."""
+    """Returns how many messages the consumer's cursors have passed, and how many still lie ahead.
+
+    The first number leaves out messages that were removed, as by retention, before the consumer had settled them.
+    """
     passed, lag = 0, topic.retained_count
     for number, cursors in consumer.cursors.items():
         for cursor, level in zip(cursors, topic.partitions[number].levels, strict=False):
