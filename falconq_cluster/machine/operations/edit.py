@@ -335,14 +335,6 @@ def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) 
     return blocked
 
 
-def is_undelivered(tx: Transaction, consumer: ConsumerState, found: StoredMessage) -> bool:
-    """Whether the consumer has yet to receive this message."""
-    if found.batch.is_expired(tx.log_time_ms):
-        return False
-    has_passed = _has_passed(consumer, found.partition.number, found.level, found.offset)
-    return not has_passed and not _is_taken(tx, [consumer], found)
-
-
 def _take_dead_letter(tx: Transaction, topic: TopicState, found: StoredMessage) -> bytes | Refused:
     """Removes a dead letter, even if consumers have received it.
 

@@ -3,15 +3,17 @@
 The key's row records the newest job that each consumer has received, and every delivery is checked against it. So it
 does not matter why an older job is delivered late, as after a retry or a seek.
 
-A job is not delivered *again* while a newer one is due either. After a pause or an outage the two would start together,
-and the older could end last. An ordered key runs one job at a time, so it needs no such check. A first delivery is not
-left out for a job that only waits, because constant changes could then starve the key.
+A job that comes back is also left out if the same pull has its replacement, as at the end of a pause or an outage. The
+two would start together, and the older could end last. A replacement that only waits cancels nothing, because it may
+still expire or be cancelled, and then no job would run.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from operator import attrgetter
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,10 +25,8 @@ from falconq_cluster.machine.format.job_rows import UniqueRow
 from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, batch_records, read_batch_header, read_headers
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CANCELLED, DeadLettering
-from falconq_cluster.machine.operations.edit import is_undelivered
 from falconq_cluster.machine.operations.leases.returning import dead_letter
-from falconq_cluster.machine.operations.splitting import StoredMessage
-from falconq_cluster.machine.operations.unique_rows import locate, read_row, write_row
+from falconq_cluster.machine.operations.unique_rows import read_row, write_row
 from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -39,22 +39,28 @@ Outdated = list[tuple[Range, str]]
 """The superseded jobs of a pull. Each has the range of its one message, and the id of the newer job."""
 
 
+class _UniqueJob(NamedTuple):
+    position: tuple[int, int]
+    key: str
+    id: tuple[int, int]
+    """The id that its publish has returned."""
+    comes_back: bool
+    """Whether it is redelivered or redriven. That does not count in an ordered key, whose jobs never run together."""
+
+
 def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> Outdated:
     """Removes the superseded unique jobs from `taken`, and returns them.
 
     For the other unique jobs, it records in the key's row the newest one that the consumer has received.
     """
     outdated: dict[tuple[int, int], str] = {}
-    again = {position for position, held in taken.returned.items() if not is_ranked(held.order_key)}
-    # Redeliveries are checked last, so that they are compared with all first deliveries of this pull.
-    for position, key, job_id in sorted(_unique_jobs(tx, topic, taken.ranges), key=lambda job: job[0] in again):
+    # Jobs that come back are checked last, so that they are compared with all first deliveries of this pull.
+    for position, key, job_id, _ in sorted(_unique_jobs(tx, topic, taken), key=attrgetter("comes_back")):
         if (row := read_row(tx, topic, key)) is None or not row.older_count:
             continue
-        successor = newest = row.received_by(consumer.number)
-        if position in again and newest <= job_id < row.replacing:
-            successor = _newest_due(tx, topic, consumer, row)
-        if job_id < successor and job_id < row.replacing:
-            outdated[position] = "{}.{}".format(*successor)
+        newest = row.received_by(consumer.number)
+        if job_id < min(newest, row.replacing):
+            outdated[position] = "{}.{}".format(*newest)
         elif job_id > newest:
             numbers = {each.number for each in topic.consumers.values() if each is not consumer} if row.received else ()
             received = (*(each for each in row.received if each[0] in numbers), (consumer.number, *job_id))
@@ -68,30 +74,20 @@ def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
     return [(each, successor) for each, successor in found if successor]
 
 
-def _newest_due(tx: Transaction, topic: TopicState, consumer: ConsumerState, row: UniqueRow) -> tuple[int, int]:
-    """Returns the id of the key's newest job that is due and waits for the consumer, or (0, 0)."""
-    for job in filter(None, (row, row.of_earlier())):
-        found = locate(tx, topic, job, tx.last_key_of_ids)
-        if isinstance(found, StoredMessage) and is_undelivered(tx, consumer, found):
-            return job.log_index, job.number
-    return 0, 0
-
-
-def is_overtaken(reader: Reader, topic: TopicState, consumer: ConsumerState, key: str, job_id: str) -> bool:
-    """Whether the consumer has received a job that supersedes this one of the unique key. Reads only."""
+def received_successor(reader: Reader, topic: TopicState, consumer: ConsumerState, key: str, job_id: str) -> str | None:
+    """Returns the id of the job that supersedes this one of the unique key, if the consumer has received such a job."""
     if (value := reader.get(keys.unique_key(topic.number, key))) is None or (match := _ID.fullmatch(job_id)) is None:
-        return False
+        return None
     row = decode_row(value, UniqueRow)
-    return (int(match[1]), int(match[2])) < min(row.received_by(consumer.number), row.replacing)
+    newest = row.received_by(consumer.number)
+    return "{}.{}".format(*newest) if (int(match[1]), int(match[2])) < min(newest, row.replacing) else None
 
 
-def _unique_jobs(
-    tx: Transaction, topic: TopicState, ranges: list[Range]
-) -> Iterator[tuple[tuple[int, int], str, tuple[int, int]]]:
-    """Yields the position, the unique key and the id of the publish of each unique job, in the order of delivery."""
+def _unique_jobs(tx: Transaction, topic: TopicState, taken: Taken) -> Iterator[_UniqueJob]:
+    """Yields the unique jobs of a pull in the order of delivery."""
     plain: dict[tuple[int, int, int], int] = {}
     """The end offsets of the record batches that have no unique job, by partition, level and first offset."""
-    for each in ranges:
+    for each in taken.ranges:
         if each.offset < plain.get(start := (each.partition, each.level, each.batch_offset), 0):
             continue
         level = topic.partitions[each.partition].levels[each.level]
@@ -103,8 +99,11 @@ def _unique_jobs(
         for offset, record in zip(range(each.offset, each.offset + each.count), records, strict=False):
             if key := (headers := read_headers(record.headers)).get(UNIQUE_KEY):
                 own_id, named = (header.log_index, header.first_id + offset - batch.base), headers.get(JOB_ID, "")
-                match = _ID.fullmatch(named)
-                yield (each.partition, offset), key, (int(match[1]), int(match[2])) if match else own_id
+                position, redriven = (each.partition, offset), _ID.fullmatch(named)
+                before = taken.returned.get(position)
+                is_ordered = is_ranked(taken.order_keys.get(position, b"") if before is None else before.order_key)
+                job_id = (int(redriven[1]), int(redriven[2])) if redriven else own_id
+                yield _UniqueJob(position, key, job_id, comes_back=bool(before or redriven) and not is_ordered)
 
 
 def cancel_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, outdated: Outdated) -> None:

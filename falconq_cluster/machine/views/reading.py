@@ -41,7 +41,7 @@ from falconq_cluster.machine.format.records import (
 )
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.superseding import is_overtaken
+from falconq_cluster.machine.operations.superseding import received_successor
 from falconq_cluster.machine.state.levels import LevelState, PartitionState, offset_at
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.storage.store import Reader
@@ -283,14 +283,14 @@ class StoredMessages:
         return {at: self._reader.get(keys.progress_key(topic.number, state.number, *at)) or b"" for at in found}
 
     def overtaken(self, name: str, consumer: str, ranges: Sequence[Range]) -> list[tuple[int, int]]:
-        """Returns the partition and offset of each unique job here whose replacement the consumer has received."""
-        topic, found = self._machine.state.topics[name], []
+        """Returns the partition and offset of each unique job here whose replacement another pull has delivered."""
+        topic, successors, own_ids = self._machine.state.topics[name], {}, set()
         for message in self.read_ranges(name, ranges) if topic.superseded_count else ():
-            headers = read_headers(message.headers)
-            key, job_id = headers.get(UNIQUE_KEY), headers.get(JOB_ID, message.id)
-            if key and is_overtaken(self._reader, topic, topic.consumers[consumer], key, job_id):
-                found.append((message.partition, message.offset))
-        return found
+            if key := (headers := read_headers(message.headers)).get(UNIQUE_KEY):
+                own_ids.add(job_id := headers.get(JOB_ID, message.id))
+                if successor := received_successor(self._reader, topic, topic.consumers[consumer], key, job_id):
+                    successors[message.partition, message.offset] = successor
+        return [position for position, successor in successors.items() if successor not in own_ids]
 
     def message_at(self, name: str, partition: int, offset: int) -> DeliveredMessage | None:
         """Returns the retained message at this position of an existing partition, or None. Raises: RecordError."""

@@ -204,42 +204,47 @@ def test_an_old_job_never_comes_back_after_its_replacement(client, way, is_runni
 
 @pytest.mark.rule("P28")
 @pytest.mark.parametrize("fairness", ["key", "none"])
-@pytest.mark.parametrize("count", [1, 10])
-def test_an_old_job_does_not_start_again_beside_its_replacement(client, fairness, count):
+@pytest.mark.parametrize("way", ["nack", "reject"])
+def test_an_old_job_does_not_start_again_beside_its_replacement(client, fairness, way):
     client.put_topic("t", {"fairness": fairness})
     old_id, [old] = edit(client, "Hel", priority="high"), pull(client)
-    old.nack(0)
+    getattr(old, way)()
+    assert client.retry_jobs("t", "c", [old_id]).count == 1
     new_id = edit(client, "Hello")
-    assert [job.message for _ in range(2) for job in pull(client, count)] == ["Hello"]
+    assert [job.message for job in pull(client)] == ["Hello"]
     assert client.job("t", old_id).replaced_by == new_id
 
 
-@pytest.mark.parametrize("replacement", ["delayed", "removed", "cancelled", "ordered"])
-def test_an_old_job_is_retried_if_its_replacement_can_not_start_beside_it(client, replacement):
-    client.put_consumer("t", "c", {"ordering": "key" if replacement == "ordered" else "none"})
+def test_an_old_job_is_retried_while_its_replacement_only_waits(client):
     edit(client, "Hel", partition_key="a")
     pull(client)[0].nack(0)
-    new_id = edit(client, "Hello", partition_key="a", delay_ms=HOUR if replacement == "delayed" else 0)
-    if replacement == "removed":
-        client.cancel_unique_job("t", "draft")
-    elif replacement == "cancelled":
-        client.cancel_jobs("t", "c", [new_id])
+    client.pause("t", key="b", for_ms=HOUR)
+    edit(client, "Hello", partition_key="b")
     assert [job.message for job in pull(client)] == ["Hel"]
+
+
+def pull_with_id(node, *, is_retry):
+    headers = {"Content-Type": "application/json", "Pull-Id": "ab" * 16} | ({"Pull-Retry": "true"} if is_retry else {})
+    with urlopen(Request(f"{node.url}/v1/topics/t/consumers/c/pull", b'{"max": 9}', headers)) as response:
+        return [each["message"] for each in json.load(response)["deliveries"]]
+
+
+def test_an_ordered_key_gets_its_old_job_before_the_replacement_also_in_a_retried_pull(client, falconq_node):
+    client.put_consumer("t", "c", {"ordering": "key", "messagesPerKey": 9})
+    edit(client, "Hel", partition_key="a")
+    pull(client)[0].nack(0)
+    edit(client, "Hello", partition_key="a")
+    assert [pull_with_id(falconq_node, is_retry=each) for each in (False, True)] == [["Hel", "Hello"]] * 2
 
 
 @pytest.mark.rule("P28")
 def test_a_retried_pull_leaves_out_a_job_whose_replacement_was_delivered_meanwhile(client, falconq_node):
-    def pull_with_id(**more):
-        headers = {"Content-Type": "application/json", "Pull-Id": "ab" * 16, **more}
-        with urlopen(Request(f"{falconq_node.url}/v1/topics/t/consumers/c/pull", b'{"max": 9}', headers)) as response:
-            return [each["message"] for each in json.load(response)["deliveries"]]
-
     old_id = edit(client, "Hel")
     client.publish("t", "other")
-    assert pull_with_id() == ["Hel", "other"]
+    assert pull_with_id(falconq_node, is_retry=False) == ["Hel", "other"]
     edit(client, "Hello")
     pull(client)[0].ack()
-    assert pull_with_id(**{"Pull-Retry": "true"}) == ["other"]
+    assert pull_with_id(falconq_node, is_retry=True) == ["other"]
     assert (pull(client), client.job("t", old_id).status) == ([], "cancelled")
 
 

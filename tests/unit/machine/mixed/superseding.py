@@ -1,8 +1,7 @@
 """Requires that a consumer never receives a unique job after a newer one of its key that was published to replace it.
 
 The model does not predict how the machine ends the older jobs. It notes what a pull has cancelled, and requires that
-the consumer has received a newer job, or that one is due if the older job has come back. The deliveries then show if
-any job was missed.
+the consumer has received a newer job. The deliveries then show if any job was missed.
 """
 
 from __future__ import annotations
@@ -54,7 +53,6 @@ class Superseding:
         if topic is None or not self._key_of or (consumer := topic.consumers.get(operation.consumer)) is None:
             return
         received = consumer.newest | {job.first or job for job in (topic.jobs[each.id] for each in delivered)}
-        due = {topic.jobs[each.id] for each in consumer.waiting}
         for message in {*delivered} & {*consumer.in_flight} if not getattr(operation, "attempt", "") else ():
             job = topic.jobs[message.id]
             if job in self._key_of and job.topic is topic and not consumer.in_flight[message].holds_key:
@@ -72,9 +70,7 @@ class Superseding:
             if not (found.row.successor if found else is_ended):
                 continue
             later = self._jobs[self._key_of[job]][self._jobs[self._key_of[job]].index(job) + 1 :]
-            if (held := consumer.in_flight.get(message)) is None or not held.is_cancelled:
-                successors = received if held is None else received | due
-                assert {*later} & successors, f"{message} was cancelled, although nothing has overtaken it"
+            assert {*later} & received, f"{message} was cancelled, although nothing has overtaken it"
             assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
             self.count += 1
             self.has_used_a_turn |= message in consumer.waiting or not consumer.in_flight[message].is_cancelled
