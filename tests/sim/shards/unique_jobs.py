@@ -54,6 +54,8 @@ class UniqueJobs:
         self._jobs: dict[str, _Job] = {}
         self._runs: defaultdict[str, list[Any]] = defaultdict(list)
         """The content of each delivery, by the id of its job."""
+        self._pull_failed_us = 0
+        """When a pull last failed. It may have leased jobs all the same."""
 
     async def play(self, is_over: Callable[[], bool]) -> None:
         """Works until the run is over, and then until all jobs have run. Raises: Violation."""
@@ -67,8 +69,15 @@ class UniqueJobs:
         for job_id in sorted(self._jobs.keys() | self._runs.keys()):
             job, runs = self._jobs.get(job_id), self._runs[job_id]
             last = job and job.content
-            if not (runs or (job and job.may_be_cancelled)) or any(content != last for content in runs):
+            has_ended = runs or (job and (job.may_be_cancelled or self._may_be_superseded(job)))
+            if not has_ended or any(content != last for content in runs):
                 raise Violation(f"the unique job {job_id} has run with {runs}, but its last content is {last}")
+
+    def _may_be_superseded(self, job: _Job) -> bool:
+        """Whether the job's delivery may have been lost, and its replacement has run instead of its redelivery."""
+        key, number = job.content
+        has_successor = any(each[0] == key and each[1] > number for runs in self._runs.values() for each in runs)
+        return bool(OPTIONS[key]) and has_successor and self._pull_failed_us > job.created_after_us
 
     async def _until_ok(self, method: str, path: str, body: object, lines: str = "") -> Reply:
         while not (reply := await self._groups.request(self._host(), method, path, body, lines)).is_done:  # noqa: ASYNC110
@@ -116,6 +125,8 @@ class UniqueJobs:
                 self._runs[each["id"]].append(each["message"])
             leases = [each["lease"]["id"] for each in reply.body["deliveries"]]
             await self._groups.request(self._host(), "POST", f"{path}/ack", {"ack": leases})
+        elif reply.status != 204:
+            self._pull_failed_us = self._groups.world.now_us
 
     def _check_replicas(self) -> None:
         for group in self._groups.groups.values():
