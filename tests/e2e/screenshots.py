@@ -9,6 +9,7 @@ import random
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
@@ -88,7 +89,38 @@ async def run_shop(http: Http, url: str, seconds: int) -> None:
         await asyncio.sleep(start + (step + 1) / 2 - loop.time())
 
 
-async def take_pictures(url: str) -> None:
+async def run_flow(http: Http, url: str) -> str:
+    """Splits an album into photos, of which one is running and one has failed. Returns the id of the first job."""
+
+    async def work(topic: str, verb: str, /, **body: object) -> Any:
+        response = await http.call("POST", f"{url}/{topic}/consumers/worker/{verb}", json=body)
+        assert response.status < 300, response.body
+        return response.body
+
+    async def take(topic: str, count: int) -> list[str]:
+        pulled = await work(topic, "pull", max=count, leaseMs=600_000, waitMs=5_000)
+        return [each["lease"]["id"] for each in pulled["deliveries"]]
+
+    for topic in ("albums", "albums.photos", "albums.zips"):
+        await http.call("PUT", f"{url}/{topic}", json={"workQueue": True})
+        await http.call("PUT", f"{url}/{topic}/consumers/worker")
+    album = {"message": {"name": "summer"}, "partitionKey": "acme", "keepOutcomeMs": 600_000}
+    published = await http.call("POST", f"{url}/albums/messages", json=album)
+    photos = [{"message": f"photo-{number}.jpg"} for number in range(6)]
+    final = {"topic": "albums.zips", "job": {"message": "summer"}}
+    await work("albums", "forward", ack=await take("albums", 1), topic="albums.photos", messages=photos, then=final)
+    *done, failed, running = await take("albums.photos", 5)
+    await work(
+        "albums.photos",
+        "ack",
+        complete=[{"id": each, "result": "resized"} for each in done],
+        reject=[{"id": failed, "reason": "The file is not an image."}],
+        progress=[{"id": running, "progress": 0.4}],
+    )
+    return published.body["id"]
+
+
+async def take_pictures(http: Http, url: str) -> None:
     async with launched() as browser:
         async with visiting(browser) as page:
             await page.set_viewport_size({"width": 1440, "height": 1096})
@@ -104,6 +136,9 @@ async def take_pictures(url: str) -> None:
             await page.locator("tbody th a").first.click()
             await page.get_by_role("heading", name="Traceback").wait_for()
             await page.screenshot(path=PICTURES / "dashboard-job.png", full_page=True)
+            await opened(page, url, f"#/topics/albums/messages/{await run_flow(http, f'{url}/v1/topics')}")
+            await page.get_by_role("region", name="Steps").locator(".meter").wait_for()
+            await page.screenshot(path=PICTURES / "dashboard-flow.png", full_page=True)
 
 
 async def main(directory: Path, seconds: int) -> None:
@@ -115,7 +150,7 @@ async def main(directory: Path, seconds: int) -> None:
             async with asyncio.TaskGroup() as tasks:
                 shop = tasks.create_task(run_shop(http, f"{cluster['n1'].url}/v1/topics", seconds))
                 await asyncio.sleep(seconds)
-                await take_pictures(cluster["n1"].url)
+                await take_pictures(http, cluster["n1"].url)
                 shop.cancel()
         finally:
             cluster.close()
