@@ -43,6 +43,7 @@ from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, 
 from falconq_cluster.broker.delivery import retried_pulls
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.forwards import Forwarding
+from falconq_cluster.broker.delivery.lease_ids import read_lease_id
 from falconq_cluster.broker.delivery.results import known_topic, partition_statuses, peeked, replayed, topic_info
 from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.broker.delivery.streams import Stream
@@ -106,7 +107,7 @@ class Broker:
         self._waits = AsyncEngine(engine, loop)
         publisher = Publisher(engine)
         self.begin_publish = publisher.publish
-        self.check_room, self._plan_beside = publisher.check_room, publisher.plan_beside
+        self.check_room, self._plan_final = publisher.check_room, publisher.plan_final
         self.refusal, self.turned_away = engine.refusal, engine.limits.turned_away
         self._pulls = Dispatcher(engine)
         self.responses, self.work = self._pulls.responses, self._pulls.work
@@ -251,6 +252,14 @@ class Broker:
         self._settler.settle(request, partial(_resolve, future))
         return future
 
+    def is_awaited(self, topic: str, lease_id: str) -> bool:
+        """Whether this is the lease of a final job, or of a step before one."""
+        try:
+            (partition, offset, _), *others = read_lease_id(lease_id)
+        except FalconQError:
+            return False  # The settlement reports that.
+        return not others and self._engine.views().is_awaited(topic, partition, offset)
+
     def count_left_out_result(self) -> None:
         self._engine.metrics.left_out_result_count += 1
 
@@ -261,10 +270,12 @@ class Broker:
         forward = Forwarding(self._engine, request)
         if forward.final_batch is not None:
             await self.confirm_absence(forward.final_batch.topic)
-            forward.final = self._plan_beside(forward.final_batch, account)
+            forward.final = self._plan_final(forward.final_batch, account)
         result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
         if not result.ranges[0].first.duplicate:
             self._engine.metrics.count_acked(request.topic, len(forward.leases))
+            if forward.final_batch is not None and account is not None and account.usage is not None:
+                account.usage.take(1, forward.final_batch.payload_bytes)
         return result
 
     async def peek(self, request: PeekRequest) -> Deliveries:

@@ -12,6 +12,8 @@ such as a forward. If it were refused like new work, a full cluster could never 
 - A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
+- A final job fails without the results of its steps, so those may exceed a limit up to `OVERRUN_FACTOR_MAX`. At half of
+  that, jobs wait before they name further final jobs, which leaves room for the steps that are under way.
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
 
@@ -129,6 +131,16 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
         depth = Depth.LAST_RESERVE if used < most + _reserve(most, claim) else Depth.BEYOND
     is_credited = not claim.is_accepted or used <= OVERRUN_FACTOR_MAX * most
     return depth <= claim.depth_allowed(most, usage.backlog, added, freed * is_credited)
+
+
+def awaited_result_fits(most: int, remains: int) -> bool:
+    """Whether a result that a final job awaits is stored, if ended jobs have left this many bytes under the limit."""
+    return not 0 < OVERRUN_FACTOR_MAX * most <= remains
+
+
+def may_await_results(most: int, remains: int) -> bool:
+    """Whether a job that no final job awaits may name one, if ended jobs have left this many bytes under the limit."""
+    return awaited_result_fits(most, 2 * remains)
 
 
 def count_that_fits(most: int, used: int, claim: Claim) -> int:

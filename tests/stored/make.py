@@ -469,8 +469,9 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     for offset in (0, 1):
         steps = AppendManyKept(0, "flows", parts, False, (), DedupeId(f"flow{offset}", 0, bytes(16)), keeps_ms=[0, 0])
         yield 0, [ForwardSteps(0, "flows", "c", [(0, offset, NONCE)], steps, {}, (2, 0, 3, 1), (), final)]
+    step = replace(first, log_index=machine.id_index)
     yield 0, [CancelFlow(0, "flows", first.topic_number, first.log_index, first.number)]
-    yield 0, [AdvanceFlows([CancelJobs(0, "flows", first.topic_number, "c", [(0, 2)])], [(first, 1)])]
+    yield 0, [AdvanceFlows([CancelJobs(0, "flows", first.topic_number, "c", [(0, 2)])], [(first, 1)], [(first, step)])]
     yield 0, [ConfigureTopic(0, "drafts", 0, False, TopicSettings(), later=LaterTopicSettings(fairness="key"))]
     record = pack_record(b"1", "acme", write_headers({UNIQUE_KEY: "u"}))
     for _ in range(2):

@@ -74,19 +74,24 @@ class Publisher:
             raise
         return pending
 
-    def plan_beside(self, batch: PublishBatch, account: Account | None) -> AppendMany:
-        """Charges and plans a batch that travels in another batch's operation, as the final job of a forward does.
+    def plan_final(self, batch: PublishBatch, account: Account | None) -> AppendMany:
+        """Plans the final job of a forward, which travels in the operation of its steps. Raises: FalconQError.
 
-        The token's quotas are only charged here. They are checked when that other batch is published.
-        Raises: FalconQError.
+        Nothing is charged here, because a worker repeats a refused forward, and would so use up its token's quotas.
         """
         topic = self._engine.topic_row(batch.topic)
         plan = Plan(self._coalescer.planner, batch, batch.records, range(len(batch.records)), topic)
         if plan.errors:
             raise copied(plan.errors[0])
         self._engine.limiters.check(batch.topic)
-        if account is not None and account.usage is not None:
-            account.usage.take(len(batch.records), batch.payload_bytes)
+        if account is not None and account.usage is not None and not account.usage.may_await_results():
+            assert batch.source is not None
+            try:
+                if not self._engine.views().is_awaited(batch.source[0], *batch.leases[0][:2]):
+                    account.usage.check_stored(batch.payload_bytes)
+            except FalconQError as error:
+                self._note_wait(batch, error)
+                raise
         [(append, _)] = plan.operations()
         assert isinstance(append, AppendMany)
         return replace(append, routed_by=0)  # With `routed_by=0`, the append stays valid if the topic gains partitions.

@@ -104,9 +104,10 @@ class TopicLimiters:
         before.
         """
         if isinstance(operation, AckAndAppend):
+            self.spend(operation.append, is_promised=is_promised)
             if isinstance(operation, ForwardSteps) and operation.final is not None:
                 self.spend(operation.final, is_promised=True)
-            operation = operation.append
+            return
         limiter = self._of(operation.topic)
         if limiter is None or not isinstance(operation, Append | AppendMany):
             return

@@ -87,13 +87,13 @@ class FlowRunner:
         if views.version < AdvanceFlows.since or not (self._go_round(views) or self._due):
             return []
         steps = StepViews(views.jobs(raft.elapsed_ms()))
-        advance, self._needs_time = AdvanceFlows([], []), False
+        advance, self._needs_time = AdvanceFlows([], [], []), False
         for key in list(islice(self._due, ADVANCES_MAX)):
-            if steps.work >= WORK_MAX or len(advance.cancellations) >= ADVANCES_MAX:
+            if steps.work >= WORK_MAX or _is_full(advance):
                 break
             del self._due[key]
             self._check(views, steps, key, advance)
-        if advance.cancellations or advance.finished or self._needs_time:
+        if advance.cancellations or advance.marks or advance.finished or self._needs_time:
             self._is_proposed = True
             return [encode_command(Command("", 0, 0, [advance]))]
         self._check_in(1 if self._due else self._round_ms - self._clock.monotonic_ms())
@@ -208,19 +208,23 @@ class FlowRunner:
         return None
 
     def _cancel(self, steps: StepViews, task: _Task, row: FlowTaskRow, advance: AdvanceFlows) -> JobRef | None:
-        """Adds cancellations to `advance`, and returns the first step that it cancels, if any.
+        """Adds cancellations and marks to `advance`, and returns the first step that needs either, if any.
 
         The task's walk stays at that step, so that the next check sees whether the cancellations have taken effect.
         """
-        walk, first = task.walk, None
+        walk, first, marked = task.walk, None, set[Steps]()
         for seen in steps.read(walk):
             is_own = seen.job is not None and (not seen.branch.is_shared or seen.job.facts.first == row.first)
-            if seen.job is None or not is_own or not (found := list(_cancellations(seen.branch.job, seen.job))):
+            found = list(_cancellations(seen.branch.job, seen.job)) if seen.job is not None and is_own else []
+            unmarked = [] if seen.branch.steps in marked else list(steps.unmarked(seen.branch.steps, row.first))
+            marked.add(seen.branch.steps)
+            if not found and not unmarked:
                 continue
             if first is None:
                 task.walk, first = walk.copy(), seen.branch.job
             advance.cancellations.extend(found[: ADVANCES_MAX - len(advance.cancellations)])
-            if len(advance.cancellations) == ADVANCES_MAX:
+            advance.marks.extend((row.first, step) for step in unmarked[: ADVANCES_MAX - len(advance.marks)])
+            if _is_full(advance):
                 break
         return first
 
@@ -240,6 +244,10 @@ class FlowRunner:
         self._tasks[key] = task
         if task.watched is not None:
             self.watched.setdefault(task.watched[0], {}).setdefault(task.watched[1], {})[key] = None
+
+
+def _is_full(advance: AdvanceFlows) -> bool:
+    return max(len(advance.cancellations), len(advance.marks)) >= ADVANCES_MAX
 
 
 def _cancellations(step: JobRef, job: JobView) -> Iterator[CancelJobs | CancelMessage]:

@@ -15,7 +15,7 @@ from falconq_cluster.machine.versions import FLOWS_VERSION
 FLOW_STEPS_MAX = 100_000
 """The default of `flow_steps_max`. It applies to operations that don't carry that setting."""
 ADVANCES_MAX = 50
-"""One `AdvanceFlows` has at most this many cancellations, and as many finished tasks."""
+"""One `AdvanceFlows` has at most this many cancellations, and as many marks and finished tasks."""
 _JOIN_KEYS = 8
 """A forward with a final job writes at most this many more keys to the store.
 
@@ -88,3 +88,5 @@ class AdvanceFlows(Operation, frozen=True, tag=197):
 
     Each comes with the `FlowState.revision` at which that walk began.
     """
+    marks: list[tuple[JobRef, JobRef]]
+    """Each has the first job of a cancelled flow, and a step. The flow's steps in that page are marked as cancelled."""

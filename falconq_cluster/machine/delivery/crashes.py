@@ -2,7 +2,7 @@
 
 Rules (P32):
 - A lease that expires is *lost*. Any job of that process may be to blame, so a `WorkerPull` does not count it toward
-  `maxDeliveries`. Other pulls count it as before.
+  `maxDeliveries`. Other pulls count it. So do all pulls with a `maxDeliveries` of 1, which asks for no second run.
 - A job is a *suspect* after its second lost lease, after a lost last try, or once a supervisor has reported a crash.
   One lost lease alone proves little, since machines fail too.
 - A worker says when it runs a suspect alone. If that lease expires or a crash is reported, the job is to blame.
@@ -99,11 +99,12 @@ def running_alone(topic: TopicState, row: InFlightRow) -> InFlightRow:
     return replace(row, crashes=crashes, is_last=row.is_cancelled or crashes.is_last_try or is_last_crash)
 
 
-def stopping(row: InFlightRow) -> InFlightRow:
+def stopping(topic: TopicState, row: InFlightRow) -> InFlightRow:
     """Returns the lease's row once its worker is stopping, so that the job is not blamed if the lease expires."""
     if row.crashes is None or not row.crashes.is_alone:
         return row
-    return replace(row, crashes=replace(row.crashes, is_alone=False), is_last=row.is_cancelled)
+    is_last = row.is_cancelled or (row.is_last and topic.config.deliveries_max == 1)
+    return replace(row, crashes=replace(row.crashes, is_alone=False), is_last=is_last)
 
 
 def reason_of_crash(row: InFlightRow) -> str:

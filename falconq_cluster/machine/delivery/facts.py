@@ -177,9 +177,13 @@ def note_origin(
 
 
 def drop_notes(tx: Transaction, topic: TopicState, consumer: str, position: tuple[int, int]) -> None:
-    """Deletes a kept job's stored error and progress (`NotesRow`), because the record of its death now holds them."""
+    """Deletes a kept job's stored error and progress (`NotesRow`), because the record of its death now holds them.
+
+    The steps that it has forwarded before a seek stay, so that they remain part of its flow.
+    """
     for job in kept_at(tx, topic, (*position, 1)):
-        _write_notes(tx, topic, consumer, job, NO_NOTES)
+        notes = _notes(tx, topic, consumer, job) if tx.has_flows else NO_NOTES
+        _write_notes(tx, topic, consumer, job, NotesRow(steps=notes.steps, links=notes.links))
 
 
 def kept_at(tx: Transaction, topic: TopicState, messages: Messages) -> Iterator[JobRun]:

@@ -10,8 +10,9 @@ Rules:
   once it has seen all its steps end (broker/upkeep/flows.py). Nothing here counts ends.
 - A redrive makes a step that had ended run again. It raises the flow's `revision`, so the leader must check the steps
   again.
-- A cancellation is one flag. From then on no job of the flow forwards, becomes a dead letter or is redriven, so one
-  walk of the leader reaches all steps.
+- A cancellation is a flag of the first job. From then on no job of the flow forwards or becomes a dead letter, so one
+  walk of the leader reaches all steps. That walk copies the flag to each step, where it lasts as long as the step's
+  message or dead letter. A pull cancels such a job instead of delivering it, whatever has brought it back.
 """
 
 from __future__ import annotations
@@ -75,12 +76,17 @@ def first_of(tx: Transaction, topic: TopicState, log_index: int, number: int) ->
 
 def flow_of(tx: Transaction, topic: TopicState, job: JobRun) -> Flow:
     """Returns the flow of the steps that this job forwards now."""
+    own = published_as(tx, topic, job.log_index, job.number)
     if (flow := flow_of_step(tx, topic, job.log_index, job.number)) is not None:
-        return flow
-    first = published_as(tx, topic, job.log_index, job.number)
+        return replace(flow, final=None) if flow.final == own else flow
     # `job.keep_ms` may have been doubled for another consumer's final job, so the flow's own value is preferred.
-    keep_ms = state_of(tx, first).keep_ms or job.keep_ms
-    return Flow(first, keep_ms)
+    return Flow(own, state_of(tx, own).keep_ms or job.keep_ms)
+
+
+def is_awaited(tx: Transaction, topic: TopicState, log_index: int, number: int) -> bool:
+    """Whether this job is a final job, or a step before one."""
+    flow = flow_of_step(tx, topic, log_index, number) if tx.has_flows else None
+    return flow is not None and flow.final is not None
 
 
 def state_of(tx: Transaction, first: JobRef) -> FlowState:
@@ -103,10 +109,20 @@ def put_state(tx: Transaction, first: JobRef, state: FlowState) -> bool:
     return True
 
 
-def is_in_cancelled_flow(tx: Transaction, topic: TopicState, message: Stored) -> bool:
-    if not topic.outcomes.message_count or not tx.has_flows:
+def is_in_cancelled_flow(tx: Transaction, topic: TopicState, log_index: int, number: int) -> bool:
+    if not tx.has_flows:
         return False
-    return state_of(tx, first_of(tx, topic, message.log_index, message.number)).is_cancelled
+    own = published_as(tx, topic, log_index, number)
+    if (flow := flow_of_step(tx, topic, own.log_index, own.number)) is not None and flow.is_cancelled:
+        return True
+    return state_of(tx, first_of(tx, topic, log_index, number)).is_cancelled
+
+
+def note_cancelled_flow(tx: Transaction, topic: TopicState) -> None:
+    """Makes the topic's pulls look for the jobs of cancelled flows."""
+    if not topic.has_cancelled_flows and not topic.is_dead_letters:
+        topic.has_cancelled_flows = True
+        tx.topic_changed(topic)
 
 
 def add_task(tx: Transaction, task: FlowTaskRow) -> None:
@@ -139,5 +155,6 @@ def note_step_redriven(tx: Transaction, topic: TopicState, dead: Stored, copy: S
     first = first_of(tx, topic, dead.log_index, dead.number)
     if (state := state_of(tx, first)) is not NO_STATE:
         put_state(tx, first, replace(state, revision=state.revision + 1))
-        if state.is_cancelled:  # Only an SQS move task redrives a job of a cancelled flow.
+        if state.is_cancelled:  # The leader cancels it again, so that the flow ends even if no worker pulls.
+            note_cancelled_flow(tx, topic)
             add_task(tx, FlowTaskRow(first, first, None))

@@ -25,6 +25,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.append import BatchPosition
+from falconq_cluster.machine.delivery.flows import is_awaited
 from falconq_cluster.machine.events import JobsChanged, ResultsLeftOut
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
@@ -40,6 +41,7 @@ from falconq_cluster.machine.format.job_rows import (
     Removal,
 )
 from falconq_cluster.machine.format.keys import Kept, KeptKind, RecordBatch
+from falconq_cluster.machine.room import awaited_result_fits
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
@@ -223,8 +225,11 @@ def _store_results(tx: Transaction, topic: TopicState, first: Kept, results: Seq
         replaced = rows.get(key)  # It exists only after a seek and a second ack in the same millisecond.
         size = len(result) + OUTCOME_BYTES if replaced is None else len(result) - len(replaced)
         if 0 < quota < used_bytes + added_bytes + size or (is_limited and not has_room_for_results(topic, added_bytes)):
-            endings.append(Ending.OVER_QUOTA)
-            continue
+            most = min(filter(None, (quota, topic.config.retention.bytes)))
+            may_exceed = awaited_result_fits(most, topic.result_bytes + added_bytes)
+            if not (may_exceed and is_awaited(tx, topic, first.log_index, number)):
+                endings.append(Ending.OVER_QUOTA)
+                continue
         rows.put(key, result)
         added_bytes += size
         endings.append(Ending.WITH_RESULT)

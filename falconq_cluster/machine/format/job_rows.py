@@ -163,6 +163,10 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The job that began the flow, by the id that its publish returned."""
     keep_ms: DurationMs
     """The first job's outcome was to be kept for this long, which is also the longest wait of a final job."""
+    final: JobRef | None = None
+    """The outermost final job that waits for this step. A final job for which no other one waits names itself."""
+    is_cancelled: bool = False
+    """A copy of `FlowState.is_cancelled`, which the leader makes because a step may outlast the first job."""
 
 
 class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -175,6 +179,8 @@ class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: int = 0
     """This rises when a step that had ended is redriven."""
     is_cancelled: bool = False
+    final: JobRef | None = None
+    """The latest final job for which no other one waits."""
 
 
 class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):

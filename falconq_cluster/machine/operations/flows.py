@@ -10,7 +10,9 @@ from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
 from falconq_cluster.machine.commands.flows import ADVANCES_MAX, AdvanceFlows, CancelFlow, JobRef
 from falconq_cluster.machine.delivery.flows import (
     add_task,
+    facts_key,
     flow_of_step,
+    note_cancelled_flow,
     published_as,
     put_state,
     state_of,
@@ -19,13 +21,14 @@ from falconq_cluster.machine.delivery.flows import (
 )
 from falconq_cluster.machine.events import FlowsAdvanced
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import FlowTaskRow
+from falconq_cluster.machine.format.job_rows import FactsRow, FlowTaskRow
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.delayed.waiting import find_waiting
 from falconq_cluster.machine.operations.edit import cancel_message, change_message
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.operations.leases.job_actions import WRONG_STATE, act_on_jobs
 from falconq_cluster.machine.operations.preamble import refused_early
+from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 
@@ -44,16 +47,19 @@ def cancel_flow(tx: Transaction, operation: CancelFlow) -> Done | Refused:
     if not (state := state_of(tx, first)).is_cancelled:
         if not put_state(tx, first, replace(state, is_cancelled=True)):
             return missing
+        note_cancelled_flow(tx, topic)
         add_task(tx, FlowTaskRow(first, first, None))
     return Done()
 
 
 def advance_flows(tx: Transaction, operation: AdvanceFlows) -> None:
-    """Applies each cancellation, and finishes each flow task, independently of the others.
+    """Applies each mark and each cancellation, and finishes each flow task, independently of the others.
 
     Failures are not reported. The leader sees in the state what is left to do, and proposes it again.
     """
     tx.events.append(FlowsAdvanced())
+    for first, step in operation.marks[:ADVANCES_MAX]:
+        _mark_cancelled(tx, first, step)
     for each in operation.cancellations[:ADVANCES_MAX]:
         if misplaced(tx.state, each.topic) is not None:
             continue
@@ -65,9 +71,18 @@ def advance_flows(tx: Transaction, operation: AdvanceFlows) -> None:
         _finish_task(tx, job, revision)
 
 
+def _mark_cancelled(tx: Transaction, first: JobRef, step: JobRef) -> None:
+    if (topic := _writable_topic(tx, step)) is None:
+        return
+    facts = tx.job_pages.change(facts_key(topic, step.log_index, step.number), FactsRow)
+    facts.flows = tuple(
+        (members, replace(flow, is_cancelled=True) if flow.first == first else flow) for members, flow in facts.flows
+    )
+    note_cancelled_flow(tx, topic)
+
+
 def _finish_task(tx: Transaction, job: JobRef, revision: int) -> None:
-    topic = topic_of(tx.state, job)
-    if topic is None or misplaced(tx.state, job.topic) is not None or not _is_id(job.log_index, job.number):
+    if (topic := _writable_topic(tx, job)) is None:
         return
     if (value := tx.key_store.rows.get(task_key(topic, job))) is None:
         return
@@ -84,6 +99,11 @@ def _finish_task(tx: Transaction, job: JobRef, revision: int) -> None:
         if isinstance(result, Refused):
             return
     tx.key_store.rows.delete(task_key(topic, job))
+
+
+def _writable_topic(tx: Transaction, job: JobRef) -> TopicState | None:
+    is_writable = misplaced(tx.state, job.topic) is None and _is_id(job.log_index, job.number)
+    return topic_of(tx.state, job) if is_writable else None
 
 
 def _is_id(log_index: int, number: int) -> bool:

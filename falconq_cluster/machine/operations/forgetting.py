@@ -6,8 +6,8 @@ delete or check such a row. The leader's `ApplyRetention` runs the due timers of
 also runs some of that topic's due timers.
 
 A *sweep* deletes some of these rows ahead of their timers. An operator's sweep deletes those of all jobs that had ended
-at the time of the request. The leader also begins a sweep when an eighth of a topic's histories and keys may have
-become needless, if a limit counts them or the topic is a work queue.
+at the time of the request, unless a final job may still need them. The leader also begins a sweep when an eighth of a
+topic's histories and keys may have become needless, if a limit counts them or the topic is a work queue.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ from falconq_cluster.machine.format.keys import Kept, KeptKind
 from falconq_cluster.machine.format.rows import Sweep
 from falconq_cluster.machine.operations.dead_letters.history import check_history, drop_needless
 from falconq_cluster.machine.operations.delayed.waiting import note_jobs_gone
-from falconq_cluster.machine.operations.forgetting_jobs import SEEK_KEYS, forget_members, release_ended
+from falconq_cluster.machine.operations.forgetting_jobs import SEEK_KEYS, Page, forget_members, release_ended
+from falconq_cluster.machine.operations.open_flows import in_open_flows
 from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.unique_rows import check_row, drop_needless_row
 from falconq_cluster.machine.state.state import State, TopicState
@@ -279,16 +280,25 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
     row = tx.job_pages.read(page_key := keys.job_key(keys.JOBS, topic.number, timer.log_index, page), JobsRow)
     if timer.kind == KeptKind.RESULT:
         job = row.job(timer.number)
-        is_deleted = job is None or timer.until_ms - job.keep_ms <= sweep.ended_ms
-        cost += len(rows.get(key) or b"") // _BYTES_PER_KEY
+        spared, read_count = in_open_flows(tx, topic, (timer.log_index, page), 0 if job is None else job.members)
+        is_deleted = job is None or (not spared and timer.until_ms - job.keep_ms <= sweep.ended_ms)
+        cost += read_count + len(rows.get(key) or b"") // _BYTES_PER_KEY
     elif timer.kind == KeptKind.PAGE and row.runs and row.is_finished and timer.until_ms > tx.elapsed_ms:
-        is_deleted = all(_was_removed_before(topic, run, sweep) for run in row.runs)
+        members, read_count = _swept_members(tx, topic, sweep, (timer.log_index, page), row)
+        is_deleted, cost = members == row.members, cost + read_count
         if is_deleted:
             tx.job_pages.change(page_key, JobsRow).until_ms = 0
             set_timer(tx, topic, timer._replace(until_ms=tx.elapsed_ms))
     if is_deleted:
         tx.put_outcome(topic, key, None)
     return timer._replace(consumer=timer.consumer + "\0"), cost, is_deleted
+
+
+def _swept_members(tx: Transaction, topic: TopicState, sweep: Sweep, page: Page, row: JobsRow) -> tuple[int, int]:
+    """Returns the jobs of the page that the sweep deletes, as a bit mask, and the cost of finding them."""
+    members = sum(run.members for run in row.runs if _was_removed_before(topic, run, sweep))
+    spared, cost = in_open_flows(tx, topic, page, members)
+    return members & ~spared, cost
 
 
 def _was_removed_before(topic: TopicState, run: JobRun, sweep: Sweep) -> bool:
@@ -306,11 +316,12 @@ def _sweep_page(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> t
     if (key := tx.key_store.rows.first_key(start, stop)) is None:
         return Kept(0, KeptKind.ENDS, 0, 0), 1, False
     (log_index, number), row = keys.read_job_key(key), tx.job_pages.read(key, JobsRow)
-    before, members = row.members, sum(run.members for run in row.runs if _was_removed_before(topic, run, sweep))
+    before, (members, cost) = row.members, _swept_members(tx, topic, sweep, (log_index, number), row)
     if not members or (members == before and row.is_finished):  # If the whole page can go, its timer deletes it.
-        return Kept(0, KeptKind.PAGE, log_index, number + 1), SEEK_KEYS, False
+        return Kept(0, KeptKind.PAGE, log_index, number + 1), cost + SEEK_KEYS, False
     keys_left = forget_members(tx, topic, (log_index, number), members, _PAGE_KEYS)
-    return Kept(0, KeptKind.PAGE, log_index, number + (keys_left > 0)), _PAGE_KEYS - keys_left, row.members != before
+    cost += _PAGE_KEYS - keys_left
+    return Kept(0, KeptKind.PAGE, log_index, number + (keys_left > 0)), cost, row.members != before
 
 
 def _sweep_ends(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:

@@ -50,7 +50,7 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
         text = f"consumer {consumer.name!r} has {count} messages in flight, which consume never returns"
         return Refused("messages_in_flight", f"{text}; settle them, use pull, or seek")
     taken = _take(tx, topic, consumer, operation)
-    if topic.superseded_count:
+    if topic.superseded_count or topic.has_cancelled_flows:
         leave_out_outdated(tx, topic, consumer, taken)
     remember(tx, topic, consumer, (operation.attempt, operation.worker), taken)
     is_cut_short = taken.is_cut_short and not taken.ranges

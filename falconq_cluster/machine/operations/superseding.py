@@ -1,7 +1,7 @@
 """Keeps a consumer from running a unique key's replaced content after it has received the newer content (P28).
 
 The key's row records the newest job that each consumer has received, and every delivery is checked against it. So it
-does not matter why an older job is delivered late, as after a retry or a seek.
+does not matter why an older job is delivered late, as after a retry or a redrive.
 
 A job that comes back is also left out if the same pull has its replacement, as at the end of a pause or an outage. The
 two would start together, and the older could end last. A replacement that only waits cancels nothing, because it may
@@ -17,15 +17,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.queue import Taken
-from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import UniqueRow
 from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, batch_records, read_batch_header, read_headers
 from falconq_cluster.machine.format.rows import decode_row
-from falconq_cluster.machine.operations.dead_letters.dead_letters import CANCELLED, DeadLettering
-from falconq_cluster.machine.operations.leases.returning import dead_letter
 from falconq_cluster.machine.operations.unique_rows import read_row, write_row
 from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -34,9 +30,6 @@ from falconq_cluster.storage.store import Reader
 
 _ID = re.compile(r"([0-9]{1,19})\.([0-9]{1,9})")
 _HEADER_NAME = UNIQUE_KEY.encode()
-
-Outdated = list[tuple[Range, str]]
-"""The superseded jobs of a pull. Each has the range of its one message, and the id of the newer job."""
 
 
 class _UniqueJob(NamedTuple):
@@ -48,8 +41,10 @@ class _UniqueJob(NamedTuple):
     """Whether it is redelivered or redriven. That does not count in an ordered key, whose jobs never run together."""
 
 
-def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> Outdated:
-    """Removes the superseded unique jobs from `taken`, and returns them.
+def superseded_in(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken
+) -> dict[tuple[int, int], str]:
+    """Returns the positions of the pull's superseded unique jobs, each with the id of the newer job.
 
     For the other unique jobs, it records in the key's row the newest one that the consumer has received.
     """
@@ -65,13 +60,7 @@ def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
             numbers = {each.number for each in topic.consumers.values() if each is not consumer} if row.received else ()
             received = (*(each for each in row.received if each[0] in numbers), (consumer.number, *job_id))
             write_row(tx, topic, key, replace(row, received=received))
-    if not outdated:
-        return []
-    taken.split()
-    found = [(each, outdated.get((each.partition, each.offset), "")) for each in taken.ranges]
-    taken.ranges = [each for each, successor in found if not successor]
-    taken.is_cut_short = True  # Other messages may be waiting behind them.
-    return [(each, successor) for each, successor in found if successor]
+    return outdated
 
 
 def received_successor(reader: Reader, topic: TopicState, consumer: ConsumerState, key: str, job_id: str) -> str | None:
@@ -104,16 +93,3 @@ def _unique_jobs(tx: Transaction, topic: TopicState, taken: Taken) -> Iterator[_
                 is_ordered = is_ranked(taken.order_keys.get(position, b"") if before is None else before.order_key)
                 job_id = (int(redriven[1]), int(redriven[2])) if redriven else own_id
                 yield _UniqueJob(position, key, job_id, comes_back=bool(before or redriven) and not is_ordered)
-
-
-def cancel_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, outdated: Outdated) -> None:
-    """Cancels these jobs. The pull has just leased them for this purpose, and no worker receives them."""
-    dead_lettering = DeadLettering(tx, topic, consumer)
-    for each, successor in outdated:
-        if (held := consumer.in_flight.get(each.partition, each.offset)) is not None:
-            row = replace(held.row, nonce=b"", until_ms=tx.elapsed_ms, acquired_count=held.row.acquired_count - 1)
-            row = replace(row, reason=CANCELLED, is_cancelled=True, is_last=True, successor=successor)
-            dead_letter(tx, topic, consumer, (each.partition, each.offset), row, dead_lettering, is_first_free=True)
-    dead_lettering.close()
-    if consumer.in_flight.first_dead() is not None:
-        tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))

@@ -194,6 +194,8 @@ class JobFacts(msgspec.Struct, frozen=True, gc=False):
     """The first job of its flow, if it is a step."""
     awaited: Awaited | None = None
     """If it is a final job, the steps that it waits for."""
+    is_awaited: bool = False
+    """Whether it is a final job, or a step before one."""
 
 
 class JobView(msgspec.Struct, frozen=True, gc=False):
@@ -247,7 +249,7 @@ class JobViews:
             return None
         names = message.consumer_names() if consumer is None else [consumer]
         states = [message.state_for(name) for name in names]
-        together = min(states, key=lambda each: (rank_of(each), not each.forwarded, not each.progress), default=None)
+        together = overall_state(states) if states else None
         if together is None or (consumer is None and together.status == "skipped" and not together.is_abandoned):
             together = message.state_without_consumers(is_skipped=bool(states))
         where = message.last_position, message.is_stored, message.expires_ms
@@ -362,7 +364,8 @@ class _Message:
         flow = row.flow_of(member)
         key_text = next((key.decode(errors="replace") for at, key in row.keys if at == member), None)
         job_id, first = dict(row.job_ids).get(member, ""), None if flow is None else flow.first
-        return JobFacts(row.published_ms, key_text, job_id, row.source_of(member), first, row.awaited_by(member))
+        in_flow = first, row.awaited_by(member), flow is not None and flow.final is not None
+        return JobFacts(row.published_ms, key_text, job_id, row.source_of(member), *in_flow)
 
     def state_without_consumers(self, *, is_skipped: bool) -> JobState:
         """Returns the state if the topic has no consumers, or if all of them have skipped the message."""
@@ -700,6 +703,11 @@ def _of_death(consumer: str, dead: DeadRow) -> JobState:
         is_lease_expired=dead.is_lease_expired,
         successor=dead.successor,
     )
+
+
+def overall_state(states: Iterable[JobState]) -> JobState:
+    """Returns the one of several consumers' states that stands for the job."""
+    return min(states, key=lambda each: (rank_of(each), not each.forwarded, not each.progress))
 
 
 def rank_of(state: JobState) -> int:

@@ -21,8 +21,9 @@ from msgspec.structs import replace
 
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.deliver import LeaseRange, Range
+from falconq_cluster.machine.delivery.flows import facts_key
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import PAGE_BITS, PositionsRow
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, FactsRow, PositionsRow
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import (
     BATCH_HEADER_BYTES,
@@ -270,6 +271,21 @@ class StoredMessages:
         """Whether the outcome of any of these messages is kept."""
         kept = self.kept_offsets(name, ranges)
         return any(not kept[each.partition].isdisjoint(each.offsets) for each in ranges if each.partition in kept)
+
+    def is_awaited(self, name: str, partition: int, offset: int) -> bool:
+        """Whether the job at this position is a final job, or a step before one."""
+        topic = self._machine.state.topics.get(name)
+        if topic is None or partition >= len(topic.partitions):
+            return False
+        value = self._reader.get(keys.job_positions_key(topic.number, partition, offset >> PAGE_BITS))
+        for run in () if value is None else decode_row(value, PositionsRow).runs:
+            number = run.number + offset - run.offset
+            if 0 <= offset - run.offset < run.count and (
+                facts := self._reader.get(facts_key(topic, run.log_index, number))
+            ):
+                flow = decode_row(facts, FactsRow).flow_of(number)
+                return flow is not None and flow.final is not None
+        return False
 
     def progress(self, name: str, consumer: str, ranges: Sequence[Range]) -> dict[tuple[int, int], bytes]:
         """Returns, by partition and offset, the progress of those of the consumer's messages that have one."""

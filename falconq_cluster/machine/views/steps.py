@@ -6,6 +6,7 @@ iteration, and its memory does not grow with the number of steps.
 Rules (P25, P33):
 - The acknowledgement that ends a step stores its later steps, so a walk never sees a step end without seeing them.
 - A step whose outcome is gone has ended, and is no success. One whose topic is in another shard has not ended.
+- Before a final job, a step that has succeeded for a consumer is not failed by another one that was deleted.
 - Most steps are judged by the rows of their page alone, 64 at a time. All others are followed like any job.
 """
 
@@ -49,6 +50,7 @@ from falconq_cluster.machine.views.jobs import (
     JobView,
     JobViews,
     Status,
+    overall_state,
     rank_of,
 )
 
@@ -224,6 +226,17 @@ class StepViews:
         topic = topic_of(self._state, job)
         return topic is not None and self._reader.get(task_key(topic, job)) is not None
 
+    def unmarked(self, steps: Steps, first: JobRef) -> Iterator[JobRef]:
+        """Yields one of these steps for each page that does not say yet that the flow of `first` is cancelled."""
+        refused, topic = misplaced(self._state, steps.topic), topic_of(self._state, steps)
+        if topic is None or (refused and refused.code == WRONG_SHARD):
+            return
+        for _, number, _ in pages_of(steps.number, steps.count):
+            self.work += _NOTES_WORK
+            facts = self._row(facts_key(topic, steps.log_index, number), FactsRow) or FactsRow()
+            if any(flow.first == first and not flow.is_cancelled for _, flow in facts.flows):
+                yield steps.job(number - steps.number)
+
     def follow(self, branch: Branch) -> Seen:
         """Returns all that is known of the branch's next step."""
         step, job = branch.job, None
@@ -239,6 +252,10 @@ class StepViews:
         if topic is not None and any(each.status != "acked" for each in job.consumers):
             # A seek may be running it again, and the steps of its earlier run go on meanwhile.
             forwards += [each for each in self._forwards(topic, step) if each not in forwards]
+            if job.facts.is_awaited and any(each.status == "acked" for each in job.consumers):
+                # Nobody can retry the job for a deleted consumer, so its failure would fail the flow for good.
+                states = [each for each in job.consumers if each.status == "acked" or each.consumer in topic.consumers]
+                job = replace(job, together=overall_state(states), consumers=states)
         return Seen(branch, job.together, 1, job, forwards)
 
     def is_handled(self, seen: Seen) -> bool:
@@ -278,7 +295,7 @@ class StepViews:
             return self.follow(branch)
         self.work += 2
         state = JobState(consumer="", status=status, id=branch.job.id)
-        plain = known[status] & ~skimmed.noted if status == "acked" else known[status]
+        plain = known[status] & ~skimmed.noted if status in ENDED else known[status]
         if not plain >> order[start] & 1:
             return Seen(branch, state, forwards=self._forwards(topic, branch.job))
         end = next((at for at in range(start, len(order)) if not plain >> order[at] & 1), len(order))

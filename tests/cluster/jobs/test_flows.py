@@ -1,11 +1,11 @@
 """Flows on three real nodes. Each fault that other queues have had is tried with a leader that is killed meanwhile."""
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import urllib3
 
-from falconq_cluster.client import Client, JobFailed, JobUnknown, NewMessage, NoResult, WaitTimeout
+from falconq_cluster.client import Client, Completion, JobFailed, JobUnknown, NewMessage, NoResult, WaitTimeout
 from falconq_cluster.client.errors import (
     BadRequest,
     Forbidden,
@@ -48,6 +48,28 @@ class Album:
         return Client(
             self.urls, token=self.client.create_token(f"{self.albums}-{len(self.client.tokens())}", roles).token
         )
+
+    def as_worker(self, quotas):
+        roles = [f"publish:{self.albums}*", f"consume:{self.albums}*"]
+        self.token = self.client.create_token(f"{self.albums}-w", roles, quotas=quotas).token
+        return Client(self.urls, token=self.token, timeout_s=DEADLINE_SECONDS)
+
+    def post_forward(self, job):
+        """Sends a forward with a final job once, with the token of `as_worker`, and returns the response's status."""
+        body = {"ack": [job.lease.id], "topic": self.photos, "messages": [{"message": 0}]}
+        body["then"] = {"topic": self.photos, "job": {"message": "zip"}}
+        url = f"{self.nodes[self.client.cluster().leader].url}/v1/topics/{self.albums}/consumers/c/forward"
+        return urllib3.request(
+            "POST",
+            url,
+            json=body,
+            headers={"Authorization": f"Bearer {self.token}"},
+            retries=False,
+            timeout=DEADLINE_SECONDS,
+        ).status
+
+    def cancel(self, album):
+        wait_for("it has taken effect", lambda: self.client.cancel_flow(self.albums, album).cancellation == "effective")
 
     def kill_leader(self):
         self.client.put_consumer(self.zips, "c")
@@ -218,9 +240,7 @@ def test_a_cancellation_stops_a_tree_that_keeps_forwarding_and_makes_no_dead_let
         wait_for("the tree has grown", lambda: len(started) > 60)
         album.client.cancel_flow(album.albums, first)
         album.kill_leader()
-        wait_for(
-            "it has taken effect", lambda: album.client.cancel_flow(album.albums, first).cancellation == "effective"
-        )
+        album.cancel(first)
     finally:
         is_over.set()
         worker.join()
@@ -232,18 +252,133 @@ def test_a_cancellation_stops_a_tree_that_keeps_forwarding_and_makes_no_dead_let
     assert album.dead_letters() == []
 
 
-def test_no_retry_and_no_redrive_starts_a_dead_step_of_a_cancelled_flow(album):
-    first = album.begin([0, 1])
-    dead, _ = album.take(album.photos, 2)
+def is_forgotten(client, topic, job):
+    try:
+        client.job(topic, job)
+    except MessageNotFound:
+        return True
+    return False
+
+
+@pytest.mark.parametrize("is_first_gone", [False, True])
+def test_no_retry_and_no_redrive_starts_a_dead_step_of_a_cancelled_flow(album, is_first_gone):
+    first = album.begin([0])
+    [dead] = album.take(album.photos)
     dead.reject("it is blurred")
-    album.client.cancel_flow(album.albums, first)
-    with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(album.client.pull, album.photos, "c", wait_ms=2000)
-        [failure] = album.client.retry_jobs(album.photos, "c", [dead.id]).failed
-        assert (failure.code, "cancelled flow" in failure.detail) == ("precondition_failed", True)
-        album.client.redrive(album.photos)
-        assert waiting.result() == []
-    assert (album.client.job(album.photos, dead.id).status, len(album.dead_letters())) == ("dead", 1)
+    album.client.publish_batch(album.photos, ["other"] * 8)
+    for job in album.take(album.photos, 8):
+        job.reject("it is late")
+    album.client.purge_topic(album.photos)
+    album.cancel(first)
+    if is_first_gone:
+        album.client.delete_topic(album.albums)
+    [failure] = album.client.retry_jobs(album.photos, "c", [dead.id]).failed
+    assert (failure.code, "cancelled flow" in failure.detail) == ("precondition_failed", True)
+    album.client.redrive(album.photos)
+    assert [job.message for job in album.take(album.photos, 8)] == ["other"] * 8
+    wait_for("no dead letter is left", lambda: not album.client.dead_letters(album.photos).dead_letters)
+    assert album.client.pull(album.photos, "c") == []
+    assert album.client.job(album.photos, dead.id).status == "cancelled"
+
+
+def test_no_seek_and_no_new_consumer_starts_a_job_of_a_cancelled_flow(album):
+    for topic in album.topics:
+        album.client.put_topic(topic, {"retention": {"acked": False}})
+    first = album.begin(range(70))
+    done, *running = album.take(album.photos, 70)
+    album.complete(done)
+    album.cancel(first)
+    album.client.settle(album.photos, "c", release=[job.lease.id for job in running])
+    album.client.seek(album.albums, "c", "earliest")
+    assert album.client.pull(album.albums, "c") == []
+    album.client.delete_topic(album.albums)
+    album.client.seek(album.photos, "c", "earliest")
+    album.client.publish(album.photos, "other", keep_outcome_ms="1h")
+    for consumer in ("c", "new"):
+        assert [job.message for job in album.client.pull(album.photos, consumer, count=100, wait_ms=20_000)] == [
+            "other"
+        ]
+
+
+def test_a_cancellation_reaches_the_steps_of_a_job_that_a_seek_has_brought_back(album):
+    album.client.put_topic(album.albums, {"retention": {"acked": False}})
+    first = album.begin(range(70))
+    album.client.seek(album.albums, "c", "earliest")
+    album.take(album.albums)[0].reject("it was split already")
+    album.cancel(first)
+    assert album.counts(first) == [(1, 0, 1), (70, 0, 70), (1, 0, 1)]
+
+
+@pytest.mark.rule("P29")
+@pytest.mark.parametrize("limit", ["retention", "dropping", "quota", "token"])
+def test_results_that_a_final_job_awaits_exceed_a_limit_and_further_flows_wait_for_room(album, limit):
+    result, most = "x" * 60_000, 1 << 20
+    settings = {
+        "retention": {"retention": {"bytes": most}},
+        "dropping": {"workQueue": False, "retention": {"bytes": most}, "overflow": "drop-oldest"},
+        "quota": {"quotas": {"storedBytes": most}},
+    }
+    album.client.put_topic(album.photos, settings.get(limit, {}))
+    album.begin(range(40))
+    album.client.publish(album.albums, "next", keep_outcome_ms="1h")
+    [following] = album.take(album.albums)
+    with album.as_worker({"storedBytes": most} if limit == "token" else {}) as client:
+        for job in album.take(album.photos, 40):
+            client.settle(album.photos, "c", complete=[Completion(job.lease.id, result)])
+    assert album.run_final() == [result] * 40
+    assert album.post_forward(following) == 429
+    album.client.delete_outcomes(album.photos)
+    wait_for("there is room again", lambda: album.post_forward(following) == 200)
+
+
+def test_awaited_results_are_bounded_by_four_times_the_limit(album):
+    album.client.put_topic(album.photos, {"quotas": {"storedBytes": 10_000}})
+    first = album.begin(range(6))
+    for job in album.take(album.photos, 6):
+        job.ack(result="x" * 10_000)
+    steps = album.client.steps(album.albums, first).steps
+    assert [step.has_result for step in steps if step.topic == album.photos] == [True] * 4 + [False] * 2
+
+
+def test_deleting_outcomes_spares_a_flow_until_its_final_job_has_succeeded(album):
+    def delete_outcomes_until_gone(topic, job):
+        wait_for(
+            "it is deleted", lambda: [album.client.delete_outcomes(topic)] and is_forgotten(album.client, topic, job)
+        )
+
+    first = album.begin(["part"])
+    album.forward(album.photos, *album.take(album.photos), [0, 1])
+    album.complete(*(steps := album.take(album.photos, 2)))
+    [final] = album.take(album.zips)
+    final.reject("the disk is full")
+    for topic in (album.albums, album.photos):
+        other = album.client.publish(topic, "other", keep_outcome_ms="1d")
+        album.complete(*album.take(topic))
+        delete_outcomes_until_gone(topic, other.id)
+    album.client.retry_jobs(album.zips, "c", [final.id])
+    assert album.run_final() == [0, 1]
+    delete_outcomes_until_gone(album.photos, steps[0].id)
+    delete_outcomes_until_gone(album.albums, first)
+
+
+def test_a_deleted_consumer_does_not_fail_a_step_that_another_one_has_done(album):
+    album.client.put_consumer(album.photos, "old")
+    first = album.begin([0, 1])
+    dead, _ = album.client.pull(album.photos, "old", count=2, lease_ms=LEASE_MS)
+    dead.reject("it is blurred")
+    album.client.delete_consumer(album.photos, "old")
+    album.complete(*album.take(album.photos, 2))
+    assert album.run_final() == [0, 1]
+    assert album.counts(first)[1] == (2, 2, 0)
+
+
+@pytest.mark.parametrize("owner", ["token", "topic"])
+def test_a_final_job_does_not_use_up_the_rate_that_its_own_forward_needs(album, owner):
+    rate = {"publishesPerSecond": 1}
+    album.client.put_topic(album.photos, {"quotas": rate} if owner == "topic" else {})
+    album.client.publish(album.albums, "album", keep_outcome_ms="1h")
+    with album.as_worker(rate if owner == "token" else {}):
+        assert album.post_forward(*album.take(album.albums)) == 200
 
 
 def test_a_final_job_that_goes_on_without_a_failed_step_stands_for_it(album):

@@ -5,15 +5,16 @@ Each lease succeeds or fails alone. Those that fail are listed and stay unchange
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Annotated, Literal
 
 import msgspec
+from msgspec.structs import replace
 
-from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.response import JSON, Response
 from falconq_cluster.broker.api.settlements import AS_RETRIED, ActionKind, LeaseAction, Settled, SettleRequest
+from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
@@ -230,6 +231,7 @@ ACK_EXAMPLE = {
     "nack": [{"id": "0.6.3f2a9c4e8b7d61500f1e2d3c4b5a6978", "delayMs": 5000}],
 }
 _HINT = '{"ack": [id], "nack": [{"id": …}], "reject": [{"id": …}], "release": [id]}'
+_OVER_QUOTA = "the worker's token had used up its quota storedBytes"
 
 ACK = HttpOperation(
     id="ack",
@@ -257,9 +259,9 @@ class AckRoutes(Routes):
     async def ack(self, request: Request) -> Response:
         topic, consumer = request.topic, request.variable("consumer")
         body = await self._read_body(request, AckBody)
-        completions = [
-            _completion(each, request.caller, topic, self._service.count_left_out_result) for each in body.complete
-        ]
+        completions = [*map(_completion, body.complete)]
+        if completions and (usage := request.caller.usage) is not None:
+            completions = await self._charge_results(request, usage, completions)
         actions = [*map(_progress, body.progress), *completions, *_actions(body)]
         if not actions and not await request.body():
             raise bad_field("body", f"the body is empty; send {_HINT}")
@@ -287,6 +289,26 @@ class AckRoutes(Routes):
         shown = SettledAnswer(settled.ok_count, failed_leases(settled), cancelled, unpaused)
         return Response(encode(shown), index=settled.index, settlements=((settle, settled),))
 
+    async def _charge_results(self, request: Request, usage: Usage, actions: list[LeaseAction]) -> list[LeaseAction]:
+        """Charges the results to the token's quotas. One that does not fit is dropped, and its job still succeeds."""
+        # The quota on stored bytes covers only topics that the token may publish to.
+        is_covered, charged = request.caller.may(Role.PUBLISH, request.topic), []
+        if is_covered and not usage.has_room(sum(len(each.result) for each in actions)):
+            await self._service.confirm_read(request.deadline_ms)  # A lagging node would not know the jobs' flows.
+        for each in actions:
+            if not is_covered or not each.result:
+                usage.take(0, len(each.result))
+            elif usage.has_room(len(each.result)) or (
+                usage.has_room_for_awaited() and self._service.is_awaited(request.topic, each.lease_id)
+            ):
+                usage.take_result(len(each.result))
+            else:
+                self._service.count_left_out_result()
+                charged.append(replace(each, result=b"", result_error=_OVER_QUOTA))
+                continue
+            charged.append(each)
+        return charged
+
 
 def _progress(body: ProgressBody) -> LeaseAction:
     """Returns the action for a progress report. Its JSON is minified, as event streams split it at line breaks."""
@@ -295,23 +317,11 @@ def _progress(body: ProgressBody) -> LeaseAction:
     )
 
 
-def _completion(body: CompleteBody, caller: Caller, topic: str, left_out: Callable[[], None]) -> LeaseAction:
-    """Returns the acknowledgement with its result, and charges the result to the caller's quotas.
-
-    A result that exceeds a quota is dropped, and the job is still acknowledged. Raises: bad_request.
-    """
+def _completion(body: CompleteBody) -> LeaseAction:
+    """Returns the acknowledgement with its result. Raises: bad_request."""
     result, error = bytes(body.result), shortened(body.result_error or "")
     if result and error:
         raise bad_field("resultError", "fields 'result' and 'resultError' exclude each other; send one of them")
-    if result and caller.usage is not None:
-        try:
-            # The quota on stored bytes covers only topics that the token may publish to.
-            if caller.may(Role.PUBLISH, topic):
-                caller.usage.check_stored(len(result))
-            caller.usage.take(0, len(result))
-        except FalconQError:
-            result, error = b"", "the worker's token had used up its quota storedBytes"
-            left_out()
     return LeaseAction(kind=ActionKind.ACK, lease_id=body.id, result=result, result_error=error)
 
 

@@ -95,7 +95,10 @@ class DeadLettering:
         progress = progress_of(
             self._tx.key_store.rows, self._topic, self._consumer, (held.partition, held.offset), held.row
         )
-        if held.row.is_cancelled or is_in_cancelled_flow(self._tx, self._topic, message):
+        if held.row.is_cancelled or (
+            self._topic.outcomes.message_count
+            and is_in_cancelled_flow(self._tx, self._topic, stored.log_index, stored.number)
+        ):
             self._tx.move_count_left -= 1
             last = replace(held.row, reason="")
             note_death(self._tx, self._topic, self._consumer, message, last, progress, None, message)

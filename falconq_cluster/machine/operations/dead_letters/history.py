@@ -115,8 +115,8 @@ def note_redriven(
 
 def is_flow_cancelled(tx: Transaction, topic: TopicState, job: tuple[str, str], letter_id: str) -> bool:
     """Whether the job of this dead letter belongs to a flow that was cancelled since."""
-    dead = _of_letter(tx, topic, job, letter_id) if tx.has_flows and topic.outcomes.message_count else None
-    return dead is not None and is_in_cancelled_flow(tx, topic, dead.message)
+    dead = _of_letter(tx, topic, job, letter_id)
+    return dead is not None and is_in_cancelled_flow(tx, topic, dead.message.log_index, dead.message.number)
 
 
 def with_job_id(

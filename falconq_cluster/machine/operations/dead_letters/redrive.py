@@ -114,7 +114,7 @@ def redrive_message(tx: Transaction, operation: RedriveMessage) -> Redriven | Re
         return Refused("overloaded", "many dead letters are being moved at this moment; retry a little later")
     letter = mover.read(level, found.batch.base, found.offset)
     back = _Return(tx, dead_topic, letter, topic.name, is_to_failed=isinstance(operation, RedriveMessageToFailed))
-    if back.is_cancelled:
+    if is_flow_cancelled(tx, back.origin, back.job, letter.id):
         text = f"the job of dead letter {letter.id} belongs to a cancelled flow, so it can't run again"
         return Refused("precondition_failed", f"{text}; delete the dead letter, and publish the work anew")
     if back.must_stay:
@@ -267,8 +267,7 @@ class _Return:
         self.record = pack_record(letter.record.message, letter.record.key, write_headers(kept))
         # A message that was published into the dead-letter topic names no consumer, and none has received it yet.
         consumer = self.job[1] if is_to_failed else ""
-        self.is_cancelled = is_flow_cancelled(tx, origin, self.job, letter.id)
-        self.must_stay = self.is_cancelled or (bool(consumer) and consumer not in origin.consumers)
+        self.must_stay = bool(consumer) and consumer not in origin.consumers
         self._partition = _known_partition(origin, headers.get(PARTITION, ""))
         self._only_for = keys.consumer_hash(consumer) if consumer else 0
         self._then = partial(note_redriven, tx, origin, self.job, letter.id, self.record, only_for=self._only_for)

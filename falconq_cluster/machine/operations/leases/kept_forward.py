@@ -16,6 +16,8 @@ from falconq_cluster.machine.delivery.flows import (
     add_task,
     flow_of,
     flow_of_step,
+    is_awaited,
+    is_in_cancelled_flow,
     note_awaited,
     published_as,
     put_state,
@@ -23,6 +25,7 @@ from falconq_cluster.machine.delivery.flows import (
 )
 from falconq_cluster.machine.delivery.outcomes import keep_longer
 from falconq_cluster.machine.format.job_rows import Awaited, Flow, FlowTaskRow, JobRun, Links, Steps
+from falconq_cluster.machine.operations.admission import refusal_of_awaiting
 from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
@@ -67,7 +70,9 @@ class KeptForward:
         self._count = 0 if self._is_only_final else sum(part.count for part in operation.append.parts)
         self._flows = {place: flow_of(tx, topic, job) for place, job in jobs.items()} if tx.has_flows else {}
         self._states = {flow.first: state_of(tx, flow.first) for flow in self._flows.values()}
-        self.cancelled = [place for place, flow in self._flows.items() if self._states[flow.first].is_cancelled]
+        self.cancelled = [
+            place for place, job in jobs.items() if is_in_cancelled_flow(tx, topic, job.log_index, job.number)
+        ]
         final = own.final if own else None
         self._joins = final is not None or self._is_only_final
         if self._joins:
@@ -115,6 +120,8 @@ class KeptForward:
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
         job = self._jobs[0]
+        if refusal is None and not is_awaited(tx, self._topic, job.log_index, job.number):
+            refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic))
         if refusal is not None or flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
             return refusal
         # If the final job goes to the forwarding job's own topic, the write is circular and gets extra room. Refusing
@@ -152,6 +159,9 @@ class KeptForward:
         """Links the acknowledged jobs and their steps, in both directions."""
         tx, topic, consumer = self._tx, self._topic, self._operation.consumer
         steps = None if self._is_only_final else self._steps_of(appended)
+        if final is not None and (flow := self._flows[0]).final is None:
+            self._flows[0] = replace(flow, final=final)
+            self._states[flow.first] = replace(self._states[flow.first], final=final)
         places: dict[int, list[int]] = {}
         for lease, place in zip(self._sources, self._order or range(self._count), strict=False):
             places.setdefault(lease, []).append(place)

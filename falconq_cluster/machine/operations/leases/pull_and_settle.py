@@ -72,7 +72,7 @@ from falconq_cluster.machine.delivery.retries import due_retry_count, store_idle
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
 from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import Crashes, InFlightRow
+from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     CANCELLED,
     REASON_CHARS_MAX,
@@ -80,12 +80,12 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     DeadLettering,
     reason_of,
 )
+from falconq_cluster.machine.operations.leases.outdated import cancel_outdated, take_outdated
 from falconq_cluster.machine.operations.leases.returning import dead_letter, wait_again
 from falconq_cluster.machine.operations.pauses import pause_with_job
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import in_flight_left, refusal_of_in_flight
 from falconq_cluster.machine.operations.sqs.receives import dead_letter_exhausted, receive_again
-from falconq_cluster.machine.operations.superseding import cancel_outdated, take_outdated
 from falconq_cluster.machine.room import leases_that_fit
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
@@ -163,7 +163,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     if isinstance(taken, Refused):
         return taken
-    if topic.superseded_count:
+    if topic.superseded_count or topic.has_cancelled_flows:
         leave_out_outdated(tx, topic, consumer, taken)
     if consumer.rates is not None:
         charge_total(tx, topic, consumer, sum(found.count for found in taken.ranges))
@@ -198,7 +198,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
 
 
 def leave_out_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> None:
-    """Removes from `taken` the unique jobs whose newer content the consumer has already received, and cancels them.
+    """Removes from `taken` the jobs that must no longer start, and cancels them.
 
     Each is leased first, so that the code that cancels running jobs can end it.
     """
@@ -449,8 +449,6 @@ class _Leasing:
             None,  # stream_before
             self._first_received,
         )
-        if self._is_first_last and self._is_of_worker:
-            row = replace(row, is_last=False, crashes=Crashes(is_last_try=True))
         if found.count == 1:
             put_in_flight(self._tx, self._topic, self._consumer, partition, offset, row)
             self._number += self._number > 0
@@ -496,7 +494,7 @@ class _Leasing:
         failed_count = before.failed_count + (1 if before.nonce else 0)
         crashes = before_delivery(self._tx, self._topic, self._consumer, before)
         is_last = self._is_last(failed_count + 1)
-        if is_last and self._is_of_worker:
+        if is_last and self._is_of_worker and not self._is_first_last:
             is_last, known = False, crashes or NO_CRASHES
             crashes = replace(known, is_last_try=self._is_last(failed_count + 1 - known.lost_count))
         return replace(
@@ -564,7 +562,7 @@ def _settle_one(
         case SettleKind.ALONE:
             add_in_flight(tx, topic, consumer, position, running_alone(topic, row))
         case SettleKind.STOPPING:
-            add_in_flight(tx, topic, consumer, position, stopping(row))
+            add_in_flight(tx, topic, consumer, position, stopping(topic, row))
         case _ if row.is_cancelled:
             ended = replace(row, nonce=b"", until_ms=now_ms, failed_count=row.try_count, reason=CANCELLED, number=0)
             if item.reason and not _is_postponement(tx, item):

@@ -69,10 +69,24 @@ def test_a_job_whose_lease_expires_three_times_while_it_runs_alone_is_dead_after
 
 @pytest.mark.parametrize(("kind", "expected"), [(WorkerPull, {0: True, 1: True}), (LeasePull, {})])
 def test_only_a_worker_that_isolates_suspects_loses_no_last_try_to_a_neighbour(node, kind, expected):
-    queue = Queue(node, deliveries_max=1)
+    queue = Queue(node, deliveries_max=2)
+    queue.pull(kind=kind)
+    queue.settle((Kind.NACK, 0), (Kind.NACK, 1))
     queue.pull(kind=kind)
     queue.expire()
     assert queue.pull(kind=kind) == expected
+
+
+@pytest.mark.parametrize("was_released", [False, True])
+def test_a_job_with_a_single_delivery_does_not_start_again_after_its_lease_has_expired(node, was_released):
+    queue = Queue(node, deliveries_max=1)
+    queue.pull()
+    if was_released:
+        queue.settle((Kind.RELEASE, 0), (Kind.RELEASE, 1))
+        assert len(queue.pull()) == 2
+    queue.settle((Kind.ALONE, 0), (Kind.STOPPING, 0))
+    queue.expire()
+    assert queue.pull() == {}
 
 
 def test_a_lost_lease_leaves_a_job_all_its_tries_and_no_more(node):
@@ -110,7 +124,7 @@ def test_an_ordinary_failure_or_a_stop_of_a_job_that_runs_alone_is_no_crash(node
 
 
 def test_a_job_that_is_killed_after_its_worker_was_asked_to_stop_is_not_to_blame(node):
-    queue = Queue(node, deliveries_max=1, crashes_max=1)
+    queue = Queue(node, deliveries_max=2, crashes_max=1)
     for _ in range(6):
         assert len(queue.pull()) == 2
         queue.settle((Kind.ALONE, 0), (Kind.STOPPING, 0))

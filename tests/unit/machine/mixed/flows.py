@@ -5,9 +5,11 @@ It requires this:
 - A job has its own steps in the order of its forward, and a walk that skims pages sees what single lookups see.
 - A final job is released only when every step before it has ended.
 - A cancelled flow forwards nothing and makes no dead letter, and no step of it waits once that has taken effect.
+  No job that it had then is ever delivered again, even when the first job's outcome is gone.
+- No limit and no deletion of outcomes takes a result from a final job that waits for it.
 - The outcomes that a final job reads are kept for twice the time of the first job.
 
-A seek or a new consumer runs ended jobs again, and a flow lasts only as long as its first job's outcome.
+A seek or a new consumer runs ended jobs again, unless a cancellation has reached them.
 """
 
 from __future__ import annotations
@@ -43,6 +45,8 @@ class Flows:
         """The jobs that have forwarded, and are no steps themselves."""
         self._awaited = {}
         """The steps of each final job."""
+        self._stopped = set()
+        """The jobs that an effective cancellation has reached."""
 
     def _is_known(self, tx, job):
         """Whether the job's outcome is certain to be there."""
@@ -79,7 +83,10 @@ class Flows:
                 step.flow = first
             if has_final:
                 first.flow_keep_ms = first.flow_keep_ms or min(first.keep_ms, job.keep_ms)
+                first.flow_final = first.flow_final or new[-1]
                 self._awaited[new[-1]] = steps
+                for step in steps:
+                    step.final = new[-1]
         for job in new + list(kept.values()) * has_final if tx.has_flows else ():
             run = tx.job_pages.read(_page_of(job), JobsRow).job(job.message.id[1])
             assert (run.keep_ms if run else 0) >= job.keep_ms, f"{job.message} is kept for too short a time"
@@ -101,6 +108,18 @@ class Flows:
             if job and job.is_flow_cancelled and tx.key_store.rows.get(task_key(topic.state, ref)) is None:
                 waiting = list(self._pending(tx, job, job, is_cancelled=True))
                 assert not waiting, f"{waiting} can start after the cancellation of {job.message}"
+                self._stopped.update(self._reached(tx, job, job))
+
+    def _reached(self, tx, step, first):
+        if self._is_known(tx, step) and first_of(step) is first:
+            yield step
+            for end in (each for each in step.ends.values() if each.status == "acked"):
+                for later in end.later:
+                    yield from self._reached(tx, later, first)
+
+    def delivered(self, job):
+        is_stopped = job.keep_ms and (job.first or job) in self._stopped and not job.topic.state.is_dead_letters
+        assert not is_stopped, f"{job.message} was delivered after the cancellation of its flow"
 
     def _pending(self, tx, step, first, *, is_cancelled=False):
         """Yields those of the step and its later steps that have certainly not ended."""

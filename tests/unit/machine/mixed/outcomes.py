@@ -37,6 +37,8 @@ class End:
     at_ms: int
     result: bytes = b""
     may_lack_room: bool = False
+    is_result_owed: bool = False
+    """Whether a final job awaits its result, and results had not filled the room that they then have."""
     letter: Job | None = field(default=None, repr=False)
     copy: Job | None = field(default=None, repr=False)
     """What a redrive has made of the dead letter."""
@@ -95,9 +97,13 @@ class Job:
     """Whether a redrive or a move task has taken it to another topic."""
     flow: Job | None = field(default=None, repr=False)
     """The first job of the flow of which it is a step."""
+    flow_final: Job | None = field(default=None, repr=False)
+    """For a first job, the first final job of its flow."""
     flow_keep_ms: int = 0
     """For a first job, its `keep_ms` at the first final job of its flow."""
     is_flow_cancelled: bool = False
+    final: Job | None = field(default=None, repr=False)
+    """The final job that was forwarded together with it."""
 
 
 @dataclass
@@ -168,6 +174,8 @@ class Outcomes:
             is_limited = topic.state.quotas.stored_bytes > 0 or topic.state.config.retention.bytes > 0
             job.ends[name] = End("acked", topic.consumers[name], tx.elapsed_ms, result, is_limited, progress=progress)
             job.ends[name].keep_ms = job.keep_ms
+            limits = filter(None, (topic.state.quotas.stored_bytes, topic.state.config.retention.bytes))
+            job.ends[name].is_result_owed = bool(job.final) and all(topic.state.result_bytes < 4 * n for n in limits)
             job.acked_by.add(name)
             job.first_ended_ms = min(job.first_ended_ms, tx.log_time_ms)
             self._ended(job, is_announced=job.keep_ms > 0)
@@ -214,7 +222,7 @@ class Outcomes:
         again.death = letter.death
         if letter.death is not None:
             job = letter.death[0]
-            may_stay = name not in job.topic.consumers or not self._exists(job) or first_of(job).is_flow_cancelled
+            may_stay = name not in job.topic.consumers or not self._exists(job)
             assert may_stay, f"{letter.message} was not redriven"
             if job.deaths[name].letter is letter:
                 job.deaths[name].letter = again
@@ -252,7 +260,10 @@ class Outcomes:
                     result, why = views.result(states[name])
                     is_kept = elapsed_ms < end.at_ms + end.keep_ms
                     is_refused = result is None and end.may_lack_room and "storedBytes" in why
-                    is_refused = is_refused or (result is None and end.at_ms <= job.topic.deleted_ms)
+                    is_refused = is_refused and not end.is_result_owed
+                    is_spared = last.final and self._is_there(last.final) and not last.final.ends
+                    is_spared = is_spared and first_of(last).flow_final is last.final and end.is_result_owed
+                    is_refused = is_refused or (result is None and end.at_ms <= job.topic.deleted_ms and not is_spared)
                     expected = end.result if end.result and is_kept else None
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"
                 if name in states and job.published_ms and status != "unknown":

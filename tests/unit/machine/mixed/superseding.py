@@ -2,6 +2,7 @@
 
 The model does not predict how the machine ends the older jobs. It notes what a pull has cancelled, and requires that
 the consumer has received a newer job. The deliveries then show if any job was missed.
+A pull ends the jobs of cancelled flows in the same way.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import DeadRow
 from falconq_cluster.machine.format.rows import decode_row
+from tests.unit.machine.mixed.flows import first_of
 
 
 class Superseding:
@@ -50,7 +52,9 @@ class Superseding:
         """`delivered` are the messages of the operation, which the model has not taken in yet."""
         self.has_used_a_turn = False
         topic = self._model.topics.get(operation.topic) if isinstance(operation, Pull | LeasePull | LeaseEach) else None
-        if topic is None or not self._key_of or (consumer := topic.consumers.get(operation.consumer)) is None:
+        if topic is None or (consumer := topic.consumers.get(operation.consumer)) is None:
+            return
+        if not self._key_of and not topic.state.has_cancelled_flows:
             return
         received = consumer.newest | {job.first or job for job in (topic.jobs[each.id] for each in delivered)}
         for message in {*delivered} & {*consumer.in_flight} if not getattr(operation, "attempt", "") else ():
@@ -59,20 +63,23 @@ class Superseding:
                 beside = (topic.jobs[each.id] for each in delivered if each in consumer.waiting)
                 assert not any(job in self._older(each) for each in beside), f"{message} starts beside its replacement"
         for message in [*consumer.waiting, *consumer.in_flight]:
-            if (job := topic.jobs[message.id].first or topic.jobs[message.id]) not in self._key_of:
+            job = topic.jobs[message.id].first or topic.jobs[message.id]
+            if job not in self._key_of and not first_of(job).is_flow_cancelled:
                 continue
             found = unsettled(tx.key_store.rows, topic.state, consumer.state, *message.position)
             key = keys.job_key(keys.DEAD_JOB, topic.state.number, *message.id, consumer.state.name)
             dead = decode_row(value, DeadRow) if (value := tx.key_store.rows.get(key)) else None
-            is_ended = (
-                dead and dead.successor and dead.consumer_number == consumer.state.number and not dead.is_replayed
-            )
-            if not (found.row.successor if found else is_ended):
+            is_ended = dead and dead.consumer_number == consumer.state.number and not dead.is_replayed
+            row = found.row if found else dead if is_ended else None
+            if row is None or not row.is_cancelled or (found and not row.reason):
                 continue
-            later = self._jobs[self._key_of[job]][self._jobs[self._key_of[job]].index(job) + 1 :]
-            assert {*later} & received, f"{message} was cancelled, although nothing has overtaken it"
-            assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
-            self.count += 1
+            if row.successor:
+                later = self._jobs[self._key_of[job]][self._jobs[self._key_of[job]].index(job) + 1 :]
+                assert {*later} & received, f"{message} was cancelled, although nothing has overtaken it"
+                assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
+                self.count += 1
+            elif not first_of(job).is_flow_cancelled:
+                continue
             self.has_used_a_turn |= message in consumer.waiting or not consumer.in_flight[message].is_cancelled
             if consumer.waiting.pop(message, False) is None:
                 consumer.received.add(message)

@@ -316,8 +316,10 @@ JOB_OPERATIONS = [
     (PauseFor(1000, "t", "c", "k", 9, "r"), "97ccc6cd03e8a174a163a16b09a172"),
     (CancelFlow(1000, "t", 9, 7, 2), "96ccc4cd03e8a174090702"),
     (
-        AdvanceFlows([CancelMessage(1000, "t", 7, 2, 1, 9)], [(JobRef("t", 9, 7, 2), 3)]),
-        "93ccc591972bcd03e8a17407020109919294a17409070203",
+        AdvanceFlows(
+            [CancelMessage(1000, "t", 7, 2, 1, 9)], [(JobRef("t", 9, 7, 2), 3)], [(JobRef("t", 9, 7, 2),) * 2]
+        ),
+        "94ccc591972bcd03e8a17407020109919294a17409070203919294a17409070294a174090702",
     ),
 ]
 

@@ -1,0 +1,55 @@
+"""Finds the jobs whose flow has a final job that may still run, so that `DeleteOutcomes` spares them (P33)."""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.commands.flows import JobRef
+from falconq_cluster.machine.delivery.flows import facts_key, state_of, topic_of
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, Ending, EndsRow, FactsRow, JobsRow
+from falconq_cluster.machine.format.rows import decode_row
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+_READS_MAX = 32
+"""A final job with so many consumers or redrives that it needs more reads than this is taken to be unfinished."""
+
+
+def in_open_flows(tx: Transaction, topic: TopicState, page: tuple[int, int], members: int) -> tuple[int, int]:
+    """Returns those of the page's jobs in the bit mask `members` that must stay, and the number of rows read."""
+    if not tx.has_flows or not members:
+        return 0, 0
+    pages_before = len(tx.job_pages)
+    facts = tx.job_pages.read(facts_key(topic, page[0], page[1] << PAGE_BITS), FactsRow)
+    finals = [(1 << member, state.final) for member, state in facts.flow_states]
+    for own, flow in facts.flows:
+        finals += [(own, flow.final), (own, state_of(tx, flow.first).final)] if own & members else []
+    spared = 0
+    for own, final in finals:
+        if own & members & ~spared and final is not None and _may_run(tx, final):
+            spared |= own & members
+    return spared, len(tx.job_pages) - pages_before
+
+
+def _may_run(tx: Transaction, final: JobRef) -> bool:
+    """Whether the job has not ended for some consumer, or is dead and may be retried."""
+    if (topic := topic_of(tx.state, final)) is None:
+        return False
+    # Without consumers, the job waits for the first one.
+    left = [(name, final.log_index, final.number) for name in sorted(topic.consumers) or [""]]
+    for _ in range(_READS_MAX):
+        if not left:
+            return False
+        name, log_index, number = left.pop()
+        page = topic.number, log_index, number >> PAGE_BITS
+        if (job := tx.job_pages.read(keys.job_key(keys.JOBS, *page), JobsRow).job(number)) is None:
+            continue
+        ends = tx.job_pages.read(keys.job_key(keys.JOB_ENDS, *page, name), EndsRow).ends
+        ending = next((end.ending for end in ends if end.members & job.members), None)
+        if ending is None and not job.removal:
+            return True
+        history = keys.job_key(keys.DEAD_JOB, topic.number, log_index, number, name)
+        if ending in (Ending.DEAD, Ending.REDRIVEN) and (value := tx.key_store.rows.get(history)) is not None:
+            if (copy := decode_row(value, DeadRow).copy) is None:
+                return True
+            left.append((name, copy.log_index, copy.number))
+    return True
