@@ -49,8 +49,8 @@ async def _run(node: MeasuredNode, part_count: int) -> str:
             await topic.create(workQueue=True)
     with node.period("the forwards"):
         first = (await node.call("POST", f"{jobs.path}/messages", {"message": 0, "keepOutcomeMs": HOUR_MS}))["id"]
-        then = {"topic": finals.name, "job": {"message": "final"}}
-        await _forward(jobs, *await jobs.lease(1), jobs, part_count, then=then)
+        final = {"topic": finals.name, "job": {"message": "final"}}
+        await _forward(jobs, *await jobs.lease(1), jobs, part_count, finalJob=final)
         for lease in await jobs.lease(part_count):
             await _forward(jobs, lease, steps, FAN_OUT)
     progress_ms, held = [], await steps.lease(1)

@@ -12,7 +12,7 @@ PRICES_CENTS = {"tea": 450, "cake": 380}
 
 def split(job: Job[Order]) -> None:
     job.forward(ITEMS, job.message.items, keep_key=True)
-    job.then(INVOICES, job.message.id, keep_key=True)
+    job.set_final_job(INVOICES, job.message.id, keep_key=True)
 
 
 def price(job: Job[str]) -> int:

@@ -205,7 +205,7 @@ class _Outcome(_State, frozen=True, kw_only=True):
     forwarded: Forwarded | None = None
     """The jobs that a kept job has forwarded, or None."""
     final_job: JobAddress | None = None
-    """The final job that its handler has named with `Job.then`, or None."""
+    """The final job that its handler has named with `Job.set_final_job`, or None."""
     postponed_for: str | None = None
     """The reason that its worker has given for postponing it, or None."""
     replaced_by: str | None = None

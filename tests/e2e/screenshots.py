@@ -108,7 +108,7 @@ async def run_flow(http: Http, url: str) -> str:
     published = await http.call("POST", f"{url}/albums/messages", json=album)
     photos = [{"message": f"photo-{number}.jpg"} for number in range(6)]
     final = {"topic": "albums.zips", "job": {"message": "summer"}}
-    await work("albums", "forward", ack=await take("albums", 1), topic="albums.photos", messages=photos, then=final)
+    await work("albums", "forward", ack=await take("albums", 1), topic="albums.photos", messages=photos, finalJob=final)
     *done, failed, running = await take("albums.photos", 5)
     await work(
         "albums.photos",

@@ -613,7 +613,7 @@ async def test_a_stranger_watches_a_flow_retries_its_dead_step_and_cancels_anoth
         body = {"message": {"album": "summer"}, "partitionKey": "acme", "keepOutcomeMs": 600_000}
         job = (await shop.call("POST", f"topics/{uploads}/messages", body))["id"]
         photos, final = [{"message": n} for n in range(8)], {"topic": emails, "job": {"message": "done"}}
-        await work(uploads, "forward", ack=await take(uploads), topic=thumbnails, messages=photos, then=final)
+        await work(uploads, "forward", ack=await take(uploads), topic=thumbnails, messages=photos, finalJob=final)
         await opened(page, shop.url, f"#/topics/{uploads}/messages/{job}")
 
     title, flow = page.locator(".title .badge"), page.get_by_role("region", name="Flow")

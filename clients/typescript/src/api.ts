@@ -79,7 +79,7 @@ export interface components {
             /** @description Positions of the messages. */
             ranges?: components["schemas"]["RangeAnswer"][];
             /** @description The final job of a forward. */
-            then?: components["schemas"]["JobAddressAnswer"];
+            finalJob?: components["schemas"]["JobAddressAnswer"];
         };
         /**
          * CompleteBody
@@ -290,7 +290,7 @@ export interface components {
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
-            /** @description The job that its forward has named with `then`. */
+            /** @description The final job that its forward has named. */
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The reason that a worker has given for postponing it. */
             postponedFor: string | null;
@@ -546,7 +546,7 @@ export interface components {
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
-            /** @description The job that its forward has named with `then`. */
+            /** @description The final job that its forward has named. */
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The reason that a worker has given for postponing it. */
             postponedFor: string | null;
@@ -1366,7 +1366,7 @@ export interface components {
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
-            /** @description The job that its forward has named with `then`. */
+            /** @description The final job that its forward has named. */
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The reason that a worker has given for postponing it. */
             postponedFor: string | null;

@@ -517,9 +517,9 @@ export class Client {
       pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, headers }),
       settle: (settlement, call) => this.#settle(settlement, { ...call, path: `${path}/ack`, headers }),
       forward: (id, forwarded, call) => this.#forward(path, [id], forwarded, call),
-      stepResults: <R>(id: string, signal: AbortSignal) =>
+      stepResults: <R>(id: string, signal: AbortSignal, consumer?: string) =>
         awaitedResults(jobName(topic, id), (after) =>
-          this.steps<R>(topic, id, { after, max: RESULTS_PER_PAGE, of: "awaited", signal }),
+          this.steps<R>(topic, id, { after, consumer, max: RESULTS_PER_PAGE, of: "awaited", signal }),
         ),
       settleTargets: () =>
         transport
@@ -614,9 +614,9 @@ export class Client {
     options: WithUnits<CallOptions>,
     sources?: number[],
   ): Promise<Published[]> {
-    const then = final ? `,"then":{"topic":${toJson(final.to)},"job":${final.text}}` : "";
+    const named = final ? `,"finalJob":{"topic":${toJson(final.to)},"job":${final.text}}` : "";
     const own = sources ? `,"sources":[${sources}]` : "";
-    const json = `{"ack":${toJson(ack)},"topic":${toJson(to)},"messages":[${texts}]${own}${then}}`;
+    const json = `{"ack":${toJson(ack)},"topic":${toJson(to)},"messages":[${texts}]${own}${named}}`;
     const { body } = await this.#transport.ask({ ...options, path: `${path}/forward`, json });
     return (body as { results: Published[] }).results;
   }

@@ -73,7 +73,7 @@ export interface StepsOptions extends JobOptions {
 export interface ForwardCallOptions extends CallOptions {
   /** For each message, the lease that it comes from. Without them, several kept jobs share all their steps. */
   sources?: readonly string[];
-  /** A job that is due once all steps have ended, as with `job.andThen`. */
+  /** A job that is due once all steps have ended, as with `job.setFinalJob`. */
   finalJob?: { topic: string; job: NewMessage };
 }
 

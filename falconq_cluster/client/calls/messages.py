@@ -232,13 +232,13 @@ def forward(
     messages: Sequence[Any],
     *,
     sources: Iterable[str] | None = None,
-    then: tuple[str, Any] | None = None,
+    final_job: tuple[str, Any] | None = None,
 ) -> Call[list[Published | ProblemError]]:
     """Acknowledges messages and publishes their results to the topic `to`, atomically and exactly once.
 
     `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. If the leases belong to
     several kept jobs, pass the lease that each message comes from in `sources`, so that each job has only its own
-    steps. If they belong to one kept job, `then` may name the topic and the message of a final job, as `Job.then` does.
+    steps. If they belong to one kept job, `final_job` may be a topic and a message, as for `Job.set_final_job`.
     Raises: LeaseLost.
     """
     held, places = listed(leases, "leases"), None
@@ -246,7 +246,7 @@ def forward(
         if unknown := set(named := listed(sources, "sources")) - set(held):
             raise ValueError(f"each of the sources must be among the leases, and {min(unknown)!r} is not")
         places = list(map(held.index, named))
-    final = None if then is None else (then[0], _encode_messages([then[1]])[1:-1])
+    final = None if final_job is None else (final_job[0], _encode_messages([final_job[1]])[1:-1])
     return forward_encoded(topic, consumer, held, to, _encode_messages(messages), sources=places, final=final)
 
 
@@ -261,12 +261,12 @@ def forward_encoded(
     final: tuple[str, bytes] | None = None,
 ) -> Call[list[Published | ProblemError]]:
     """Like `forward`, for messages that are encoded. `messages` is a JSON array."""
-    then = None if final is None else {"topic": final[0], "job": msgspec.Raw(final[1])}
+    named = None if final is None else {"topic": final[0], "job": msgspec.Raw(final[1])}
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "forward"),
         _results,
-        body(ack=leases, topic=to, messages=msgspec.Raw(messages), sources=sources, then=then),
+        body(ack=leases, topic=to, messages=msgspec.Raw(messages), sources=sources, finalJob=named),
         JSON,
     )
 

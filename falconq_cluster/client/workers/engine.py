@@ -767,10 +767,14 @@ class Engine:
         if self._leases_of(job).report(progress):
             self._call(self._has_outcomes.set)
 
-    def _read_results(self, job: Job, result_type: Any, after: str | None) -> Future[tuple[list[Any], str | None]]:
+    def _read_results(
+        self, job: Job, result_type: Any, consumer: str | None, after: str | None
+    ) -> Future[tuple[list[Any], str | None]]:
         """Begins to read one page of the results before a final job, in its handler's thread."""
         topic = self._source_of(job).topic
-        call = steps(topic, job.id, result_type=result_type, count=RESULTS_PER_PAGE, after=after, awaited=True)
+        call = steps(
+            topic, job.id, consumer=consumer, result_type=result_type, count=RESULTS_PER_PAGE, after=after, awaited=True
+        )
 
         async def read() -> tuple[list[Any], str | None]:
             page = await self._ask(call, self.timeout_s)

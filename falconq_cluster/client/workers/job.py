@@ -51,8 +51,8 @@ class WorkerLink(NamedTuple):
     """What a handler can ask of its worker, in the handler's thread."""
 
     report: Callable[[Job, Progress], None]
-    read_results: Callable[[Job, Any, str | None], Future[tuple[list[Any], str | None]]]
-    """Takes a final job, a result type and a page's cursor, and gives that page's step results and the next cursor."""
+    read_results: Callable[[Job, Any, str | None, str | None], Future[tuple[list[Any], str | None]]]
+    """Takes a final job, a result type, a consumer and a cursor, and gives one page of results and the next cursor."""
 
 
 class JobState(TypedDict, total=False):
@@ -63,7 +63,7 @@ class JobState(TypedDict, total=False):
     raw: bytes
     """This is the cache of `Message.raw`."""
     forwarded: Forward | None
-    """What the handler has passed to `forward`, or None if it has called only `then`."""
+    """What the handler has passed to `forward`, or None if it has called only `set_final_job`."""
     encoded: list[bytes]
     """The forwarded messages as JSON."""
     final_job: FinalJob
@@ -122,14 +122,14 @@ class Job(Message, Generic[Body], frozen=True):
             self.__dict__["forwarded"] = Forward(to, before.messages + given)
             self.__dict__.setdefault("encoded", []).extend(encoded)
 
-    def then(self, to: str, message: Any, *, keep_key: bool = False, keep_priority: bool = False) -> None:
+    def set_final_job(self, to: str, message: Any, *, keep_key: bool = False, keep_priority: bool = False) -> None:
         """Names a final job in the topic `to`, which runs once all steps of this job have ended, in whichever way.
 
         The steps are what this job forwards, and all that those forward. The final job is published together with
         them, and reads their results with `step_results`. This job needs a kept outcome. The final job runs at the
         latest when the `keep_outcome_ms` of the flow's first job has passed since this job's end.
         """
-        _refuse_copy(self, "then")
+        _refuse_copy(self, "set_final_job")
         if (before := self.final_job) is not None:
             raise ValueError(f"job {self.id} already has a final job in {before.topic!r}, and can have only one")
         [self.__dict__["encoded_final"]] = self._encoded([message], keep_key=keep_key, keep_priority=keep_priority)
@@ -148,8 +148,12 @@ class Job(Message, Generic[Body], frozen=True):
 
         return [encode_message(in_trace(kept(new_message(each)), trace_headers())) for each in messages]
 
-    def step_results(self, result_type: type[Result] | UnionType | None = None) -> Iterator[Result]:
+    def step_results(
+        self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
+    ) -> Iterator[Result]:
         """In a final job, yields the results of the steps before it in the order of their forwards, page by page.
+
+        If several consumers process the steps, `consumer` names the one whose results count.
 
         Raises: JobFailed at once if a step has failed, and another JobError if one has not ended or is not known. The
         job's next try sees the result of a step that was retried meanwhile.
@@ -160,17 +164,19 @@ class Job(Message, Generic[Body], frozen=True):
         def pages(results: list[Result], after: str | None) -> Iterator[Result]:
             yield from results
             while after is not None:
-                results, after = read(self, result_type, after).result()
+                results, after = read(self, result_type, consumer, after).result()
                 yield from results
 
-        return pages(*read(self, result_type, None).result())
+        return pages(*read(self, result_type, consumer, None).result())
 
-    async def step_results_async(self, result_type: type[Result] | UnionType | None = None) -> AsyncIterator[Result]:
+    async def step_results_async(
+        self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
+    ) -> AsyncIterator[Result]:
         """Like `step_results`, for `async for` in an `async` handler."""
         _refuse_copy(self, "step_results_async")
         read, after = self.__dict__["worker"].read_results, None
         while True:
-            results, after = await asyncio.wrap_future(read(self, result_type, after))
+            results, after = await asyncio.wrap_future(read(self, result_type, consumer, after))
             for each in results:
                 yield each
             if after is None:
@@ -243,7 +249,7 @@ class Job(Message, Generic[Body], frozen=True):
 
     @property
     def final_job(self) -> FinalJob | None:
-        """What the handler has passed to `then`, as `(topic, message)`, or None."""
+        """What the handler has passed to `set_final_job`, as `(topic, message)`, or None."""
         return self.__dict__.get("final_job")
 
     @property

@@ -77,7 +77,7 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         bool, describe("Whether it is `skipped` because its consumer was moved past it or deleted. That is no success.")
     ]
     forwarded: Annotated[ForwardedAnswer | None, describe("The jobs that an `acked` job has forwarded, if it is kept.")]
-    final_job: Annotated[JobAddressAnswer | None, describe("The job that its forward has named with `then`.")]
+    final_job: Annotated[JobAddressAnswer | None, describe("The final job that its forward has named.")]
     postponed_for: Annotated[str | None, describe("The reason that a worker has given for postponing it.")]
     replaced_by: Annotated[str | None, describe("Id of the newer unique job for which it was `cancelled`.")]
     redrives: Annotated[int, describe("How often the job was redriven.")]

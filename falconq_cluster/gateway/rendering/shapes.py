@@ -130,7 +130,7 @@ class RangeAnswer(msgspec.Struct, frozen=True):
     id: Annotated[str, describe("Id of the first message; the number after the dot rises by one for each next.")]
 
 
-class BatchResultsAnswer(msgspec.Struct, frozen=True):
+class BatchResultsAnswer(msgspec.Struct, rename="camel", frozen=True):
     """The outcome of a batch: one result per message or, with `Prefer: return=minimal`, ranges of positions."""
 
     results: Annotated[
@@ -139,4 +139,4 @@ class BatchResultsAnswer(msgspec.Struct, frozen=True):
     ] = msgspec.UNSET
     count: Annotated[int | msgspec.UnsetType, describe("Number of messages; all are stored.")] = msgspec.UNSET
     ranges: Annotated[list[RangeAnswer] | msgspec.UnsetType, describe("Positions of the messages.")] = msgspec.UNSET
-    then: Annotated[JobAddressAnswer | msgspec.UnsetType, describe("The final job of a forward.")] = msgspec.UNSET
+    final_job: Annotated[JobAddressAnswer | msgspec.UnsetType, describe("The final job of a forward.")] = msgspec.UNSET

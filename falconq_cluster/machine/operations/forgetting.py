@@ -281,7 +281,7 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
     if timer.kind == KeptKind.RESULT:
         job = row.job(timer.number)
         spared, read_count = in_open_flows(tx, topic, (timer.log_index, page), 0 if job is None else job.members)
-        is_deleted = job is None or (not spared and timer.until_ms - job.keep_ms <= sweep.ended_ms)
+        is_deleted = job is None or (not spared and _was_stored_before(tx, topic, sweep, timer, job))
         cost += read_count + len(rows.get(key) or b"") // _BYTES_PER_KEY
     elif timer.kind == KeptKind.PAGE and row.runs and row.is_finished and timer.until_ms > tx.elapsed_ms:
         members, read_count = _swept_members(tx, topic, sweep, (timer.log_index, page), row)
@@ -292,6 +292,15 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
     if is_deleted:
         tx.put_outcome(topic, key, None)
     return timer._replace(consumer=timer.consumer + "\0"), cost, is_deleted
+
+
+def _was_stored_before(tx: Transaction, topic: TopicState, sweep: Sweep, result: Kept, job: JobRun) -> bool:
+    if result.until_ms - job.keep_ms > sweep.ended_ms:
+        return False
+    # Another consumer's final job may have raised `keep_ms` since, which makes the result seem older than it is.
+    key = keys.job_key(keys.JOB_ENDS, topic.number, job.log_index, job.number >> PAGE_BITS, result.consumer)
+    ends = tx.job_pages.read(key, EndsRow).ends if tx.has_flows else ()
+    return not any(end.members & job.members and sweep.removed_ms < end.at_ms <= tx.log_time_ms for end in ends)
 
 
 def _swept_members(tx: Transaction, topic: TopicState, sweep: Sweep, page: Page, row: JobsRow) -> tuple[int, int]:

@@ -424,7 +424,10 @@ class _Message:
         if consumer is None or at is None or self.only_for not in (0, keys.consumer_hash(name)):
             return False
         ends = (self._end_in(row) for row in self._ends.values()) if self._run is not None else ()
-        are_times_in_order = self._machine.state.clock.set_back_index < self._log_index
+        clock = self._machine.state.clock
+        # Times can be compared only if both the job and the consumer are certainly from after a reset of the clock.
+        is_created_since = not clock.offset_ms or consumer.created_ms > clock.set_back_ms + clock.offset_ms
+        are_times_in_order = is_created_since and clock.set_back_index < self._log_index
         if are_times_in_order and any(
             0 < ms <= consumer.created_ms for ms in ((removal and removed_ms) or 0, *(e.at_ms for e in ends if e))
         ):

@@ -82,7 +82,7 @@ const steps = {
   },
   join(lists, _, job) {
     job.forward(topic, lists.map((steps, number) => ({ message: { name: `step ${number}`, steps } })));
-    job.andThen(topic, { message: { name: "final", steps: [["gather"]] } });
+    job.setFinalJob(topic, { message: { name: "final", steps: [["gather"]] } });
   },
   async gather(_, __, job) {
     const results = [];

@@ -14,7 +14,7 @@ from tests.cluster.support.pages import DOCS, fenced
 
 ABOUT_JOBS = "publishing workers results flows retries cancel topics tenants schedules unique-jobs exactly-once"
 TOPIC = re.compile(
-    r"(?:publish|publish_batch|worker|forward|then|andThen|put_?[Cc]onsumer|put_?[Ss]chedule)(?:<.*?>)?\(\"([a-z.-]+)\""
+    r"(?:publish|publish_batch|worker|forward|set_final_job|setFinalJob|put_?[Cc]onsumer|put_?[Ss]chedule)(?:<.*?>)?\(\"([a-z.-]+)\""
     r"|/v1/topics/([a-z.-]+)"
 )
 

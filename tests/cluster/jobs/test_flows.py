@@ -57,7 +57,7 @@ class Album:
     def post_forward(self, job):
         """Sends a forward with a final job once, with the token of `as_worker`, and returns the response's status."""
         body = {"ack": [job.lease.id], "topic": self.photos, "messages": [{"message": 0}]}
-        body["then"] = {"topic": self.photos, "job": {"message": "zip"}}
+        body["finalJob"] = {"topic": self.photos, "job": {"message": "z" * 9000}}
         url = f"{self.nodes[self.client.cluster().leader].url}/v1/topics/{self.albums}/consumers/c/forward"
         return urllib3.request(
             "POST",
@@ -94,7 +94,7 @@ class Album:
     def begin(self, photos, keep="1h", key="acme"):
         """Publishes an album, forwards its photos with a final job, and returns its id."""
         published = self.client.publish(self.albums, "album", keep_outcome_ms=keep, partition_key=key)
-        self.forward(self.albums, *self.take(self.albums), photos, then=(self.zips, "zip"))
+        self.forward(self.albums, *self.take(self.albums), photos, final_job=(self.zips, "zip"))
         return published.id
 
     def complete(self, *jobs):
@@ -104,14 +104,14 @@ class Album:
     def final_status(self, album):
         return self.client.job(self.zips, self.client.job(self.albums, album).final_job.id).status
 
-    def run_final(self):
+    def run_final(self, consumer=None):
         """Lets a worker run the final job once it is due. Returns what that has read, or the error that it got."""
         seen, worker = [], self.client.worker(self.zips, "c")
 
         @worker.handler
         def read(job):
             try:
-                seen.append(list(job.step_results()))
+                seen.append(list(job.step_results(consumer=consumer)))
             except Exception as error:  # noqa: BLE001 (the test looks at it)
                 seen.append(error)
 
@@ -160,9 +160,9 @@ def test_a_step_that_fails_or_is_removed_does_not_block_the_final_job(album, fat
 def test_a_retry_blocks_nothing_and_counts_once_and_a_repeated_forward_adds_no_second_final_job(album):
     first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
     [job] = album.take(album.albums)
-    steps = album.forward(album.albums, job, [0, 1], then=(album.zips, "zip"))
+    steps = album.forward(album.albums, job, [0, 1], final_job=(album.zips, "zip"))
     album.kill_leader()
-    assert [each.id for each in album.forward(album.albums, job, [0, 1], then=(album.zips, "zip"))] == [
+    assert [each.id for each in album.forward(album.albums, job, [0, 1], final_job=(album.zips, "zip"))] == [
         each.id for each in steps
     ]
     one, two = album.take(album.photos, 2)
@@ -372,9 +372,17 @@ def test_a_deleted_consumer_does_not_fail_a_step_that_another_one_has_done(album
     assert album.counts(first)[1] == (2, 2, 0)
 
 
+def test_a_final_job_chooses_between_the_results_of_two_consumers(album):
+    album.client.put_consumer(album.photos, "audit")
+    album.begin([0])
+    album.complete(*album.take(album.photos))
+    album.client.pull(album.photos, "audit", wait_ms=20_000)[0].ack(result="seen")
+    assert album.run_final(consumer="c") == [0]
+
+
 @pytest.mark.parametrize("owner", ["token", "topic"])
 def test_a_final_job_does_not_use_up_the_rate_that_its_own_forward_needs(album, owner):
-    rate = {"publishesPerSecond": 1}
+    rate = {"bytesPerSecond": 1024}
     album.client.put_topic(album.photos, {"quotas": rate} if owner == "topic" else {})
     album.client.publish(album.albums, "album", keep_outcome_ms="1h")
     with album.as_worker(rate if owner == "token" else {}):
@@ -383,7 +391,7 @@ def test_a_final_job_does_not_use_up_the_rate_that_its_own_forward_needs(album, 
 
 def test_a_final_job_that_goes_on_without_a_failed_step_stands_for_it(album):
     first = album.begin(["part"])
-    album.forward(album.photos, *album.take(album.photos), ["good", "bad"], then=(album.zips, "inner"))
+    album.forward(album.photos, *album.take(album.photos), ["good", "bad"], final_job=(album.zips, "inner"))
     bad, good = album.take(album.photos, 2)
     album.complete(good)
     bad.reject("it is blurred")
@@ -404,7 +412,7 @@ def test_final_jobs_that_fill_their_topic_leave_room_for_those_that_they_wait_fo
         while len(firsts) < 100:
             firsts.append(album.begin(["part"]))
     for part in album.take(album.photos, len(firsts)):
-        album.forward(album.photos, part, [0], then=(album.zips, "inner"))
+        album.forward(album.photos, part, [0], final_job=(album.zips, "inner"))
     for topic in (album.photos, album.zips, album.zips):
         for job in album.take(topic, len(firsts)):
             job.ack()
@@ -442,7 +450,7 @@ def test_workers_join_stages_and_nested_flows_and_an_album_without_photos(album)
     def split(job):
         if isinstance(job.message, list):
             job.forward(album.photos, job.message)
-            job.then(album.zips, "zip", keep_key=True)
+            job.set_final_job(album.zips, "zip", keep_key=True)
         return job.message
 
     splitter.handler(split)
@@ -517,9 +525,9 @@ def test_a_forward_beyond_the_limit_or_without_a_kept_outcome_is_refused_whole(a
     album.client.publish(album.albums, "not kept")
     [job] = album.take(album.albums)
     with pytest.raises(PreconditionFailed, match="keepOutcomeMs"):
-        album.forward(album.albums, job, [0], then=(album.zips, "zip"))
+        album.forward(album.albums, job, [0], final_job=(album.zips, "zip"))
     with pytest.raises(BadRequest, match="no delay"):
-        album.forward(album.albums, job, [0], then=(album.zips, NewMessage("zip", delay_ms=5)))
+        album.forward(album.albums, job, [0], final_job=(album.zips, NewMessage("zip", delay_ms=5)))
     assert album.client.job(album.albums, job.id).status == "running"
 
 

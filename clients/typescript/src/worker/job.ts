@@ -21,11 +21,12 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, re
     job.progress = value;
   };
   const forward: Job["forward"] = (to, messages, options) => addForward(delivery, lease, to, messages, options);
-  const andThen: Job["andThen"] = (to, message, options) => addFinal(delivery, lease, to, message, options);
-  const stepResults: Job["stepResults"] = () => results(delivery.id, lease.signal);
+  const setFinalJob: Job["setFinalJob"] = (to, message, options) =>
+    addFinal(delivery, lease, to, message, options);
+  const stepResults: Job["stepResults"] = (options) => results(delivery.id, lease.signal, options?.consumer);
   // These are not enumerable, because a job with a function could not be posted to another thread.
   Object.defineProperty(job, "setProgress", { value: setProgress, writable: true });
-  Object.defineProperty(job, "andThen", { value: andThen, writable: true });
+  Object.defineProperty(job, "setFinalJob", { value: setFinalJob, writable: true });
   Object.defineProperty(job, "stepResults", { value: stepResults, writable: true });
   return Object.defineProperty(job, "forward", { value: forward, writable: true });
 }

@@ -22,16 +22,17 @@ export interface Job<T = unknown> extends Delivery<T> {
    */
   forward(to: string, messages: readonly NewMessage[], options?: ForwardOptions): void;
   /**
-   * Names a final job, which runs once all steps of this job have ended, in whichever way: `job.andThen("zips",
+   * Names a final job, which runs once all steps of this job have ended, in whichever way: `job.setFinalJob("zips",
    * { message: album })`. The steps are what this job forwards, and all that those forward. This job needs a kept
    * outcome. The final job runs at the latest when the `keepOutcomeMs` of the flow's first job has passed.
    */
-  andThen(to: string, message: NewMessage, options?: ForwardOptions): void;
+  setFinalJob(to: string, message: NewMessage, options?: ForwardOptions): void;
   /**
    * In a final job, yields the results of the steps before it in the order of their forwards, page by page.
    * It throws `JobFailed` at once if a step has failed, and another `JobError` if one has not ended or is not known.
+   * If several consumers process the steps, `consumer` names the one whose results count.
    */
-  stepResults<R = unknown>(): AsyncIterable<R>;
+  stepResults<R = unknown>(options?: { consumer?: string }): AsyncIterable<R>;
 }
 
 /** What is published together with an acknowledgement. Each text is the JSON of a message. */
@@ -131,7 +132,7 @@ export interface Queue<T = unknown> {
   pull(options: PullOptions & Pick<Settlement, "ack">, extras: PullExtras): Promise<Pulled<T>>;
   settle(settlement: Settlement, options: CallOptions): Promise<Settled>;
   forward(leaseId: string, forwarded: Forwarded, options: Pick<Call, "signal" | "mayPause">): Promise<unknown>;
-  stepResults<R>(id: string, signal: AbortSignal): AsyncIterable<R>;
+  stepResults<R>(id: string, signal: AbortSignal, consumer?: string): AsyncIterable<R>;
   /** Returns where another thread can post a settlement. */
   settleTargets(): Target[];
   readTopic(options: CallOptions, isFresh?: boolean): Promise<Settings>;

@@ -41,7 +41,7 @@ class FinalJobBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     job: Annotated[msgspec.Raw, describe("Its message, without a delay or `expiresAt`.", **reference(PublishBody))]
 
 
-class ForwardBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ForwardBody(msgspec.Struct, rename="camel", forbid_unknown_fields=True, frozen=True):
     """The leases of processed messages, and the messages that result from them."""
 
     ack: Annotated[
@@ -51,14 +51,14 @@ class ForwardBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     topic: Annotated[str | None, describe("Topic to publish `messages` to.")] = None
     messages: Annotated[
         Annotated[list[Message], msgspec.Meta(max_length=MESSAGES_MAX)],
-        describe("Messages to publish. There is at least one, unless the request has `then`."),
+        describe("Messages to publish. There is at least one, unless the request has `finalJob`."),
     ] = []
     sources: Annotated[
         Annotated[list[Annotated[int, msgspec.Meta(ge=0, le=LEASES_MAX)]], msgspec.Meta(max_length=MESSAGES_MAX)]
         | None,
         describe("For each message, the position in `ack` of the job whose step it is; default: all jobs share it."),
     ] = None
-    then: Annotated[
+    final_job: Annotated[
         FinalJobBody | None, describe("The final job. `ack` must be one lease, of a job with `keepOutcomeMs`.")
     ] = None
 
@@ -101,7 +101,7 @@ class ForwardRoutes(Routes):
         body = await self._read_body(request, ForwardBody)
         _check_shape(body)
         batch = self._batch(request, topic if body.topic is None else body.topic, "topic", body.messages)
-        final = None if body.then is None else self._final(request, body.then)
+        final = None if body.final_job is None else self._final(request, body.final_job)
         await self._wait_min_index(request)
         forward = ForwardRequest(
             topic=topic, consumer=consumer, lease_ids=body.ack, results=batch, sources=body.sources or (), final=final
@@ -112,7 +112,7 @@ class ForwardRoutes(Routes):
         if final is not None:
             log_index, _, number = (first.id or "").partition(".")  # The final job has the id after those of the steps.
             address = JobAddressAnswer(final.topic, f"{log_index}.{int(number) + len(body.messages)}")
-            shown = b'%b,"then":%b}\n' % (shown.rstrip()[:-1], msgspec.json.encode(address))
+            shown = b'%b,"finalJob":%b}\n' % (shown.rstrip()[:-1], msgspec.json.encode(address))
         return Response(shown, index=first.index, headers=answers.REPLAYED if first.duplicate else {}, about=forward)
 
     def _batch(self, request: Request, topic: str, field: str, messages: Sequence[msgspec.Raw]) -> PublishBatch:
@@ -128,24 +128,24 @@ class ForwardRoutes(Routes):
 
     def _final(self, request: Request, body: FinalJobBody) -> PublishBatch:
         try:
-            batch = self._batch(request, body.topic, "then.topic", [body.job])
+            batch = self._batch(request, body.topic, "finalJob.topic", [body.job])
         except FalconQError as error:
             if error.code.code == "forbidden":
                 raise
-            raise bad_field("then", f"the final job is invalid: {error.message}", code=error.code.code) from error
+            raise bad_field("finalJob", f"the final job is invalid: {error.message}", code=error.code.code) from error
         options = batch.options.get(0, NO_OPTIONS)
         times = options.delay_ms, options.due_ms, options.ttl_ms, options.expires_ms
         if any(times) or options.expected_last_offset is not None:
             text = "a final job is due when its steps have ended, so it has no delay, expiry or expected offset"
-            raise bad_field("then", text)
+            raise bad_field("finalJob", text)
         return batch
 
 
 def _check_shape(body: ForwardBody) -> None:
     """Raises: bad_request."""
-    if body.topic is None and (body.messages or body.then is None):
+    if body.topic is None and (body.messages or body.final_job is None):
         raise bad_field("topic", f"field 'topic' is missing; send {_HINT}")
-    if not body.messages and body.then is None:
+    if not body.messages and body.final_job is None:
         raise bad_field("messages", "field 'messages' needs at least one message; to publish none, use …/ack")
     if body.sources is not None and (
         len(body.sources) != len(body.messages) or max(body.sources, default=0) >= len(body.ack)

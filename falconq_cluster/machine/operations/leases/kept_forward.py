@@ -34,7 +34,7 @@ from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
 
 _NOT_KEPT = (
-    "a job with 'then' needs a kept outcome, whose time is also the longest wait for its steps; "
+    "a job with 'finalJob' needs a kept outcome, whose time is also the longest wait for its steps; "
     "publish it with 'keepOutcomeMs', or give its topic that setting"
 )
 
@@ -107,7 +107,7 @@ class KeptForward:
         ):
             return f"each of the {self._count} messages needs a source among the {lease_count} leases"
         if final is not None and (lease_count > 1 or [part.count for part in final.parts] != [1]):
-            return "a forward with 'then' acknowledges one job, and has one final job"
+            return "a forward with 'finalJob' acknowledges one job, and has one final job"
         return "a forward has only one final job" if self._is_only_final and self._final else None
 
     def _refusal_of_final(self, final: AppendMany) -> Refused | None:

@@ -562,7 +562,8 @@ class FlowRun(OutcomeRun):
         super()._set_up()
         self.workload.set_rate("dead letters", 0.9)
         self.weights |= {AppendManyKept: 1, AppendMany: 0, ForwardSteps: 8, AdvanceFlows: 6, ReleaseDelayed: 2}
-        self.weights |= {CancelFlow: self.workload.pick(0, 0.3, 1), CancelJobs: 0.3}
+        self.weights |= {CancelFlow: self.workload.pick(0, 1, 4), CancelJobs: 0.3}
+        self.weights |= {kind: self.workload.pick(0, 1) for kind in (Seek, DeleteOutcomes)}
 
     def _step(self):
         """Workers keep up beside the random operations, because a flow ends only when each of its steps has."""
@@ -576,7 +577,7 @@ class FlowRun(OutcomeRun):
                     item = acks.items.pop()
                     forward = forward_of(w, leased.consumer, [(item.partition, item.offset, item.nonce)])
                     self._apply(UseReserve(RESERVE_PERCENT), forward)
-                self._apply(acks)
+                self._apply(SettleJobs(0, acks.topic, acks.consumer, acks.items, [b"1"] * len(acks.items), {}))
         if advance := self._generate(AdvanceFlows):
             self._apply(advance)
 
