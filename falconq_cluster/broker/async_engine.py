@@ -34,6 +34,7 @@ class AsyncEngine:
         An operation that is not accepted gets its error as its result.
         """
         results: dict[int, ProposalResult | FalconQError] = {}
+        waiters: list[Cancellable] = []
 
         def begin(done: Callable[[None], None]) -> None:
             def note(number: int, result: ProposalResult | FalconQError) -> None:
@@ -43,11 +44,16 @@ class AsyncEngine:
 
             for number, operation in enumerate(operations):
                 try:
-                    self._engine.submit(operation, deadline_ms=deadline_ms, done=partial(note, number))
+                    waiters.append(self._engine.submit(operation, deadline_ms=deadline_ms, done=partial(note, number)))
                 except FalconQError as error:
                     note(number, detached(error))
 
-        await self.result_of(begin)
+        try:
+            await self.result_of(begin)
+        except asyncio.CancelledError:
+            for waiter in waiters:
+                waiter.cancel()
+            raise
         return [results[number] for number in range(len(operations))]
 
     async def rest(self, ms: int) -> None:

@@ -108,6 +108,7 @@ class Broker:
         self.begin_publish = publisher.publish
         self.check_room, self._plan_beside = publisher.check_room, publisher.plan_beside
         self.refusal, self.turned_away = engine.refusal, engine.limits.turned_away
+        self.renew_session, self.before_forwarding = engine.renew_session, engine.before_forwarding
         self._pulls = Dispatcher(engine)
         self.responses, self.work = self._pulls.responses, self._pulls.work
         self._settler = Settler(engine)

@@ -140,6 +140,8 @@ class BrokerEngine:
         self._viewed: tuple[Machine, Reader] | None = None
         self.before_commands: list[Callable[[], None]] = []
         """These are called just before commands are made, so that operations that were held back can still join."""
+        self.before_forwarding: list[Callable[[], None]] = []
+        """These are called just before commands are sent to the leader, which `renew_session` can still prevent."""
 
     @property
     def raft(self) -> RaftView:
@@ -216,6 +218,15 @@ class BrokerEngine:
         )
         for stop in (self._opening.stop, self.upkeep.stop, *waits, self.outbox.stop):
             stop()
+
+    def renew_session(self) -> None:
+        """Sends no more commands of this session, and opens another one (P31).
+
+        Commands never change, so only this withdraws a cancelled operation from one. The other operations that were not
+        applied are proposed again in the new session.
+        """
+        if self._is_running and self._opening.is_open:
+            self._opening.begin()
 
     def refusal(self) -> FalconQError | None:
         """Returns the error for a request that needs the leader or would wait, if this node is unfit."""
@@ -305,8 +316,11 @@ class BrokerEngine:
             self._raft.request_step()
         elif leader is not None and leader != self._raft.node_id:
             self._batch_waiting()
-            for sequence, command in self.outbox.unsent():
-                self._raft.send(leader, Forward(self.outbox.epoch, sequence, command))
+            for check in self.before_forwarding:
+                check()
+            if self._opening.is_open:
+                for sequence, command in self.outbox.unsent():
+                    self._raft.send(leader, Forward(self.outbox.epoch, sequence, command))
 
     def _batch_waiting(self) -> None:
         for submit_held in self.before_commands:

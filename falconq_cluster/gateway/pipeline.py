@@ -173,10 +173,6 @@ class Pipeline:
         if self.has_operators_address and connection.source is Source.CLIENT and operation.is_for_operators:
             text = f"{request.route.pattern} is for operators: send the request to the node's admin_address"
             raise FalconQError("route_not_found", text)
-        if (late_after_ns := self._pauses.late_after_ns) is not None and request.started_ns > late_after_ns:
-            self._pauses.check()
-        if connection.is_stale:
-            raise FalconQError("not_ready", "the node was paused for longer than request_timeout_ms; nothing was done")
         if (unfit := self._service.unfit) is not None and not (unfit.serves_reads or operation.is_diagnostic):
             raise self._service.turned_away(unfit)
         if connection.is_spare and not operation.is_probe:
@@ -186,6 +182,9 @@ class Pipeline:
             text = f"the node has {limits.requests_max} requests in progress; try again shortly"
             raise FalconQError("overloaded", text)
         connection.needs_open_client = operation.has_large_responses and operation.changes
+        connection.is_writing = operation.changes
+        if request.started_ns > self._pauses.check_after_ns:
+            self._pauses.check(connection)
         if operation.has_large_responses:
             if connection.needs_open_client and connection.has_client_closed():
                 text = "the client has closed its sending side; keep the connection open while a request takes messages"

@@ -112,12 +112,19 @@ class Gateway:
             slow_ms=limits.slow_request_ms,
             tracing=tracing,
         )
-        self._pauses = PauseGuard(clock, limits.request_timeout_ms, self._drop_connections)
-        self._pipeline = Pipeline(
+        self._pauses = PauseGuard(
+            clock,
+            limits.request_timeout_ms,
+            busy=lambda: self._pipeline.busy,
+            drop_connections=self._drop_connections,
+            renew_session=service.renew_session,
+        )
+        service.before_forwarding.append(self._pauses.notice)
+        self._pipeline: Pipeline = Pipeline(
             service=service,
             node=node,
             access=self.access,
-            relay=Relay(shards, self.access, limits, self._recorder.span_of),
+            relay=Relay(shards, self.access, limits, self._recorder.span_of, self._pauses),
             origins=self._origins,
             metrics=metrics,
             limits=limits,
@@ -221,7 +228,7 @@ class Gateway:
         listener = ClientListener(make_protocol, tls, handshake_seconds)
         await listener.open(address.host, address.port)
         self._listeners.append(listener)
-        self._pauses.check()
+        self._pauses.start()
         return Address(address.host, listener.port)
 
     def _advice_to_probes(self) -> dict[str, str]:
@@ -238,8 +245,7 @@ class Gateway:
         """Closes all connections without reading them, and returns their number."""
         connections = [] if self._server is None else self._server.connections
         for connection in connections:
-            cast(ClientConnection, connection).is_stale = True
-            connection.force_close()
+            cast(ClientConnection, connection).drop()
         return len(connections) + sum(listener.drop_waiting() for listener in self._listeners)
 
     def _shared_server(self) -> BoundedServer:

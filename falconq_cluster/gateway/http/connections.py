@@ -11,6 +11,9 @@ from __future__ import annotations
 import asyncio
 import re
 import select
+import socket
+import struct
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Any, cast
@@ -35,6 +38,8 @@ SPARE_SECONDS = 2.0
 """How long a spare connection may take to send its request, and how long a connection stays open after `dismiss`."""
 QUOTED_BYTES = re.compile(r"[:\s]*(bytearray\(|\bb['\"]).*", re.DOTALL)
 """Matches the request's bytes that aiohttp quotes in a parse error. They are removed, because they may hold a token."""
+_LAST_DATA_RECEIVED = struct.Struct("52xI")
+"""The field `tcpi_last_data_recv` of Linux's `struct tcp_info`."""
 
 
 class Source(Enum):
@@ -126,7 +131,9 @@ class ClientConnection(RequestHandler):
         "is_half_closed",
         "is_spare",
         "is_stale",
+        "is_writing",
         "needs_open_client",
+        "on_lost",
         "owner",
         "source",
         "usage",
@@ -141,13 +148,16 @@ class ClientConnection(RequestHandler):
         self.is_spare = False
         """Whether the connection is beyond the limit."""
         self.is_stale = False
-        """Whether it was closed because the process woke from a long pause. Requests read from it must not start."""
+        """Whether it was closed because the process woke from a pause. Requests read from it must not start."""
+        self.is_writing = False
+        """Whether its latest request may change the cluster's state."""
+        self.on_lost: Callable[[], None] | None = None
         self.is_half_closed = False
         """Whether the client has closed its sending side."""
         self.needs_open_client = False
         """Whether the current request must end as soon as the client closes its sending side.
 
-        This holds for streams and for requests that take messages, because such a client may be gone.
+        Such a client may be gone. That matters to streams, requests that take messages, and writes after a pause.
         """
         self.usage: Usage | None = None
         """The quota counters of the token whose request is in progress on this connection."""
@@ -199,6 +209,21 @@ class ClientConnection(RequestHandler):
             self._closing.register(connected.fileno(), select.POLLRDHUP)
         return self.is_half_closed or bool(self._closing.poll(0))
 
+    def silence_ms(self) -> int:
+        """Returns how long ago the kernel received the client's last byte, or 0 if the socket is closed."""
+        connected = None if self.transport is None else self.transport.get_extra_info("socket")
+        if connected is None or connected.fileno() < 0:
+            return 0
+        info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
+        return int(_LAST_DATA_RECEIVED.unpack(info)[0])
+
+    def drop(self) -> None:
+        """Closes the connection, which cancels its request, and lets no request start that was already read."""
+        self.is_stale = True
+        if self.transport is not None:
+            self.transport.abort()  # An orderly close may wait for the client, and so would the cancellation.
+        self.force_close()
+
     async def drained(self) -> None:
         """Returns when the client has read enough to be written to. Raises: ConnectionError when it is gone."""
         await self._drain_helper()
@@ -239,6 +264,8 @@ class ClientConnection(RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         if self._dismissal is not None:
             self._dismissal.cancel()
+        if self.on_lost is not None:
+            self.on_lost()
         disown(self)
         self._bounded.lost(self)
         super().connection_lost(exc)

@@ -1,49 +1,108 @@
-"""Keeps a process that wakes from a long pause from carrying out the requests that have waited in its sockets (P31).
+"""Keeps a process that wakes from a pause from carrying out the writes that their clients have given up (P31).
 
-Their clients gave up long ago, and may since have done the opposite through another node. A request's deadline can't
-help, because it begins only when the request is read.
+Such a client has repeated its request through another node, and may since have done the opposite. A request's deadline
+can't help, because it begins only when the request is read, and clients leave long before it ends.
+
+Rules:
+- A write that arrived before the process woke goes on only while its client keeps the connection open.
+- After a pause that is longer than the request timeout, all connections are closed, because a proxy may hide that its
+  client has left.
+- The process may wake anywhere, so it looks for a pause before it begins a write, and before it sends one to a peer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import structlog
 
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.connections import ClientConnection
 
 log = structlog.get_logger(__name__)
 
 PERIOD_MS = 200
-PAUSE_MS_MIN = 2000
-"""The shortest pause that closes connections, however short the request timeout is. Mere load causes shorter ones."""
+PAUSE_MS = 500
+"""The process was paused if its timer has not run for this long. Clients wait as long for the response to a probe."""
+LONG_PAUSE_MS_MIN = 2000
+"""The shortest pause that closes all connections, however short the request timeout is. Load causes shorter ones."""
+KERNEL_TICK_MS = 10
+"""The kernel times the arrival of bytes at least this exactly."""
 NS_PER_MS = 1_000_000
+NEVER_NS = 1 << 63
 
 
 class PauseGuard:
-    """Detects that the process was paused for long, either when its timer fires or when the next request arrives."""
+    """Detects that the process was paused, and ends the writes that were abandoned meanwhile."""
 
-    def __init__(self, clock: Clock, request_timeout_ms: int, drop_connections: Callable[[], int]) -> None:
-        self._clock, self._drop_connections = clock, drop_connections
-        self._pause_ms = max(request_timeout_ms, PAUSE_MS_MIN)
+    def __init__(
+        self,
+        clock: Clock,
+        request_timeout_ms: int,
+        *,
+        busy: Callable[[], Iterable[ClientConnection]],
+        drop_connections: Callable[[], int],
+        renew_session: Callable[[], None],
+    ) -> None:
+        self._clock, self._long_pause_ms = clock, max(request_timeout_ms, LONG_PAUSE_MS_MIN)
+        self._busy, self._drop_connections, self._renew_session = busy, drop_connections, renew_session
         self._timer: Timer | None = None
-        self.late_after_ns: int | None = None
-        """A monotonic time beyond this value means that the process was paused, and `check` must be called.
+        self._ticked_ms = 0
+        self._woke_ms: int | None = None
+        """When the last pause ended. It is None once the requests of that time have timed out."""
+        self.check_after_ns = NEVER_NS
+        """A request that starts before this monotonic time needs no `check`."""
 
-        It is None while the gateway does not listen.
-        """
-
-    def check(self) -> None:
-        """Drops all connections if the process was paused, and watches for the next pause."""
-        now_ns, late_after_ns = self._clock.monotonic_ns(), self.late_after_ns
-        self.stop()
-        if late_after_ns is not None and now_ns > late_after_ns:
-            paused_ms = (now_ns - late_after_ns) // NS_PER_MS + self._pause_ms
-            log.warning("stale_connections_closed", paused_ms=paused_ms, count=self._drop_connections())
-        self.late_after_ns = self._clock.monotonic_ns() + self._pause_ms * NS_PER_MS
-        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self.check)
+    def start(self) -> None:
+        self._ticked_ms = self._clock.monotonic_ms()
+        self._tick()
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self.late_after_ns = None
+        self._timer, self.check_after_ns = None, NEVER_NS
+
+    def notice(self) -> None:
+        """Handles a pause that has just ended, ahead of the timer."""
+        if self._timer is not None and self._clock.monotonic_ms() - self._ticked_ms > PAUSE_MS:
+            self._tick()
+
+    def check(self, connection: ClientConnection) -> None:
+        """Raises: not_ready if the connection's request must not go on."""
+        self.notice()
+        if self._woke_ms is not None and connection.is_writing:
+            arrived_ms = self._clock.monotonic_ms() - connection.silence_ms()
+            if arrived_ms <= self._woke_ms + KERNEL_TICK_MS:
+                self._require_client(connection)
+        if connection.is_stale:
+            raise FalconQError("not_ready", "the request has waited while the node was paused; nothing was done")
+
+    def _tick(self) -> None:
+        self.stop()
+        now_ms = self._clock.monotonic_ms()
+        paused_ms, self._ticked_ms = now_ms - self._ticked_ms, now_ms
+        if paused_ms > PAUSE_MS:
+            self._woke_ms = now_ms
+            writing = [each for each in self._busy() if each.is_writing]
+            if paused_ms > self._long_pause_ms:
+                log.warning("stale_connections_closed", paused_ms=paused_ms, count=self._drop_connections())
+            for connection in writing:
+                self._require_client(connection)
+        elif self._woke_ms is not None and now_ms - self._woke_ms > self._long_pause_ms:
+            self._woke_ms = None
+        self.check_after_ns = (now_ms + PAUSE_MS) * NS_PER_MS if self._woke_ms is None else 0
+        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self._tick)
+
+    def _require_client(self, connection: ClientConnection) -> None:
+        """Cancels the connection's write if its client has left, or as soon as it does."""
+        if connection.is_stale or connection.has_client_closed():
+            connection.drop()
+            self._withdraw()
+        else:
+            connection.needs_open_client, connection.on_lost = True, self._withdraw
+
+    def _withdraw(self) -> None:
+        """Keeps a cancelled write from the leader, even if it is in a command already."""
+        if self._woke_ms is not None:
+            self._renew_session()

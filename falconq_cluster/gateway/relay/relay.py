@@ -25,6 +25,7 @@ from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import SHARD, Scope
 from falconq_cluster.gateway.http.access import Access
+from falconq_cluster.gateway.http.pauses import PauseGuard
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.query import Query
@@ -50,7 +51,12 @@ class Relay:
     """Serves or relays the requests of one node."""
 
     def __init__(
-        self, shards: Shards, access: Access, limits: GatewayLimits, span_of: Callable[[Request], str]
+        self,
+        shards: Shards,
+        access: Access,
+        limits: GatewayLimits,
+        span_of: Callable[[Request], str],
+        pauses: PauseGuard,
     ) -> None:
         """`span_of` returns the `traceparent` of a request's span on this node, or "" if the request is not traced."""
         self._local = local = shards.local
@@ -60,7 +66,7 @@ class Relay:
         self._access = access
         self._limits = limits
         self._span_of = span_of
-        self._sending = Sending(local, peers, limits)
+        self._sending = Sending(local, peers, limits, pauses)
         self._lists = Lists(local, peers, self._sending, shards.work)
         self._routes: dict[str, Pool | bool] = {}
         """Caches the results of `route_of` by topic. It is cleared when the directory changes."""

@@ -269,15 +269,19 @@ class Pool:
             self.counts[RESPONDED] += 1
             done(response)
 
-    async def relay(self, hop: Hop, request: bytes, *, changes: bool, wait_ms: int, is_stream: bool) -> Relayed:
+    async def relay(
+        self, hop: Hop, request: bytes, *, changes: bool, wait_ms: int, is_stream: bool, check: Callable[[], None]
+    ) -> Relayed:
         """Returns the shard's response to an HTTP request, which may wait there for `wait_ms` beyond its deadline.
 
+        `check` is called just before the request is written, and may refuse it with a FalconQError.
         Raises: shard_unavailable, unknown_outcome, overloaded.
         """
         remaining_ms, waited_ms = hop.remaining_ms, hop.waited_ms
 
         def framed(spent_ms: int) -> bytes:
             """Encodes the request. Time at earlier members counts as waiting, so a long poll ends on time."""
+            check()
             hop.waited_ms = waited_ms + min(spent_ms, wait_ms)
             hop.remaining_ms, hop.is_hurried = remaining_ms - max(spent_ms - wait_ms, 0), self._is_cut_short
             return frame(Kind.REQUEST, hop, request)
@@ -404,10 +408,15 @@ class Pool:
     async def _ask(self, address: str, framed: Callable[[], bytes], until_ms: int, *, changes: bool) -> Relayed | None:
         """Returns a member's response, or None if none came. Raises: OSError if nothing was sent, overloaded."""
         link = await self._link_to(address)
+        try:
+            data = framed()
+        except FalconQError:
+            link.close()
+            raise
         link.may_drop = not changes
         future: asyncio.Future[Relayed | None] = asyncio.get_running_loop().create_future()
-        pending = self._send(link, framed(), until_ms, partial(_set_result, future))
-        del link  # Another request may be using the link by the time this task continues.
+        pending = self._send(link, data, until_ms, partial(_set_result, future))
+        del link, data  # Another request may be using the link by the time this task continues.
         try:
             response = await future
         except asyncio.CancelledError:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
@@ -219,3 +222,21 @@ def test_a_stopped_broker_opens_nothing_and_takes_nothing():
     cluster["n1"].apply()
     assert cluster["n1"].step() == 0
     assert cluster.clock.live_count == 0
+
+
+@pytest.mark.rule("P31")
+async def test_a_renewed_session_leaves_out_the_cancelled_operations_of_a_command_and_applies_the_others_once():
+    cluster = settled("n1", "n2", leader="n1")
+    node = cluster["n2"]
+    waits = AsyncEngine(node.engine, asyncio.get_running_loop())
+    abandoned = asyncio.create_task(waits.propose_all([append("1"), append("2")], cluster.clock.now_ms + 10_000))
+    await asyncio.sleep(0)
+    wanted = node.submit(append("3"))
+    cluster.clock.run_due()
+    cluster.lose("n2", "n1")
+    node.engine.renew_session()
+    abandoned.cancel()
+    await asyncio.wait([abandoned])
+    cluster.advance(2_000)
+    assert isinstance(wanted.outcome.result, Appended)
+    assert stored(node) == ["3"]
