@@ -88,6 +88,8 @@ class TopicsPullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Distinct (topic, consumer) pairs. Messages of earlier pairs go first."""
     is_fair: bool = False
     """Whether `consumers` is shuffled for each request, so that no topic always goes first."""
+    acknowledged: Sequence[tuple[str, str]] = ()
+    """The consumers whose leases the same request has just acknowledged."""
     only_watches: bool = False
     """Whether the pull only waits until there may be messages, and takes none.
 

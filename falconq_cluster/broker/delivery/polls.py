@@ -333,5 +333,9 @@ class Watch(LeasePoll):
 
     __slots__ = ()
 
+    @property
+    def is_at_once(self) -> bool:
+        return False
+
     def found(self, index: int) -> None:
         self.finish(Deliveries(topic=self.request.topic, consumer=self.request.consumer, index=index))

@@ -38,6 +38,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
     """
 
     __slots__ = (
+        "_acknowledged",
         "_budget",
         "_consumers",
         "_dispatcher",
@@ -90,6 +91,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         """The size of `_taken`. It counts toward the node's limit on unread responses until the pull ends."""
         self._existing: set[ConsumerName] = set()
         """The consumers that this pull has seen to exist. If one is deleted, the pull must not create it again."""
+        self._acknowledged = request.acknowledged
+        """These consumers are pulled from once in any case, because their acknowledgements may not be applied yet."""
         self._look(is_fresh=False)
 
     def finish(self, result: Sequence[Deliveries] | FalconQError) -> None:
@@ -163,7 +166,9 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
 
     def _decide(self) -> None:
         """Takes the messages that were found, or ends the pull if a topic failed or no topic has any."""
-        self._found = [each for each in self._consumers if _may_deliver(self._results.get(each))]
+        self._found = [
+            each for each in self._consumers if _may_deliver(self._results.get(each)) or each in self._acknowledged
+        ]
         error = next((result for result in self._results.values() if isinstance(result, FalconQError)), None)
         if self._found and self._only_watches:
             self._end_watches()
@@ -195,6 +200,9 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
                 self._poll = poll
         elif self._taken or self._error is not None:
             self.finish(self._taken or self._error or [])
+        elif self._acknowledged:
+            self._acknowledged = ()
+            self._look(is_fresh=True)  # The other topics were only seen before this node had caught up.
         elif self._until_ms > self._engine.clock.monotonic_ms():
             self._look(is_fresh=True)  # Other workers were faster.
         else:

@@ -430,12 +430,15 @@ class PullRoutes(Routes):
         options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms, pull_id=pull_id, is_retry=is_retry)
         await self._wait_min_index(request)
         asked = named_consumers(body, request.caller, lambda start: self._matching(start, request.caller))
-        acks = [_acknowledging(request, *name, ids) for name, ids in named_leases(body, asked).items()]
+        leases = named_leases(body, asked)
+        acks = [_acknowledging(request, *name, ids) for name, ids in leases.items()]
         settlings = [self._service.settle(each) for each in acks]
         if settlings and request.caller.has_in_flight_quota:
             await asyncio.wait(settlings)
         options = replace(options, follows_ack=bool(acks))
-        pull = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
+        pull = TopicsPullRequest(
+            consumers=list(asked), is_fair=body.order == "fair", acknowledged=list(leases), options=options
+        )
         try:
             taken = await self._service.pull_topics(pull)
         finally:
