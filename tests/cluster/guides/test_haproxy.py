@@ -5,6 +5,7 @@ import subprocess
 import aiohttp
 import pytest
 
+from tests.cluster.support.impatient import assert_abandoned_pull_takes_nothing
 from tests.cluster.support.pages import fenced
 from tests.cluster.support.processes import STOP_SECONDS, free_ports
 from tests.cluster.support.waiting import until
@@ -13,6 +14,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("haproxy", "setpriv")]
 
 REQUESTS_IN_A_ROW = 12
 """Round robin gives each node that is in use several of these requests."""
+
+
+@pytest.fixture
+async def cluster(make_cluster):
+    made = make_cluster(long_poll_ms_max=60_000)
+    made.start()
+    await made.wait_ready()
+    return made
 
 
 @pytest.fixture
@@ -31,7 +40,7 @@ def haproxy(cluster, tmp_path):
     process.wait(STOP_SECONDS)
 
 
-async def test_a_paused_node_gets_no_requests_until_it_resumes(cluster, haproxy):
+async def test_an_abandoned_pull_ends_and_a_paused_node_gets_no_requests_until_it_resumes(cluster, haproxy):
     process, url = haproxy
 
     async def reaches_exactly(names):
@@ -49,6 +58,7 @@ async def test_a_paused_node_gets_no_requests_until_it_resumes(cluster, haproxy)
 
     names = set(cluster.nodes)
     await until("requests reach all nodes", lambda: reaches_exactly(names))
+    await assert_abandoned_pull_takes_nothing(cluster, url)
     paused, _ = await cluster.followers()
     paused.pause()
     try:

@@ -6,12 +6,16 @@ from contextlib import aclosing
 import aiohttp
 
 from falconq_cluster.client import AsyncClient
+from tests.cluster.support.impatient import assert_abandoned_pull_takes_nothing
 from tests.cluster.support.nginx import nginx
 from tests.cluster.support.pages import fenced
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
 
-async def test_the_configuration_serves_clients_streams_and_pages(cluster, tmp_path):
+async def test_the_configuration_serves_clients_streams_and_pages(make_cluster, tmp_path):
+    cluster = make_cluster(long_poll_ms_max=60_000)
+    cluster.start()
+    await cluster.wait_ready()
     text, _ = (text for language, text in fenced("operate/proxies.md", cluster) if language == "nginx")
     upstream, locations = re.fullmatch(r"(.*)server \{\s*listen 8080;(.*)\}\s*", text, re.DOTALL).groups()
     with nginx(tmp_path, [], locations, http=upstream) as url:
@@ -29,6 +33,7 @@ async def test_the_configuration_serves_clients_streams_and_pages(cluster, tmp_p
             browser.post(f"{url}/v1/topics/large/purge", headers=page) as got,
         ):
             assert got.status == 200
+        await assert_abandoned_pull_takes_nothing(cluster, url)
 
 
 async def test_a_client_that_has_all_addresses_moves_to_the_leader(cluster):

@@ -9,6 +9,8 @@ import socket
 import struct
 from contextlib import asynccontextmanager
 
+from tests.cluster.support.waiting import until
+
 _RESET = struct.pack("ii", 1, 0)
 
 
@@ -54,3 +56,19 @@ async def gauge(http, node, name):
     text = (await http.call("GET", f"{node.url}/metrics")).body["text"]
     (line,) = [each for each in text.splitlines() if each.startswith(name)]
     return int(float(line.split()[-1]))
+
+
+async def assert_abandoned_pull_takes_nothing(cluster, proxy_url):
+    """Leaves a waiting pull at a proxy, whose node must learn of that. The cluster must allow waits of a minute."""
+    node, path = cluster.running[0], "/v1/topics/abandoned"
+
+    async def are_waiting(count):
+        return sum([await cluster.metric(each, "falconq_broker_waiting_polls") for each in cluster.running]) == count
+
+    _, writer = await asyncio.open_connection("127.0.0.1", int(proxy_url.rpartition(":")[2]))
+    writer.write(raw_request("POST", f"{path}/consumers/c/pull", {"waitMs": 60_000}))
+    await until("the pull waits", lambda: are_waiting(1))
+    writer.close()
+    await until("the pull has ended before its wait", lambda: are_waiting(0), timeout=45)
+    await cluster.http.call("POST", f"{node.url}{path}/messages", json={"message": "job"})
+    assert (await cluster.http.call("POST", f"{node.url}{path}/consumers/c/pull", json={})).status == 200
