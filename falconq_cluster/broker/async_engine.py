@@ -77,6 +77,14 @@ class AsyncEngine:
         if refusal is not None:
             raise copied(refusal)
 
+    async def confirm_unless_cut_off(self) -> None:
+        """Works like `confirm`, for a read. Without a majority there may be no better node, so its own copy counts."""
+        try:
+            await self.confirm()
+        except FalconQError:
+            if (unfit := self._engine.raft.unfit) is None or not unfit.is_cut_off:
+                raise
+
     async def refresh_briefly(self) -> bool:
         """Catches up like `confirm`, but for at most `fresh_wait_ms`, and returns whether it succeeded.
 

@@ -261,7 +261,8 @@ class Broker:
         """Acknowledges messages and publishes their results in one atomic operation."""
         forward = Forwarding(self._engine, request)
         if forward.final_batch is not None:
-            await self.confirm_absence(forward.final_batch.topic)
+            if self._engine.topic_config(forward.final_batch.topic) is None:
+                await self._waits.confirm()
             forward.final = self._plan_beside(forward.final_batch, account)
         result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
         if not result.ranges[0].first.duplicate:
@@ -461,7 +462,7 @@ class Broker:
     async def consumer(self, topic: str, consumer: str) -> ConsumerInfo:
         """The consumer on this node, whose state is refreshed first if the consumer is missing there."""
         if not self._engine.views().consumer_exists(topic, consumer):
-            await self._waits.confirm()
+            await self._waits.confirm_unless_cut_off()
         return self._consumer_info(topic, consumer, index=self._engine.raft.applied_index)
 
     async def consumers_after(self, topic: str, after: str, limit: int) -> tuple[Sequence[ConsumerInfo], bool]:
@@ -505,9 +506,9 @@ class Broker:
     """
 
     async def confirm_absence(self, topic: str) -> None:
-        """Catches up with the leader if the topic is missing here. Raises: not_ready, no_leader, overloaded."""
+        """Catches up if the topic is missing here, unless this node is cut off. Raises: not_ready, overloaded."""
         if self._engine.topic_config(topic) is None:
-            await self._waits.confirm()
+            await self._waits.confirm_unless_cut_off()
 
     async def confirm_read(self, deadline_ms: int) -> None:
         """Returns once this node shows everything acknowledged anywhere before the call (P17).

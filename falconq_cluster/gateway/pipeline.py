@@ -108,8 +108,9 @@ class Pipeline:
                 await self._access.authorize(request)
             return await self._relay.serve(request)
         except FalconQError as error:
-            # A node that can't serve clients may have stale data, so it reports its own trouble instead of a 404.
-            shown = (self._service.refusal() if error.code.code in _ABSENCES else None) or error
+            # A node that can't serve clients may have stale data, so a write gets its trouble instead of a 404.
+            is_doubtful = request.operation.changes and error.code.code in _ABSENCES
+            shown = (self._service.refusal() if is_doubtful else None) or error
             response, pause_ms = request.failure(shown, self.refusal(shown)), request.pause_ms(shown)
             if request.hop is not None:
                 request.hop.note_refusal(shown)

@@ -27,7 +27,7 @@ class Unfit:
 
     reason: str
     serves_reads: bool = False
-    """Whether the node still serves reads of the data that it has. It never answers that something does not exist."""
+    """Whether the node still serves reads of the data that it has."""
     is_cut_off: bool = False
     """Whether the node itself is well, but follows no live leader and reaches no majority (P6)."""
 

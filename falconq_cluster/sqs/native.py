@@ -57,7 +57,7 @@ class NativeQueues:
 
     async def queue(self, caller: Caller, topic: str) -> QueueInfo:
         if self._queues.views.queue(topic) is None:
-            await self._queues.confirm()
+            await self._queues.confirm_unless_cut_off()
         views = self._queues.views
         queue, summary = views.queue(topic), queue_summary(self._queues.state, topic)
         if queue is None or summary is None:

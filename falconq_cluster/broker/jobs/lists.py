@@ -36,7 +36,7 @@ class JobLists:
 
     async def check_exists(self, topic: str, consumer: str) -> None:
         if not self._engine.views().consumer_exists(topic, consumer):
-            await self._waits.confirm()
+            await self._waits.confirm_unless_cut_off()
             known_consumer(self._engine.views(), topic, consumer)
 
     async def page(self, request: JobsRequest) -> JobPage:

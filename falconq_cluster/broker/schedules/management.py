@@ -82,13 +82,13 @@ class Schedules:
         """Returns the schedule as this node has it, after a refresh if it is missing there."""
         found = self._engine.views().state.topics.get(topic)
         if found is None or name not in found.schedules:
-            await self._waits.confirm()
+            await self._waits.confirm_unless_cut_off()
         return self._info(topic, name)
 
     async def page(self, topic: str, after: str, limit: int) -> tuple[list[ScheduleInfo], bool]:
         """Returns schedules whose names follow `after`, and whether there are more."""
         if topic not in self._engine.views().state.topics:
-            await self._waits.confirm()
+            await self._waits.confirm_unless_cut_off()
         names, size = self._topic(topic).schedules.after(after, limit + 1), 0
         page: list[ScheduleInfo] = []
         while len(page) < min(len(names), limit) and size < PAGE_BYTES_MAX:

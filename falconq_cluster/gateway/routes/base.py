@@ -7,7 +7,7 @@ refused. Parameters are validated before anything waits, and the read itself hap
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -82,14 +82,6 @@ class Routes(ABC):
         async with self._gate.passed(units_of_read(count), deadline_ms=request.deadline_ms):
             self._service.responses.check()  # While this read waited, others may have filled `unread_bytes_max`.
             yield
-
-    def _check_page(self, page: Sized) -> None:
-        """Refuses to return an empty page while this node can't serve clients, because its data may be stale.
-
-        Raises: not_ready, no_leader.
-        """
-        if not page and (refusal := self._service.refusal()) is not None:
-            raise refusal
 
     async def _wait_min_index(self, request: Request) -> None:
         """Waits until the node has applied `FalconQ-Min-Index`. Raises: bad_request, index_not_reached."""

@@ -137,13 +137,11 @@ class BasicRoutes(Routes):
         )
         async with self._large_read(request, asked.batch):
             page = await self._service.peek(asked)
-            self._check_page(page.slices)
             return render(page, Form.JSON, batch_envelope, headers=_link(request, asked, page))
 
     async def topics(self, request: Request) -> Response:
         await self._wait_to_read(request)
         names = list(filter(request.caller.sees, self._service.topics()))
-        self._check_page(names)
         return Response(encode(TopicNamesAnswer(names)))
 
     async def partitions(self, request: Request) -> Response:

@@ -66,7 +66,6 @@ class DelayedRoutes(Routes):
             raise bad_field("after", detail) from None
         async with self._large_read(request, limit):
             page, has_more = self._service.delayed_messages(topic, after, limit)
-            self._check_page(page)
             following = page[-1].id if has_more else None
             body = encode(DelayedPage([shown_message(each) for each in page], following))
         return Response(body, headers=next_page(request, limit, following))

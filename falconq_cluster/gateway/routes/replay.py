@@ -103,7 +103,6 @@ class ReplayRoutes(Routes):
         check_count(form, limit)
         async with self._large_read(request, limit):
             page = await self._service.replay(asked)
-            self._check_page(page.slices)
             return render(page, form, _envelope, headers=_link(request, asked, page))
 
 

@@ -267,7 +267,6 @@ class ScheduleRoutes(Routes):
         limit, after = request.parameters.number_or_default(MAX), request.parameters.name(AFTER) or ""
         async with self._large_read(request, limit):
             page, has_more = await self._service.schedules.page(request.topic, after, limit)
-            self._check_page(page)
             following = page[-1].name if has_more else None
             body = encode(SchedulePageAnswer([shown_schedule(info) for info in page], following))
         return Response(body, headers=next_page(request, limit, following))

@@ -251,7 +251,6 @@ class TopicRoutes(Routes):
             # One extra topic shows whether there is a next page.
             found = self._service.topics_after(after or "", limit + 1, request.caller.sees)
             page = found[:limit]
-            self._check_page(page)
             following = page[-1].topic if len(found) > limit else None
             body = encode(TopicPageAnswer([shown_topic(topic) for topic in page], following))
         return Response(body, headers=next_page(request, limit, following))

@@ -130,7 +130,7 @@ async def test_a_member_under_repair_denies_no_topic_and_its_workers_settle_else
     await cluster.wait_ready()
 
 
-async def test_a_node_without_a_majority_shows_what_it_has_but_denies_nothing(cluster, http):
+async def test_a_node_without_a_majority_serves_reads_from_its_copy_but_denies_nothing_to_a_write(cluster, http):
     node, *others = cluster.running
     await publish(cluster, node)
     await cluster.converge()
@@ -143,8 +143,15 @@ async def test_a_node_without_a_majority_shows_what_it_has_but_denies_nothing(cl
     await until("it is cut off", is_cut_off)
     shown = await http.get(node, TOPIC)
     assert (shown.status, shown.headers["Connection"]) == (200, "close")
-    for path in ("/v1/topics/new", f"{TOPIC}/consumers", CONSUMER, f"{TOPIC}/schedules/s", "/topics/new/partitions"):
-        assert (await http.get(node, path)).body["code"] == "no_leader", path
+    for empty in ("consumers", "schedules", "dead-letters", "messages?from=offset:1"):
+        assert (await http.get(node, f"{TOPIC}/{empty}")).status == 200, empty
+    for path in ("/v1/topics/new", CONSUMER, f"{TOPIC}/schedules/s", "/topics/new/partitions"):
+        assert (await http.get(node, path)).status == 404, path
+    for path, body in (("consumers/c/pull", {}), ("consumers/c/ack", {"ack": ["0" * 32]}), ("purge", None)):
+        assert (await http.call("POST", f"{node.url}/v1/topics/new/{path}", json=body)).body["code"] == "no_leader", (
+            path
+        )
+    assert (await http.get(node, "/v1/topics/new?consistency=linearizable")).body["code"] == "no_leader"
 
 
 @pytest.mark.rule("P7")

@@ -292,7 +292,6 @@ class ConsumerRoutes(Routes):
         limit, after = query.number_or_default(MAX), query.name(AFTER) or ""
         async with self._large_read(request, limit):
             page, has_more = await self._service.consumers_after(topic, after, limit)
-            self._check_page(page)
             shown = [shown_consumer(info) for info in page]
             following = shown[-1].consumer if has_more else None
             body = encode(ConsumerPageAnswer(shown, following))

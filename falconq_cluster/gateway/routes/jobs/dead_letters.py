@@ -258,7 +258,6 @@ class DeadLetterRoutes(Routes):
         )
         async with self._large_read(request, asked.limit):
             page = await self._service.dead_letters(asked)
-            self._check_page(page.letters)
             shown_page = _shown_page(page)
             body = encode(shown_page)
         headers = next_page(request, asked.limit, shown_page.following, CONSUMER, KEY, ERROR)

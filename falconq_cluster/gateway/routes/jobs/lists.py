@@ -241,7 +241,6 @@ class JobRoutes(Routes):
         )
         async with self._large_read(request, limit):
             page = await self._service.jobs.page(asked)
-            self._check_page(page.jobs)
             following = None if page.following is None else "_".join(map(str, page.following))
             jobs = [self._shown(asked, page, each) for each in page.jobs]
             return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
@@ -262,7 +261,6 @@ class JobRoutes(Routes):
         async with self._large_read(request, limit):
             await self._service.jobs.check_exists(topic, consumer)
             page = await self._service.dead_letters(asked)
-            self._check_page(page.letters)
             jobs = [_shown_dead(each, page) for each in page.letters]
             return _page_response(request, limit, JobPageAnswer(jobs, page_token(page), page.scanned_count), page.index)
 
