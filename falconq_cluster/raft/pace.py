@@ -54,6 +54,8 @@ class Pace:
         """The figures of the fastest majority that excludes this node. It is None if there is no such majority."""
         self._compared_ms = 0
         """When a leader was last heard. Without one, nobody renews the others' figures."""
+        self._term = self._term_heard_ms = 0
+        """The term of the last keepalive, and when that term's first one arrived."""
         self._cpu_ms = clock.cpu_ms()
         self._stall_ms = self._stalled_ms = 0
         """The last stall of the process, and the sum of the recent ones, which each punctual heartbeat reduces."""
@@ -130,9 +132,15 @@ class Pace:
 
         A slow link delays the commit index too, so its delay does not show in the time from commit to apply.
         """
-        self._others = None if frame.others_pace_ms is None else Figures(frame.others_pace_ms, frame.others_lag_ms)
-        self._round_trip_ms = frame.echo_ms and max(self._clock.monotonic_ms() - frame.echo_ms, 0)
-        self._is_outrun, self._compared_ms = frame.is_outrun, self._clock.monotonic_ms()
+        now_ms = self._clock.monotonic_ms()
+        if frame.term != self._term:
+            self._term, self._term_heard_ms = frame.term, now_ms
+        if frame.others_pace_ms is not None:
+            self._others = Figures(frame.others_pace_ms, frame.others_lag_ms)
+        elif now_ms - self._term_heard_ms >= self._times.election_timeout_min_ms:
+            self._others = None  # Before that, a new leader may only lack the members' first replies.
+        self._round_trip_ms = frame.echo_ms and max(now_ms - frame.echo_ms, 0)
+        self._is_outrun, self._compared_ms = frame.is_outrun, now_ms
 
     def reply(self, term: int, number: int, wall_ms: int = 0) -> KeepaliveReply:
         lag_ms = self._apply_lag_ms() + self._round_trip_ms

@@ -411,3 +411,17 @@ def test_a_new_leader_does_not_step_back_behind_what_it_heard(bench: Bench):
     term = bench.become_leader()
     assert bench.node.raft.log_time_ms() >= ahead
     assert [beat.term for beat in bench.take(f.Keepalive, "n3")][-1:] == [term]
+
+
+@pytest.mark.rule("P30")
+def test_a_node_stays_slow_until_a_new_leader_has_had_time_to_hear_the_others(bench: Bench):
+    pace = bench.driver.core.pace
+    bench.disk.is_held = True
+    bench.append(entries(3, 3, 2), term=2)
+    bench.receive("n2", f.Keepalive(2, 1, 70_000, others_pace_ms=5))
+    bench.advance(900)
+    assert pace.has_slow_disk
+    for is_slow in (True, False):
+        bench.receive("n3", f.Keepalive(3, 1, 71_000))
+        bench.advance(bench.times.election_timeout_min_ms)
+        assert pace.has_slow_disk == is_slow
