@@ -34,6 +34,7 @@ class AsyncEngine:
         An operation that is not accepted gets its error as its result.
         """
         results: dict[int, ProposalResult | FalconQError] = {}
+        waiters: list[Cancellable] = []
 
         def begin(done: Callable[[None], None]) -> None:
             def note(number: int, result: ProposalResult | FalconQError) -> None:
@@ -43,11 +44,16 @@ class AsyncEngine:
 
             for number, operation in enumerate(operations):
                 try:
-                    self._engine.submit(operation, deadline_ms=deadline_ms, done=partial(note, number))
+                    waiters.append(self._engine.submit(operation, deadline_ms=deadline_ms, done=partial(note, number)))
                 except FalconQError as error:
                     note(number, detached(error))
 
-        await self.result_of(begin)
+        try:
+            await self.result_of(begin)
+        except asyncio.CancelledError:
+            for waiter in waiters:
+                waiter.cancel()
+            raise
         return [results[number] for number in range(len(operations))]
 
     async def rest(self, ms: int) -> None:
@@ -70,6 +76,14 @@ class AsyncEngine:
         refusal: FalconQError | None = await self.result_of(self._engine.freshness.confirm)
         if refusal is not None:
             raise copied(refusal)
+
+    async def confirm_unless_cut_off(self) -> None:
+        """Works like `confirm`, for a read. Without a majority there may be no better node, so its own copy counts."""
+        try:
+            await self.confirm()
+        except FalconQError:
+            if (unfit := self._engine.raft.unfit) is None or not unfit.is_cut_off:
+                raise
 
     async def refresh_briefly(self) -> bool:
         """Catches up like `confirm`, but for at most `fresh_wait_ms`, and returns whether it succeeded.

@@ -108,8 +108,9 @@ class Pipeline:
                 await self._access.authorize(request)
             return await self._relay.serve(request)
         except FalconQError as error:
-            # A node that can't serve clients may have stale data, so it reports its own trouble instead of a 404.
-            shown = (self._service.refusal() if error.code.code in _ABSENCES else None) or error
+            # A node that can't serve clients may have stale data, so a write gets its trouble instead of a 404.
+            is_doubtful = request.operation.changes and error.code.code in _ABSENCES
+            shown = (self._service.refusal() if is_doubtful else None) or error
             response, pause_ms = request.failure(shown, self.refusal(shown)), request.pause_ms(shown)
             if request.hop is not None:
                 request.hop.note_refusal(shown)
@@ -173,10 +174,6 @@ class Pipeline:
         if self.has_operators_address and connection.source is Source.CLIENT and operation.is_for_operators:
             text = f"{request.route.pattern} is for operators: send the request to the node's admin_address"
             raise FalconQError("route_not_found", text)
-        if (late_after_ns := self._pauses.late_after_ns) is not None and request.started_ns > late_after_ns:
-            self._pauses.check()
-        if connection.is_stale:
-            raise FalconQError("not_ready", "the node was paused for longer than request_timeout_ms; nothing was done")
         if (unfit := self._service.unfit) is not None and not (unfit.serves_reads or operation.is_diagnostic):
             raise self._service.turned_away(unfit)
         if connection.is_spare and not operation.is_probe:
@@ -186,6 +183,9 @@ class Pipeline:
             text = f"the node has {limits.requests_max} requests in progress; try again shortly"
             raise FalconQError("overloaded", text)
         connection.needs_open_client = operation.has_large_responses and operation.changes
+        connection.is_writing = operation.changes
+        if request.started_ns > self._pauses.check_after_ns:
+            self._pauses.check(connection)
         if operation.has_large_responses:
             if connection.needs_open_client and connection.has_client_closed():
                 text = "the client has closed its sending side; keep the connection open while a request takes messages"
