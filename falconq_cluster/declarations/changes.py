@@ -168,8 +168,9 @@ def _queue_changes(ask: Ask, wanted: list[Wanted], warn: Warn) -> Iterator[Chang
 def _is_same(wanted: Wanted, name: str, before: dict[str, Any]) -> bool:
     """Compares values as a node reads them, since the file may leave out the defaults that a node reports."""
     old, new = before.get(name), wanted.settings[name]
-    if name == "retention" and before.get(WORK_QUEUE) and wanted.settings.get(WORK_QUEUE, True):
-        new = retention_of_work_queue(before[name], new)
+    after = before | wanted.settings
+    if name == "retention" and after.get(WORK_QUEUE) and after["overflow"] == REJECT:
+        new = retention_of_work_queue(new)
     if name == "deadLetterTopic" and new == "":
         new = f"{wanted.topic}.dead"
     return old == new or (

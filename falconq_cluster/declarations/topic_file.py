@@ -135,8 +135,10 @@ def _with_work_queue(wanted: Wanted) -> Wanted:
     """Validates a work queue's merged settings. Its retention gets `acked`, because it may be sent without the word."""
     if not wanted.settings.get(WORK_QUEUE):
         return wanted
+    # A node takes a body with all settings for an edited copy, and would let the others overrule the word.
+    related = {name: value for name, value in wanted.settings.items() if name in (WORK_QUEUE, "retention", "overflow")}
     try:
-        read_settings(msgspec.json.encode(wanted.settings), depth_max=DEPTH_MAX)
+        read_settings(msgspec.json.encode(related), depth_max=DEPTH_MAX)
     except FalconQError as error:
         raise ValueError(f"{wanted.name}: {error.message}") from error
     if "retention" not in wanted.settings:

@@ -1470,7 +1470,7 @@ export interface components {
             retry: components["schemas"]["RetryAnswer"];
             /** @description Whether it is a work queue, which removes finished jobs and drops no unfinished or dead one. `true` sets `retention.acked` and the `overflow` `reject`, and ends the age limit, unless `retention` names one or the topic has `acked` already. `false` changes no other setting. */
             workQueue?: boolean;
-            /** @description Retention limits. A missing limit means no limit. But a work queue keeps the limits that are not named, unless the request also has `workQueue` or `acked`, or names no limit at all. */
+            /** @description Retention limits. A missing limit means no limit. A work queue keeps `acked` if only sizes are named. */
             retention: components["schemas"]["RetentionAnswer"];
             /**
              * @description What a full topic drops: its oldest messages, the new message, or the oldest of the least urgent level, but never one more urgent than the new message.

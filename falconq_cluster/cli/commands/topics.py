@@ -147,10 +147,10 @@ def _show_topics(found: list[TopicAnswer]) -> None:
         for each in found
     ]
     rare: dict[str, list[object]] = {
+        "SQS queue": [_kind_of_queue(each.sqs_queue) for each in found],
         "lost dead letters": [each.lost_dead_letter_count or None for each in found],
         "fill": [fill_text(each.fill) for each in found],
         "work queue": ["yes" if each.settings.get("workQueue") else None for each in found],
-        "SQS queue": [_kind_of_queue(each.sqs_queue) for each in found],
     }
     shown = {name: cells for name, cells in rare.items() if any(cells)}
     rows = [[*row, *(cells[number] for cells in shown.values())] for number, row in enumerate(rows)]
@@ -217,8 +217,7 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
     """Create a topic, or change some of its settings.
 
     'falconq topic show' lists all settings. Durations and sizes take units, such as 30s, 7d or 10GB. Levels are listed
-    from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole, but
-    a work queue keeps the limits that are not named.
+    from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole.
 
     Examples:
         falconq topic set orders partitions=4 levels=low,normal,high defaultPriority=normal

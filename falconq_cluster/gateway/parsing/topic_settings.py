@@ -287,8 +287,7 @@ _DECLARED = (
     Setting(
         "retention",
         _RETENTION,
-        "Retention limits. A missing limit means no limit. But a work queue keeps the limits that are not named, "
-        "unless the request also has `workQueue` or `acked`, or names no limit at all.",
+        "Retention limits. A missing limit means no limit. A work queue keeps `acked` if only sizes are named.",
         attribute="retention",
     ),
     Setting(
@@ -380,10 +379,9 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterT
     ends_acked = isinstance(retention, Pairs) and dict(retention).get("acked") is False
     # A program that reads all settings, changes one and sends them back means its change, and not the word beside it.
     is_copy = all(name in names for name, setting in SETTINGS.items() if setting.is_always_shown)
-    if is_copy and others.get("is_work_queue") and (ends_acked or in_config.get("overflow") != stored.REJECT):
-        others["is_work_queue"] = False
-    elif others.get("is_work_queue"):
-        mistakes += _make_work_queue(in_config, ends_acked=ends_acked)
+    is_overruled = is_copy and (ends_acked or in_config.get("overflow") != stored.REJECT)
+    if others.get("is_work_queue"):
+        mistakes += [] if is_overruled else _make_work_queue(in_config, ends_acked=ends_acked)
     elif ends_acked:
         others["is_work_queue"] = False
     mistakes += config_mistakes(TopicConfig(**in_config), partitions_max=DEFAULT_LIMITS.partitions_per_topic_max)
@@ -407,11 +405,11 @@ def of_work_queue(retention: Retention) -> Retention:
     return retention if retention.acked else replace(retention, ms=0, acked=True)
 
 
-def retention_of_work_queue(shown: dict[str, Any], given: dict[str, Any]) -> object:
-    """Returns the retention that a work queue would have after a request. All three are valid JSON values."""
+def retention_of_work_queue(given: dict[str, Any]) -> object:
+    """Returns the retention that a work queue would have after a request. Both are valid JSON values."""
     if given.get("acked") is False:
         return given
-    return _RETENTION.show(changed_retention(Retention(**shown), Retention(**given)))
+    return _RETENTION.show(changed_retention(Retention(**given)))
 
 
 def mean_the_same(name: str, one: object, other: object) -> bool:

@@ -25,16 +25,16 @@ def warnings_of(request: TopicRequest, before: TopicBefore, after: TopicInfo) ->
 
 def _of_work_queue(request: TopicRequest, before: TopicBefore, after: TopicInfo) -> list[str]:
     warnings, age_ms = [], after.config.retention.ms
-    if request.later.is_work_queue and not after.later.is_work_queue:
+    is_wanted = before.is_work_queue if request.later.is_work_queue is None else request.later.is_work_queue
+    if is_wanted and not (after.config.retention.acked and after.config.overflow == REJECT):
+        warnings.append("With these settings it is not a work queue, which needs 'acked' and the overflow reject.")
+    elif request.later.is_work_queue and not after.later.is_work_queue:
         warnings.append(
             f"'{WORK_QUEUE}' has only set 'retention.acked' and 'overflow', because some nodes have a release before "
             "0.6.0. Set it again after their upgrade, so that the topic keeps its dead letters and consumers."
         )
-    if before.is_work_queue and request.later.is_work_queue is None:
-        if not after.later.is_work_queue:
-            warnings.append("The topic is no longer a work queue, because its 'overflow' now drops unfinished jobs.")
-        elif age_ms and not before.retention.ms:
-            warnings.append(f"The work queue now drops unfinished jobs that are older than {_age_text(age_ms)}.")
+    elif is_wanted and request.later.is_work_queue is None and age_ms and not before.retention.ms:
+        warnings.append(f"The work queue now drops unfinished jobs that are older than {_age_text(age_ms)}.")
     if before.is_work_queue and not after.later.is_work_queue and not after.may_drop_dead_letters:
         warnings.append(
             "Its dead letters no longer count toward its limits. If its dead-letter topic exists already, give that "

@@ -111,6 +111,8 @@ def test_a_work_queue_may_get_its_settings_from_several_documents(client):
     dead, queue = {"topics": {"t.dead": {"retention": "7d"}}}, {"topics": {"t": {"workQueue": True}}}
     with pytest.raises(ValueError, match="topic t: 'overflow'"):
         client.apply([queue, {"topics": {"t": {"overflow": "drop-oldest"}}}])
+    with pytest.raises(ValueError, match="topic t: 'overflow'"):
+        client.apply([queue, {"topics": {"t": client.put_topic("t").settings}}])
     documents = [dead, queue, {"topics": {"t": {"retention": "1GB"}}}]
     assert client.apply(documents)
     assert not client.apply(documents)

@@ -1,9 +1,11 @@
 """A work queue on a real node: it stays one, and drops no unfinished or failed job."""
 
 import asyncio
+from itertools import product
 
 import pytest
 
+from falconq_cluster.client import Client
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support.clients import Http
@@ -11,7 +13,7 @@ from tests.cluster.support.faketime import FakedClock
 from tests.cluster.support.queues import Queue
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.history import RELEASE_0_5_0
 
 MIB, DAY_MS = 1 << 20, 86_400_000
@@ -32,14 +34,14 @@ async def until_expired(topic, consumer):
     await until(f"{consumer} has expired", has_expired)
 
 
-async def test_a_work_queue_stays_one_when_its_limits_change(http, url):
+async def test_a_work_queue_stays_one_when_a_size_replaces_its_limits(http, url):
     jobs = Queue(http, url, "changed")
     await jobs.put(workQueue=True, retention="1MiB")
-    assert not (await jobs.call("PATCH", "", {"retention": "2MiB"})).get("warnings")
-    shown = await jobs.call("PATCH", "", {"retention": "1d"})
+    assert "drops unfinished jobs" in (await jobs.call("PATCH", "", {"retention": "acked,1d"}))["warnings"][0]
+    shown = await jobs.call("PATCH", "", {"retention": "2MiB"})
     assert (shown.get("workQueue"), shown["overflow"]) == (True, "reject")
-    assert shown["retention"] == {"ms": DAY_MS, "bytes": 2 * MIB, "acked": True}
-    assert "drops unfinished jobs" in shown["warnings"][0]
+    assert shown["retention"] == {"bytes": 2 * MIB, "acked": True}
+    assert not shown.get("warnings")
     await jobs.publish(1, 2, 3)
     await jobs.finish(3)
     await jobs.until_stored(messages=0)
@@ -108,6 +110,8 @@ async def test_a_program_that_sends_back_all_settings_can_change_the_overflow(ht
     settings = {name: shown[name] for name in SETTINGS if name in shown}
     changed = await jobs.put(**settings | {"overflow": "drop-oldest"})
     assert (changed.get("workQueue"), changed["overflow"]) == (None, "drop-oldest")
+    # The same request may be an attempt to make an ordinary topic a work queue.
+    assert "not a work queue" in (await jobs.put(**settings | {"overflow": "drop-oldest"}))["warnings"][0]
 
 
 async def test_a_topic_keeps_outcomes_by_default_unless_a_publish_says_otherwise(http, url):
@@ -202,3 +206,29 @@ async def test_each_form_of_a_work_queue_that_an_earlier_release_has_stored_beha
         assert (await topics[0].put(**OLD_FORMS["word"]))["workQueue"]
         letters = await topics[0].beside("word.dead").call("GET")
         assert (letters["retention"], letters["overflow"], letters["stored"]["messages"]) == ({}, "reject", 4)
+
+
+CHANGES = (
+    {"workQueue": True},
+    {"workQueue": True, "retention": "2GB"},
+    {"overflow": "drop-oldest", "retention": "3GB"},
+    *({"retention": each} for each in ("1GB", "1d", "2d,4GB", "forever", "acked,3d", {"messages": 5, "acked": False})),
+)
+
+
+async def test_changes_to_a_work_queue_give_the_limits_that_they_gave_in_0_5_0(make_cluster, tmp_path, url):
+    cluster = make_cluster(count=1)
+    cluster["n1"].start(**earlier_release(RELEASE_0_5_0, tmp_path).environment)
+    with Client(cluster["n1"].url, timeout_s=DEADLINE_SECONDS) as old, Client(url, timeout_s=DEADLINE_SECONDS) as new:
+        for number, changes in enumerate(product(CHANGES, ({"workQueue": True}, {"retention": "1GB"}))):
+            put, applied, is_work_queue = f"put-{number}", f"applied-{number}", False
+            for change in ({"workQueue": True, "retention": "7d,5GB"}, *changes):
+                wanted = old.put_topic(put, change).settings
+                if is_work_queue and change == {"retention": "1GB"}:
+                    wanted["retention"] |= ACKED  # Without it, finished jobs filled the queue for ever.
+                is_work_queue = (is_work_queue or "workQueue" in change) and "acked" in wanted["retention"]
+                new.apply(declared := {"topics": {applied: change}})
+                assert not new.apply(declared), changes
+                for found in (new.put_topic(put, change).settings, new.topic(applied).settings):
+                    assert (found["retention"], found["overflow"]) == (wanted["retention"], wanted["overflow"]), changes
+                    assert found.get("workQueue", False) == is_work_queue, changes
