@@ -11,9 +11,10 @@ import re
 import shutil
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -24,10 +25,13 @@ from falconq_cluster.cli.output import EXIT_USAGE, counted, show, stop, warn
 from falconq_cluster.errors import EXIT_DISK
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import Client, Message
+    from falconq_cluster.cli.exported_flows import ExportedFlows
+    from falconq_cluster.client import Client, JobInfo, Message
     from falconq_cluster.client.answers import Topic as TopicAnswer
 
 PAGE = 500
+SHOWN_FLOWS_MAX = 5
+FLOWS_FILE, FINAL_FILE = "flows.jsonl", "final.jsonl"
 UNSETTLED = ("ready", "leased", "delayed")
 WAITING = ("waiting", "delayed")
 _ESCAPES = re.compile(r"\\u[dD][89abAB]..\\u....|\\.")
@@ -55,14 +59,6 @@ class _DelayedPage(msgspec.Struct, frozen=True):
     next: str | None
 
 
-class _Job(msgspec.Struct, frozen=True, rename="camel"):
-    """The part of a lookup that decides whether and how a message is published again."""
-
-    state: str
-    cancel_requested: bool = False
-    keep_outcome_ms: int | None = None
-
-
 @with_connection
 def export_topic(
     topic: Topic,
@@ -78,12 +74,16 @@ def export_topic(
     """Write a topic's settings and messages to files, without changing it.
 
     DIR gets topic.json for 'falconq apply', and messages.jsonl and delayed.jsonl for 'falconq publish --batch'.
+    A step that is published again is outside its flow, so flows.jsonl lists the flows to restart. Final jobs that
+    still wait for their steps are set aside in final.jsonl.
 
     Examples:
         falconq topic export orders exported --unsettled-by billing
     """
+    from falconq_cluster.cli.exported_flows import ExportedFlows
+
     with connection.client() as client:
-        found = client.topic(topic)
+        found, flows = client.topic(topic), ExportedFlows(client, topic)
         for consumer in unsettled_by or ():
             client.consumer(topic, consumer)  # A mistyped name must fail even if there are no messages.
         try:
@@ -92,8 +92,8 @@ def export_topic(
             raise stop(f"{directory} can't be created: {error.strerror}; name a new directory", EXIT_USAGE) from error
         try:
             (directory / "topic.json").write_bytes(_for_yaml({"topics": {topic: _settings(client, found)}}))
-            with (directory / "messages.jsonl").open("wb") as due, (directory / "delayed.jsonl").open("wb") as later:
-                count, delayed_count = _write_messages(client, found, unsettled_by or (), due, later)
+            count, delayed_count = _write_messages(client, found, unsettled_by or (), flows, directory)
+            _report_flows(flows, directory)
         except BaseException as error:
             shutil.rmtree(directory, ignore_errors=True)  # A partial export must not be mistaken for a complete one.
             if isinstance(error, OSError) and not isinstance(error, ConnectionError | TimeoutError):
@@ -101,6 +101,21 @@ def export_topic(
             raise
     text = f"exported {counted(count, 'message')} and {counted(delayed_count, 'delayed message')} to {directory}"
     show({"messages": count, "delayed": delayed_count}, as_json=as_json, text=text)
+
+
+def _report_flows(flows: ExportedFlows, directory: Path) -> None:
+    if not flows.broken:
+        return
+    (directory / FLOWS_FILE).write_bytes(b"".join(map(_line, flows.broken)))
+    warn(
+        f"the export has unfinished steps of {counted(len(flows.broken), 'flow')}; once published again, they are "
+        "ordinary jobs, for which no flow or final job waits"
+    )
+    for first in islice(flows.broken, SHOWN_FLOWS_MAX):
+        warn(f"restart the flow of job {first.id} in topic {first.topic}")
+    warn(f"{directory / FLOWS_FILE} lists all flows to restart")
+    if (directory / FINAL_FILE).exists():
+        warn(f"waiting final jobs are only in {directory / FINAL_FILE}, because they would run without their steps")
 
 
 def _settings(client: Client, topic: TopicAnswer) -> dict[str, Any]:
@@ -145,16 +160,24 @@ def _for_yaml(document: dict[str, Any]) -> bytes:
 
 
 def _write_messages(
-    client: Client, topic: TopicAnswer, consumers: Sequence[str], due: IO[bytes], later: IO[bytes]
+    client: Client, topic: TopicAnswer, consumers: Sequence[str], flows: ExportedFlows, directory: Path
 ) -> tuple[int, int]:
-    """Returns the number of messages in each file. A message that becomes due meanwhile is written only once."""
-    count, delayed_ids = 0, set()
+    """Returns the numbers of due and of delayed messages. A message that becomes due meanwhile is written only once."""
+    count, later_count, delayed_ids = 0, 0, set()
     overdue: list[tuple[datetime, int]] = []  # These are due times, with the positions of their lines in the spool.
-    with TemporaryFile() as spool:
+    with (
+        TemporaryFile() as spool,
+        (directory / "messages.jsonl").open("wb") as due,
+        (directory / "delayed.jsonl").open("wb") as later,
+    ):
         for delayed in _delayed(client, topic.name):
             delayed_ids.add(delayed.id)
             job = _look_up(client, topic.name, delayed.id) if topic.outcome_bytes else None
-            entry = _entry(client, topic.name, delayed, bytes(delayed.message), job)
+            entry = _entry(client, topic.name, delayed, bytes(delayed.message), flows.add(job) if job else None)
+            if job is not None and flows.awaits_steps(job):
+                with (directory / FINAL_FILE).open("ab") as final:
+                    final.write(_line(entry))
+                continue
             # A delayed message may be overdue, because time stands still on a node that was restored with --standalone
             # and is only read.
             if (due_at := datetime.fromisoformat(delayed.due_at or "")) <= datetime.now(UTC):
@@ -162,6 +185,7 @@ def _write_messages(
                 spool.write(_line(entry))
             else:
                 later.write(_line(msgspec.structs.replace(entry, due_at=delayed.due_at)))
+                later_count += 1
         # Merging by time keeps the order of a key whose partition changed when partitions were added.
         partitions = [_stored(client, topic.name, partition) for partition in range(topic.settings["partitions"])]
         for message in heapq.merge(*partitions, key=lambda each: each.timestamp):
@@ -169,15 +193,15 @@ def _write_messages(
                 continue
             if consumers:
                 job = _unsettled(client, topic.name, message.id, consumers)
-            else:  # The lookup only fetches `keepOutcomeMs`, which no job has if the topic stores no outcomes.
+            else:  # No job has a flow or `keepOutcomeMs` if the topic stores no outcomes.
                 job = _look_up(client, topic.name, message.id) if topic.outcome_bytes else None
             if job is not None or not consumers:
-                due.write(_line(_entry(client, topic.name, message, message.raw, job)))
+                due.write(_line(_entry(client, topic.name, message, message.raw, flows.add(job) if job else None)))
                 count += 1
         for _, position in sorted(overdue):  # They follow the stored messages, as they would have in the cluster.
             spool.seek(position)
             due.write(spool.readline())
-    return count + len(overdue), len(delayed_ids) - len(overdue)
+    return count + len(overdue), later_count
 
 
 def _delayed(client: Client, topic: str) -> Iterator[_Delayed]:
@@ -203,23 +227,30 @@ def _stored(client: Client, topic: str, partition: int) -> Iterator[Message]:
         start = str(page.following)
 
 
-def _look_up(client: Client, topic: str, message_id: str, consumer: str | None = None) -> _Job | None:
-    """Returns None if the message has expired, or retention has just removed it."""
-    from falconq_cluster.client.calls.building import path, reads
+def _look_up(client: Client, topic: str, message_id: str, unsettled_by: str | None = None) -> JobInfo | None:
+    """Returns None if the message has expired, retention has just removed it, or that consumer has settled it."""
+    from falconq_cluster.client import JobInfo
+    from falconq_cluster.client.calls.building import path
     from falconq_cluster.client.connections.exchange import Call
     from falconq_cluster.client.errors import MessageNotFound
 
-    target = path("v1", "topics", topic, "messages", message_id, consumer=consumer)
+    target = path("v1", "topics", topic, "messages", message_id, consumer=unsettled_by)
     try:
-        return client.ask(Call("GET", target, reads(_Job)))
+        body = client.ask(Call("GET", target, lambda reply: reply.body))
     except MessageNotFound:
         return None
+    fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
+    if unsettled_by is not None and msgspec.json.decode(fields["state"]) not in UNSETTLED:
+        return None
+    if "status" not in fields:  # Nodes before 0.4.0 keep no outcomes, and send only the state.
+        return JobInfo(id=message_id, status="unknown")
+    return msgspec.json.decode(body, type=JobInfo)
 
 
-def _unsettled(client: Client, topic: str, message_id: str, consumers: Sequence[str]) -> _Job | None:
+def _unsettled(client: Client, topic: str, message_id: str, consumers: Sequence[str]) -> JobInfo | None:
     """Returns the job if one of the consumers still has to do it."""
     jobs = (_look_up(client, topic, message_id, each) for each in consumers)
-    return next((job for job in jobs if job and job.state in UNSETTLED and not job.cancel_requested), None)
+    return next((job for job in jobs if job and not job.cancel_requested), None)
 
 
 def _held_key(client: Client, topic: str, found: Message | _Delayed) -> str | None:
@@ -240,7 +271,7 @@ def _held_key(client: Client, topic: str, found: Message | _Delayed) -> str | No
     return key if latest.id == found.id and is_untouched else None
 
 
-def _entry(client: Client, topic: str, found: Message | _Delayed, raw: bytes, job: _Job | None) -> _Entry:
+def _entry(client: Client, topic: str, found: Message | _Delayed, raw: bytes, keep_ms: int | None) -> _Entry:
     return _Entry(
         _on_one_line(raw),
         found.priority,
@@ -248,11 +279,11 @@ def _entry(client: Client, topic: str, found: Message | _Delayed, raw: bytes, jo
         found.partition_key,
         found.headers,
         unique_key=_held_key(client, topic, found),
-        keep_outcome_ms=None if job is None else job.keep_outcome_ms,
+        keep_outcome_ms=keep_ms,
     )
 
 
-def _line(entry: _Entry) -> bytes:
+def _line(entry: msgspec.Struct) -> bytes:
     return msgspec.json.encode(entry) + b"\n"
 
 

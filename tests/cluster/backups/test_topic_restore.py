@@ -26,7 +26,7 @@ from tests.cluster.support.operated_shards import invoke
 from tests.cluster.support.pages import DOCS, FENCED, put_program
 from tests.cluster.support.processes import Node, free_ports, node_environment
 from tests.cluster.support.shards import running_shards
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
 
 EXPORT, APPLY, PUBLISH, PUBLISH_DELAYED = (text for _, text in FENCED.findall((DOCS / "operate/backup.md").read_text()))
 TOKEN = "the-admin-token-of-the-real-cluster"
@@ -297,3 +297,55 @@ def test_a_kept_job_is_exported_as_such_from_a_topic_without_any_result(tmp_path
         falconq_client.publish(topic, 1, delay_ms=delay_ms, keep_outcome_ms=HOUR_MS)
         CliRunner().invoke(topics.app, ["export", topic, str(tmp_path / topic), "--url", falconq_url])
         assert json.loads((tmp_path / topic / f"{topic}.jsonl").read_text())["keepOutcomeMs"] == HOUR_MS
+
+
+@pytest.mark.parametrize("joiner", ["summer", "a", None])
+def test_an_export_names_the_flows_that_it_breaks_and_can_be_published(tmp_path, falconq_client, falconq_url, joiner):
+    client, keep_ms = falconq_client, (30 if joiner else 15) * DAY_S * 1000
+    first = client.publish("albums", "summer", partition_key="acme", keep_outcome_ms=keep_ms)
+
+    def run(*words):
+        done = CliRunner().invoke(app, [*map(str, words), "--url", falconq_url])
+        assert done.exit_code == 0, done.output
+        return done
+
+    def lines(name):
+        return [json.loads(line) for line in (tmp_path / name).read_text().splitlines()]
+
+    def split(job):
+        if job.message == "summer":
+            job.forward("albums.parts", ["a", "b"])
+        else:
+            job.forward("albums.photos", [NewMessage(job.message, keep_outcome_ms=None if joiner else 2 * keep_ms)])
+        if job.message == joiner:
+            job.then("albums.photos", "zip")
+
+    for topic in ("albums", "albums.parts"):
+        worker = client.worker(topic, "c", concurrency=1)
+        worker.handler(split)
+        worker.drain()
+    client.publish("albums.photos", "alone")
+    {job.message: job for job in client.pull("albums.photos", "c", count=3, lease_ms=HOUR_MS)}["b"].reject(
+        "it is retried"
+    )
+    wait_for("the step is a dead letter", lambda: client.topic("albums.photos").dead_letter_count)
+    run("job", "retry", "albums.photos", "c", "--status", "dead", "--yes")
+
+    done = run("topic", "export", "albums.photos", tmp_path / "photos", "--unsettled-by", "c")
+    run("publish", "copy", "--batch", "-f", tmp_path / "photos/messages.jsonl")
+    kept = {each["message"]: each.get("keepOutcomeMs") for each in lines("photos/messages.jsonl")}
+    assert kept == {"alone": None} | dict.fromkeys("ab", 30 * DAY_S * 1000)
+    assert f"{first.id} in topic albums" in done.stderr
+    (flow,) = lines("photos/flows.jsonl")
+    assert (flow["topic"], flow["id"], flow["partitionKey"]) == ("albums", first.id, "acme")
+    assert not lines("photos/delayed.jsonl")
+    if joiner:
+        assert [(each["message"], each["keepOutcomeMs"]) for each in lines("photos/final.jsonl")] == [("zip", keep_ms)]
+
+    for topic in ("albums", "albums.parts"):  # Their jobs have ended, so no flow waits for them.
+        assert not run("topic", "export", topic, tmp_path / topic).stderr
+        assert {each["keepOutcomeMs"] for each in lines(f"{topic}/messages.jsonl")} == {keep_ms}
+
+    client.delete_topic("albums")
+    assert f"{first.id} in topic albums" in run("topic", "export", "albums.photos", tmp_path / "orphans").stderr
+    run("publish", "copy", "--batch", "-f", tmp_path / "orphans/messages.jsonl")
