@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -12,7 +13,7 @@ from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text
 from falconq_cluster.cli.only_names import consumer_of, require_name
 from falconq_cluster.cli.options import AsJson, Yes
-from falconq_cluster.cli.output import EXIT_USAGE, confirm, counted, echo, print_json, show, stop, warn
+from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, confirm, counted, echo, print_json, show, stop, warn
 from falconq_cluster.cli.responses import with_verb
 from falconq_cluster.cli.tables import fields, table
 from falconq_cluster.declarations.values import POSITIONS, parse_position, settings_of_arguments
@@ -312,16 +313,36 @@ def resume(
 ) -> None:
     """Deliver messages to a paused consumer again, or those of a paused key.
 
+    With --key, it fails if that key is not paused.
+
     Examples:
         falconq consumer resume orders billing
     """
     with connection.client() as client:
         consumer = consumer_of(client, topic, consumer)
-        show(
-            client.resume(topic, consumer, key=key),
-            as_json=as_json,
-            text=f"resumed {_paused_name(topic, consumer, key)}",
-        )
+        if key is not None:
+            _check_paused(client, topic, consumer, key)
+        text = f"resumed {_paused_name(topic, consumer, key)}"
+        show(client.resume(topic, consumer, key=key), as_json=as_json, text=text)
+
+
+def _check_paused(client: Client, topic: str, consumer: str, key: str) -> None:
+    """Ends the command if the key has no pause, or warns if that can't be known. A node accepts any key."""
+    from falconq_cluster.client.errors import Forbidden
+    from falconq_cluster.machine.views.keys import KEYS_SHOWN_MAX
+
+    try:
+        found = client.keys(topic, consumer, count=KEYS_SHOWN_MAX, fresh=True)
+    except Forbidden:
+        warn(f"this token can't list the paused keys, so {key!r} may not be one; check its spelling")
+        return
+    paused = [each.partition_key or "" for each in found.pauses]
+    if key in paused:
+        return
+    hint = "".join(f"; did you mean {each!r}?" for each in get_close_matches(key, paused, n=1))
+    if found.exact and len(paused) < KEYS_SHOWN_MAX:
+        raise stop(f"{_paused_name(topic, consumer, key)} has no pause of its own{hint}", EXIT_REFUSED)
+    warn(f"there are too many keys to tell whether {key!r} is paused, so check its spelling{hint}")
 
 
 @app.command()

@@ -10,7 +10,9 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
+from typer.testing import CliRunner
 
+from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client, NewMessage, Postpone, Postponement
 from falconq_cluster.client.calls.jobs import unique_messages
 from falconq_cluster.client.errors import BadRequest, PreconditionFailed
@@ -321,3 +323,23 @@ def test_cancelling_one_job_keeps_the_turns_and_concerns_one_consumer(client):
         assert client.cancel_jobs("t", "c", [ids[4 * number + 1]]).count == 1
     assert served == [str(key) for key in range(10)]
     assert (len(pull(client, 100)), len(client.replay("t", count=100).messages)) == (25, 40)
+
+
+def test_the_command_reports_a_key_as_resumed_only_if_it_was_paused(client, falconq_url):
+    def resume(key):
+        return CliRunner().invoke(app, ["consumer", "resume", "t", "c", "--key", key, "--url", falconq_url])
+
+    client.pause("t", "c", key="acme", for_ms=HOUR)
+    mistyped = resume("acne")
+    assert (mistyped.exit_code, mistyped.stdout) == (65, "")
+    assert "'acme'" in mistyped.stderr
+    assert resume("acme").stdout.startswith("resumed")
+    assert not client.keys("t", "c").pauses
+
+    # A node lists only the longest pauses.
+    client.publish("t", "held back", partition_key="acme")
+    client.pause("t", "c", key="acme", for_ms=HOUR)
+    for number in range(50):
+        client.pause("t", "c", key=f"other-{number}", for_ms="1d")
+    assert "check its spelling" in resume("acme").stderr
+    assert client.pull("t", "c", wait_ms=20_000)
