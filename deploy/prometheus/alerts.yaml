@@ -320,13 +320,14 @@ groups:
       - alert: FalconQMessagesLost
         expr: max by (namespace, job, topic) (falconq_topic_recently_lost_messages) > 0
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: The retention of {{ $labels.topic }} has dropped {{ $value }} messages that somebody still needed.
           description: >-
             In the last 15 minutes, an age or size limit has removed at least one message that a consumer had not
             settled, a job of a work queue, or a dead letter. The cluster can't bring these messages back, and may drop
-            more. Messages that you purge don't trigger this alert.
+            more. Messages that you purge don't trigger this alert. It is only a warning, because some topics are meant
+            to drop messages. Route it to your pager for the topics that must lose none.
           runbook: >-
             Raise the topic's retention at once, or make it a work queue, which refuses new messages instead of dropping
             old ones. For dead letters, see FalconQDeadLettersNearlyFull. Each consumer counts the messages that it has

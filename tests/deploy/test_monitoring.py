@@ -62,6 +62,10 @@ def test_each_alert_says_what_it_means_and_what_to_do() -> None:
         assert rule["labels"]["severity"] in ("critical", "warning"), rule["alert"]
 
 
+def test_nobody_is_paged_for_what_the_retention_of_a_topic_asks_for() -> None:
+    assert {rule["labels"]["severity"] for rule in alerts() if "lost_messages" in rule["expr"]} == {"warning"}
+
+
 def test_no_alert_prescribes_a_redrive_that_repeats_finished_jobs() -> None:
     commands = [found for rule in alerts() for found in re.findall(r"dlq redrive[^.]*", rule["annotations"]["runbook"])]
     assert commands
