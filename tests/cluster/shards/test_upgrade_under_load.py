@@ -1,0 +1,154 @@
+"""Two real shards of release 0.5.0 are upgraded, while an application with that release's client uses them."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from itertools import pairwise
+
+from falconq_cluster.client import AsyncClient
+from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.cluster.support import upgrade_load
+from tests.cluster.support.clients import Http
+from tests.cluster.support.operated_shards import sharded
+from tests.cluster.support.releases import earlier_release
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.history import RELEASE_0_5_0
+
+OLD_VERSION = 11
+HOMES = {"f1": "shard-1", "f0": "shard-0"}
+"""The manual upgrades the first shard last."""
+QUEUES = ("orders", "parts", "drafts", "slow", "reminders")
+
+
+class Application:
+    def __init__(self, directory):
+        self._output, self._stop = directory / "events", directory / "stop"
+
+    @contextmanager
+    def running(self, release, urls):
+        command = [sys.executable, upgrade_load.__file__, ",".join(urls), self._stop, *HOMES]
+        with (
+            self._output.open("w") as output,
+            subprocess.Popen(command, stdout=output, env=os.environ | release.environment) as self._process,
+        ):
+            try:
+                yield self
+            finally:
+                self._process.kill()
+
+    def events(self, kind, family):
+        assert self._process.poll() is None, "the application has failed"
+        events = map(json.loads, self._output.read_text().split("\n")[:-1])
+        return [tuple(each[2:]) for each in events if each[:2] == [kind, family]]
+
+    async def goes_on(self):
+        kinds = [(kind, family) for kind in ("order", "step", "saved") for family in HOMES]
+        await self._until_more({each: len(self.events(*each)) + 2 for each in kinds})
+
+    async def stop_publishing(self):
+        self._stop.touch()
+        await self._until_more({("stopped", family): 0 for family in HOMES})
+
+    async def _until_more(self, counts):
+        async def has_more():
+            return all(len(self.events(*each)) > count for each, count in counts.items())
+
+        await until(f"there are more events than {counts}", has_more)
+
+
+async def until_version(shard, version):
+    async def has_it():
+        return [view["clusterVersion"] for view in await shard.views() or ()] == [version] * len(shard.nodes)
+
+    await until(f"all members have version {version}", has_it)
+
+
+async def begin_slow_work(client, family):
+    """Leaves a leased step, a waiting step and a unique job. Returns a function that finishes and checks them."""
+    slow, reminders = f"{family}.slow", f"{family}.reminders"
+    first = await client.publish(slow, "first", keep_outcome_ms="1h")
+    (job,) = await client.pull(slow, "c", wait_ms=20_000)
+    await client.forward(slow, "c", [job.lease.id], slow, ["leased", "waiting"])
+    (leased,) = await client.pull(slow, "c", count=1, wait_ms=20_000, lease_ms="1h")
+    unique = await client.publish(reminders, "old", unique_key="k", delay_ms="1h")
+
+    async def finish():
+        await client.forward(slow, "c", [leased.lease.id], slow, ["later"])
+        replaced = await client.publish(reminders, "new", unique_key="k", if_waiting="replace")
+        assert (replaced.id, replaced.unique) == (unique.id, "replaced")
+        for topic, message in ((slow, "waiting"), (slow, "later"), (reminders, "new")):
+            (job,) = await client.pull(topic, "c", count=1, wait_ms=20_000)
+            assert job.message == message
+            await job.ack()
+        assert [step.status for step in (await client.steps(slow, first.id)).steps] == ["acked"] * 4
+
+    return finish
+
+
+async def check_work(client, application, family):
+    async def is_drained():
+        topics = [await client.topic(f"{family}.{name}") for name in QUEUES]
+        assert not any(each.dead_letter_count for each in topics)
+        return not any(each.stored_count or each.delayed_count for each in topics)
+
+    await until("the work queues are empty", is_drained)
+    orders, steps, drafts, saved = (application.events(kind, family) for kind in ("order", "step", "draft", "saved"))
+    for number, order_id, _ in orders:
+        flow = await client.wait_for_steps(f"{family}.orders", order_id)
+        assert flow.results == [f"{number}{part}" for part in "abc"]
+    assert len(set(steps)) == 3 * len(orders), "a step was stored twice"
+    assert dict(drafts).items() <= set(saved), "the last content of a unique job has not run"
+    gaps = [later - earlier for (*_, earlier), (*_, later) in pairwise(orders)]
+    print(
+        f"{family}: {len(orders)} flows, {len(set(steps))} steps in {len(steps)} runs, "
+        f"{len(drafts)} publishes of {len(dict(drafts))} unique keys in {len(saved)} runs, "
+        f"at most {max(gaps):.1f} s between two flows in {sum(gaps):.0f} s"
+    )
+
+
+async def test_shards_of_0_5_0_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp_path):
+    old = earlier_release(RELEASE_0_5_0, tmp_path)
+    async with Http(is_checked=False) as http:
+        with sharded(tmp_path, http) as cluster:
+            for name in sorted(HOMES.values()):
+                for node in cluster.make(name, count=3).nodes.values():
+                    node.start(**old.environment)
+            await cluster.until_ok("POST", "/v1/shards", {"name": "shard-1"})
+            await cluster.wait_members()
+            await cluster.place(f1="shard-1")
+            urls = [node.url for shard in cluster for node in shard.running]
+            async with AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as client:
+                for family, home in HOMES.items():
+                    await until_version(cluster[home], OLD_VERSION)
+                    for name in QUEUES:
+                        await client.put_topic(f"{family}.{name}", {"workQueue": True, "retention": "100MB"})
+                    assert (await client.home(family)).shard == home
+                finishers = [await begin_slow_work(client, family) for family in HOMES]
+
+                with Application(tmp_path).running(old, urls) as application:
+                    await application.goes_on()
+                    for family in HOMES:
+                        await upgrade(cluster[HOMES[family]], application)
+                        for name in QUEUES:
+                            declared = await client.put_topic(f"{family}.{name}", {"workQueue": True})
+                            assert declared.settings["workQueue"]
+                    await application.goes_on()
+                    await application.stop_publishing()
+                    for family, finish in zip(HOMES, finishers, strict=True):
+                        await finish()
+                        await check_work(client, application, family)
+            for shard in cluster:
+                await shard.compare_stores()
+
+
+async def upgrade(shard, application):
+    for node in shard.nodes.values():
+        await until_version(shard, OLD_VERSION)
+        assert await asyncio.to_thread(node.terminate) == 0
+        node.start()
+        await shard.wait_ready()
+        await application.goes_on()
+    await until_version(shard, LATEST_VERSION)
