@@ -32,7 +32,7 @@ from falconq_cluster.machine.operations.work_queues import (
     default_for_dead_letters,
     for_work_queue,
     protect_dead_letters,
-    work_queue_mistakes,
+    suits_work_queue,
 )
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import State, TopicState, new_topic
@@ -86,11 +86,13 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     if refusal is not None:
         return refusal
     given, later = operation.given, operation.later_settings()
-    if topic is not None and topic.later.is_work_queue:
-        given, later = for_work_queue(topic, given, later)
+    if topic is not None and topic.later.is_work_queue and later.is_work_queue is None:
+        given = for_work_queue(given)
     before = TOPIC_DEFAULTS if topic is None else topic.later_settings
     later = before.updated(later)
     config = with_settings(_default(tx, operation.topic) if topic is None else topic.config, given)
+    if not suits_work_queue(config):
+        later = later.updated(LaterTopicSettings(is_work_queue=False))
     if topic is not None and not topic.config.dead_letter_topic:
         # Responses spell out the default dead-letter topic's name. Sending that name back must not count as a change.
         config = with_default_names(operation.topic, config)
@@ -133,7 +135,7 @@ def _later_mistakes(later: LaterTopicSettings, config: TopicConfig, named_priori
     if named_priority and named_priority not in config.levels:
         shown, levels = named_priority[:_SHOWN_CHARS_MAX], _listed(config.levels)
         mistakes.append(("defaultPriority", f"'defaultPriority' is {shown!r}; the topic's levels are {levels}."))
-    return mistakes + (work_queue_mistakes(config) if later.is_work_queue else [])
+    return mistakes
 
 
 def _default(tx: Transaction, name: str) -> TopicConfig:

@@ -1,8 +1,8 @@
 """Work queues: topics that remove finished jobs, and drop no unfinished or failed one unless their owner asks for that.
 
 Rules (P15):
-- A work queue has `retention.acked` and the overflow `reject`. It keeps them until a request names another overflow,
-  or says that it is no work queue.
+- A work queue has `retention.acked` and the overflow `reject`. A topic that loses either is no work queue.
+- A new retention replaces all limits, as on any topic. One that has only sizes keeps `acked`.
 - Its dead letters are not dropped by default. They count toward the queue's own limits instead (`admission.py`).
 - Its consumers don't expire (`abandoned.py`).
 - Those two settings alone don't make a topic a work queue, even if an older release created it. It must have been
@@ -11,11 +11,11 @@ Rules (P15):
 
 from __future__ import annotations
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from falconq_cluster.machine.events import TopicChanged
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.later_settings import LaterTopicSettings, Mistake
+from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import (
     DEAD_SUFFIX,
@@ -30,32 +30,20 @@ from falconq_cluster.machine.stored_settings import (
 from falconq_cluster.machine.transaction import Transaction
 
 
-def for_work_queue(
-    topic: TopicState, given: TopicSettings, later: LaterTopicSettings
-) -> tuple[TopicSettings, LaterTopicSettings]:
+def for_work_queue(given: TopicSettings) -> TopicSettings:
     """Returns a request's settings, adjusted for a topic that is currently a work queue."""
-    if later.is_work_queue is not None:
-        return given, later
-    if given.overflow not in (None, REJECT):
-        return given, replace(later, is_work_queue=False)
-    if given.retention is None:
-        return given, later
-    return replace(given, retention=changed_retention(topic.config.retention, given.retention)), later
+    if given.retention is None or given.overflow not in (None, REJECT):
+        return given
+    return replace(given, retention=changed_retention(given.retention))
 
 
-def changed_retention(before: Retention, given: Retention) -> Retention:
-    """Returns a work queue's new retention, which always has `acked`.
-
-    If `given` has limits but no `acked`, only those limits change. Otherwise it replaces all limits.
-    """
-    named = {name: limit for name, limit in asdict(given).items() if limit}
-    return replace(before, **named) if named and not given.acked else replace(given, acked=True)
+def changed_retention(given: Retention) -> Retention:
+    """Returns a work queue's new retention. It keeps `acked` if finished jobs would otherwise fill it for ever."""
+    return replace(given, acked=True) if (given.bytes or given.messages) and not given.ms else given
 
 
-def work_queue_mistakes(config: TopicConfig) -> list[Mistake]:
-    if config.retention.acked and config.overflow == REJECT:
-        return []
-    return [("workQueue", f"A work queue needs 'retention.acked' and the overflow {REJECT!r}.")]
+def suits_work_queue(config: TopicConfig) -> bool:
+    return config.retention.acked and config.overflow == REJECT
 
 
 def bounds_dead_letters(config: TopicConfig, later: LaterTopicSettings) -> bool:

@@ -310,7 +310,8 @@ def _set_queue(queue: Queue, keep_ms: int) -> BrokerCall:
 
 def _change_limits(queue: Queue) -> BrokerCall:
     """Names nothing but the limits, as an operator would. The topic must remain a work queue."""
-    given = TopicSettings(retention=replace(queue.retention, acked=False))
+    has_size = queue.retention.messages or queue.retention.bytes
+    given = TopicSettings(retention=replace(queue.retention, acked=False) if has_size else queue.retention)
     return _set_topic(queue.name, given=given, later=LaterTopicSettings(quotas=queue.quotas))
 
 
