@@ -21,7 +21,7 @@ from falconq_cluster.client.workers.outcomes import (
     Released,
     RetryLater,
     detached,
-    is_lack_of_room,
+    refusal_for_room,
 )
 from falconq_cluster.client.workers.suspects import Suspects
 
@@ -71,9 +71,9 @@ def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | Non
         # Log in the context saved at the failure. Middleware has since reset variables that error trackers show.
         context = job.__dict__.pop("context", None) or contextvars.copy_context()
         is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
-        if is_lack_of_room(error):
+        if refusal := refusal_for_room(error):
             text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"
-            context.run(log.warning, text, topic, job.id, error)
+            context.run(log.warning, text, topic, job.id, refusal)
         elif (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
             write = log.warning if is_last_retry else log.error

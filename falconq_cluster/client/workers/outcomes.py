@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate
+from traceback import walk_tb
 
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.queues import (
@@ -119,6 +120,7 @@ class Cancelled(Exception):
 
 NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
 NO_ROOM_S = 1.0
+_WRAPPERS_MAX = 32
 CHOSEN_OUTCOMES = (RejectMessage, RetryLater, Postpone)
 """A handler raises these on purpose, so they are not logged as errors."""
 
@@ -151,9 +153,36 @@ class Released(BaseException):
     """The outcome of a message that was not processed. Its redelivery does not count as a failure."""
 
 
-def is_lack_of_room(error: BaseException) -> bool:
-    """Whether a publish in a handler was refused for lack of room. That is not the job's fault, so it costs no try."""
-    return isinstance(error, ProblemError) and error.code.code in NO_ROOM
+class NoRoom(Postpone):
+    """The outcome of a job whose publish or forward could not be stored in time. That is not the job's fault."""
+
+    def __init__(self) -> None:
+        super().__init__(NO_ROOM_S)
+
+
+def refusal_for_room(error: BaseException, wrappers: tuple[int, ...] = ()) -> ProblemError | None:
+    """Returns the refusal at a limit that has led to a handler's error, however that is wrapped, or else None.
+
+    An outcome that the handler has chosen stands, and so does a group that contains any other failure.
+    """
+    if isinstance(error, ProblemError) and error.code.code in NO_ROOM:
+        return error
+    if isinstance(error, (*CHOSEN_OUTCOMES, Failed)) or id(error) in wrappers or len(wrappers) >= _WRAPPERS_MAX:
+        return None
+    found = [refusal_for_room(each, (*wrappers, id(error))) for each in _wrapped_by(error)]
+    return found[0] if found and all(found) else None
+
+
+def _wrapped_by(error: BaseException) -> Sequence[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        return error.exceptions
+    if error.__cause__ is not None:
+        return [error.__cause__]
+    if error.__suppress_context__ or (context := error.__context__) is None or context.__traceback__ is None:
+        return []
+    # A worker that was started in an `except` block passes that block's exception on as the context of all others.
+    caught_in = context.__traceback__.tb_frame
+    return [context] if any(frame is caught_in for frame, _ in walk_tb(error.__traceback__)) else []
 
 
 def detached(error: Exception) -> Exception:
@@ -162,8 +191,8 @@ def detached(error: Exception) -> Exception:
         return Rejected(_text_of(error), error.traceback if isinstance(error, Rejected) else traceback_of(error))
     if isinstance(error, Postpone):
         return Postpone(error.delay_s, pause=error.pause, reason=error.reason)
-    if is_lack_of_room(error):
-        return Postpone(NO_ROOM_S)
+    if refusal_for_room(error):
+        return NoRoom()
     if isinstance(error, Failed):
         return Failed(str(error), delay_s=error.delay_s, traceback=error.traceback)
     cause, delay_s = (error.__cause__ or error, error.delay_s) if isinstance(error, RetryLater) else (error, None)
