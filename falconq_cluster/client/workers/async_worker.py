@@ -49,8 +49,8 @@ class AsyncWorker(BaseWorker[Body]):
     async def drain(self) -> int:
         """Works until nothing is left to deliver, and returns how many messages were handled successfully.
 
-        It waits for a rate limit and for room for its forwards, but not for delays, for pauses, for retries that are
-        not due, or for messages that other workers hold.
+        It waits for a rate limit, but not for delays, for pauses, for retries that are not due, or for messages that
+        other workers hold. A job that finds no room within the client's timeout is postponed, and counts no failure.
         Raises: ProblemError, also when the cluster can't be reached within the client's timeout.
         """
         return await run_workers([self], is_draining=True, heeds_earlier_stop=False)

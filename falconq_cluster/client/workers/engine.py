@@ -5,6 +5,7 @@
 - It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
 - It extends a lease while the handler runs, and cancels a handler whose lease is lost or whose job is cancelled.
 - It keeps a job whose forward finds its target full. If this worker consumes that target, it goes on pulling.
+- A drain postpones such a job after the client's timeout (`draining.py`).
 - It runs a job alone if that may be killing its processes (`isolation.py`).
 - When it stops, it lets handlers finish and releases the other messages (`stopping.py`).
 - It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
@@ -45,8 +46,9 @@ from falconq_cluster.client.workers.ahead import (
     SUSPECT_S,
     Ahead,
 )
+from falconq_cluster.client.workers.draining import RefusedJobs
 from falconq_cluster.client.workers.failures import Sweeper, conclude
-from falconq_cluster.client.workers.forwards import Forwards, is_lack_of_room
+from falconq_cluster.client.workers.forwards import Forwards
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.isolation import PROCESS, run_alone, screen
 from falconq_cluster.client.workers.job import Job, WorkerLink, jobs_of
@@ -55,7 +57,7 @@ from falconq_cluster.client.workers.lease_time import LeaseTime
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, as_ranges, is_transient, lease_of
 from falconq_cluster.client.workers.naming import find_consumer, no_consumer
 from falconq_cluster.client.workers.options import STOP_S, WAIT_MS
-from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.client.workers.outcomes import NoRoom, Released
 from falconq_cluster.client.workers.plan import Plan
 from falconq_cluster.client.workers.pulls import Pulled, Pulls
 from falconq_cluster.client.workers.runners import Duty, Ended, Runner, Tasks, Threads
@@ -93,7 +95,7 @@ class Engine:
     def __init__(self, plan: Plan, host: Host[Engine], *, is_draining: bool = False) -> None:
         """Raises: TypeError if the handlers and the middleware don't fit together."""
         topic, options = plan.topic, plan.options
-        self.plan, self.host, self._options, self._is_draining = plan, host, options, is_draining
+        self.plan, self.host, self._options, self.is_draining = plan, host, options, is_draining
         self.header = worker_header(options.name, isolates=True)
         self._is_spread, self._takes_batches = isinstance(topic, Spread), plan.handling.takes_batches
         self.source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer or "")
@@ -151,6 +153,7 @@ class Engine:
             self._ask,
             {each.topic for each in self.sources},
             timeout_s=self.timeout_s,
+            is_draining=is_draining,
             send_progress=self._send_progress,
             on_wait=self._forward_waits,
             on_ended=self._forward_ended,
@@ -181,10 +184,7 @@ class Engine:
         self.has_finished = False
         """Whether the engine has stopped waiting for handlers, and for their outcomes to be sent."""
         self.stuck: HandlersStuck | None = None
-        self._outage: ProblemError | None = None
-        """The error of a forward that has ended a drain."""
-        self._outage_since = math.inf
-        """Since when forwards have reached no working node."""
+        self._refused = RefusedJobs()
         self.done_count = 0
         """The number of messages whose handlers have succeeded."""
         self.ended: Future[None] = Future()
@@ -271,7 +271,7 @@ class Engine:
             self._ask,
             self.source.topic,
             [each.topic for each in self.sources],
-            drain_timeout_s=self.timeout_s if self._is_draining else None,
+            drain_timeout_s=self.timeout_s if self.is_draining else None,
             on_look=partial(setattr, self, "_is_connected"),
         )
         found, stopped = asyncio.create_task(finding), asyncio.create_task(self._stopped.wait())
@@ -305,7 +305,7 @@ class Engine:
             task.add_done_callback(lambda _: self.has_moved.set())
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            if self._is_draining and not self.done_count and not self.runner.is_stopped:
+            if self.is_draining and not self.done_count and not self.runner.is_stopped:
                 await greeting  # It may explain why there was nothing to do.
             await finish(self, pulls, keeping)
         finally:
@@ -318,8 +318,8 @@ class Engine:
         for end in await asyncio.gather(*tasks, greeting, return_exceptions=True):
             if isinstance(end, Exception):
                 raise end
-        if (error := self._outage or self.stuck) is not None:
-            raise error
+        if self.stuck is not None:
+            raise self.stuck
 
     async def _greet(self) -> None:
         """Warns early of a wrong address or topic.
@@ -366,7 +366,7 @@ class Engine:
                 self._is_connected = False
                 if self.plan.consumer is None and isinstance(error, ConsumerNotFound):
                     raise no_consumer(self.source.topic) from error
-                if self._is_draining or not is_transient(error):
+                if self.is_draining or not is_transient(error):
                     raise
                 log.warning("A pull from topic %s failed, and will be retried: %s", self.source.topic, error)
                 await asyncio.sleep(PAUSE_S)
@@ -386,9 +386,9 @@ class Engine:
                 await self.has_moved.wait()  # Quick handlers end meanwhile, and then the next pull carries their acks.
             elif was_idle:  # Otherwise a handler or an outcome may have made more messages available since.
                 self._ahead.pace.forget()  # The next jobs may be of another kind, and other workers are idle too.
-                if self._is_draining and not last.is_rate_limited:
+                if self.is_draining and not last.is_rate_limited:
                     return
-            elif self._is_draining and not last.is_rate_limited and not self._is_idle:
+            elif self.is_draining and not last.is_rate_limited and not self._is_idle:
                 await self.wait_for_move(self._options.wait_ms / 1000)
 
     @property
@@ -405,7 +405,7 @@ class Engine:
         count = options.concurrency + ahead_count - self._placed_count - self._requested_count
         # Pull once half of the jobs leased in advance have started. The rest keep the handlers busy meanwhile.
         is_enough = count >= min(ahead_count // 2, options.pull_max)
-        if PROCESS.is_isolating or self.forwards.is_full:
+        if (PROCESS.is_isolating and not self.is_draining) or self.forwards.is_full:
             is_enough = False
         for leases in self._leases.values():
             # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
@@ -432,7 +432,7 @@ class Engine:
             ack = next((ranges for ids, ranges in self._recent if ids == done), ()) or as_ranges(done)
         if not done:
             wait_ms = self._options.wait_ms
-            if self._is_draining:
+            if self.is_draining:
                 wait_ms = (wait_ms or WAIT_MS) if last.is_rate_limited else 0
             return await self._lease(count, wait_ms=wait_ms)
         has_failed = True
@@ -563,6 +563,8 @@ class Engine:
             return
         now = time.monotonic()
         self._unfinished.update(dict.fromkeys([job.lease.id for job in jobs], now))
+        if self.is_draining and self._refused and not (jobs := self._without_refused(jobs)):
+            return
         count = 0 if self.runner.is_stopped else min(len(jobs), self.host.jobs_left)
         self.host.jobs_left -= count
         if count < len(jobs):
@@ -573,6 +575,13 @@ class Engine:
         self.runner.begin([list(jobs)] if self._takes_batches else jobs)
         if self._overdue is None and self._placed_count > self._options.concurrency:
             self._overdue = asyncio.get_running_loop().call_later(OVERDUE_S, self._release_overdue)
+
+    def _without_refused(self, jobs: Sequence[Job]) -> Sequence[Job]:
+        """Returns the jobs that a drain may run, and postpones the others again."""
+        may_run = partial(self._refused.may_run, done_count=self.done_count)
+        ready = list(filter(may_run, jobs))
+        self.record([(job, NoRoom()) for job in jobs if not may_run(job)])
+        return ready
 
     def _release(self, jobs: Iterable[Job]) -> None:
         for job in jobs:
@@ -642,6 +651,8 @@ class Engine:
             elif error is None:
                 acks[job.topic].append(lease_id)
             else:
+                if self.is_draining:
+                    error = self._refused.outcome(job, error, self.done_count)
                 self._leases_of(job).finish(lease_id, error)
                 self._sweeper.is_due |= isinstance(error, Exception)
         for name, lease_ids in acks.items():
@@ -661,19 +672,12 @@ class Engine:
         self._has_outcomes.set()
         await self.wait_until(lambda: not self._leases_of(job).has_progress(job.lease.id), self.timeout_s)
 
-    def _forward_waits(self, error: ProblemError, is_aside: bool) -> None:  # noqa: FBT001
-        now = time.monotonic()
-        self._outage_since = math.inf if is_lack_of_room(error) else min(self._outage_since, now)
-        if self._is_draining and now - self._outage_since >= self.timeout_s:
-            self._outage = self._outage or error
-            self.forwards.release_all()
-            self.stop()
+    def _forward_waits(self, is_aside: bool) -> None:  # noqa: FBT001
         if not is_aside:
             self._ahead.pause(BACK_PRESSURE_S)  # However quick the handlers are, more jobs would only wait too.
         self.has_moved.set()
 
     def _forward_ended(self, job: Job, error: BaseException | None) -> None:
-        self._outage_since = math.inf
         if error is not None:
             self.record([(job, error)])
             return

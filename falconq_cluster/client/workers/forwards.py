@@ -2,7 +2,8 @@
 
 The handler's work is done by then, so a transient error never fails the try. The job keeps its lease, and its forward
 is sent again until the response is final, the lease is lost, the job is cancelled, or the worker stops. The lease is
-the forward's idempotency key, so that is safe after an unknown outcome too.
+the forward's idempotency key, so that is safe after an unknown outcome too. A drain must end, so it postpones
+the job after the client's timeout, unless the disks are low.
 
 Each forward is first sent at once. Those that are refused wait in a queue, called a *line*, for each source and target.
 A line retries one of them at a time as a *probe*. It does so at least every `PROBE_S_MAX`, because the nodes report
@@ -16,16 +17,17 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from http import HTTPStatus
 from operator import attrgetter
 from typing import TypeGuard
 
-from falconq_cluster.client.errors import LeaseLost, ProblemError, UnknownOutcome
+from falconq_cluster.client.errors import DiskLow, LeaseLost, ProblemError, UnknownOutcome
 from falconq_cluster.client.workers.job import Job, forward_of, targets_of
 from falconq_cluster.client.workers.leases import Leases, Source, is_transient
-from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.client.workers.outcomes import NoRoom, Released
 from falconq_cluster.client.workers.pulls import Ask
 
 log = logging.getLogger("falconq.client")
@@ -71,9 +73,12 @@ class _Line:
         self._pause_s, self._pause_s_max = FIRST_PROBE_S, pause_s_max
         self._timer = asyncio.get_running_loop().call_later(FIRST_PROBE_S, self._probe)
 
-    async def wait_for_turn(self, forward: _Forward) -> None:
+    async def wait_for_turn(self, forward: _Forward, timeout_s: float | None) -> None:
         self._turns[forward] = turn = asyncio.Event()
-        await turn.wait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await turn.wait()
+        self._turns.pop(forward, None)
 
     def leave(self, forward: _Forward, *, is_answered: bool) -> None:
         """Removes a forward. If it got a final response (`is_answered`), there may be room, so two more are sent."""
@@ -119,12 +124,13 @@ class Forwards:
         own_topics: Collection[str],
         *,
         timeout_s: float,
+        is_draining: bool,
         send_progress: Callable[[Job], Awaitable[None]],
-        on_wait: Callable[[ProblemError, bool], None],
+        on_wait: Callable[[bool], None],
         on_ended: Callable[[Job, BaseException | None], None],
     ) -> None:
-        """`on_wait` gets each transient error, and whether its job is set aside. `on_ended` gets None for a success."""
-        self._ask, self._own_topics, self._timeout_s = ask, own_topics, timeout_s
+        """After each refusal, `on_wait` gets whether the job is set aside. `on_ended` gets None for a success."""
+        self._ask, self._own_topics, self._timeout_s, self._is_draining = ask, own_topics, timeout_s, is_draining
         self._send_progress, self._on_wait, self._on_ended = send_progress, on_wait, on_ended
         self._forwards: dict[str, _Forward] = {}
         """The forwards by the lease ids of their jobs."""
@@ -172,12 +178,13 @@ class Forwards:
         return _described(len(self), targets[0]) + (" and others" if len(targets) > 1 else "")
 
     async def _send(self, forward: _Forward, leases: Leases) -> bool:
-        """Returns whether the cluster has settled the job. Raises: ProblemError for a final refusal."""
+        """Returns whether the cluster has settled the job. Raises: ProblemError for a final refusal, and NoRoom."""
         job, lease_id = forward.job, forward.job.lease.id
         if leases.hasten_progress(lease_id):
             await self._send_progress(job)
         call = forward_of(job, *forward.source)
         call, forward.size, may_be_done = replace(call, may_pause=False), len(call.body), False
+        deadline = time.monotonic() + self._timeout_s if self._is_draining else None
         while lease_id in leases:
             leases.begin_forward(lease_id)
             try:
@@ -193,12 +200,18 @@ class Forwards:
                 if job.is_cancelled:
                     break
                 may_be_done = may_be_done or isinstance(error, UnknownOutcome)
-                line = self._refused(forward, error.__cause__ if is_lack_of_room(error.__cause__) else error)
+                refusal = error.__cause__ if is_lack_of_room(error.__cause__) else error
+                left_s = None if deadline is None or isinstance(refusal, DiskLow) else deadline - time.monotonic()
+                if left_s is not None and left_s <= 0:
+                    text = "The drain of topic %s can't forward message %s, and postpones it, which costs no try: %s"
+                    log.warning(text, forward.source.topic, job.id, refusal)
+                    raise NoRoom from None
+                line = self._refused(forward, refusal)
             else:
                 return True
             if not may_be_done:  # No forward has settled the lease, so a failed extension means that it is lost.
                 leases.end_forward(lease_id, is_settled=False)
-            await line.wait_for_turn(forward)
+            await line.wait_for_turn(forward, left_s)
         return False
 
     def _refused(self, forward: _Forward, error: ProblemError) -> _Line:
@@ -209,7 +222,7 @@ class Forwards:
             if is_aside:
                 self._count_aside(forward, 1)
         self._log_wait(forward, line, error)
-        self._on_wait(error, is_aside)
+        self._on_wait(is_aside)
         return line
 
     def _ended(self, forward: _Forward, leases: Leases, task: asyncio.Task[bool]) -> None:
@@ -218,7 +231,7 @@ class Forwards:
         del self._forwards[job.lease.id]
         leases.end_forward(job.lease.id, is_settled=error is None)
         if line is not None:
-            line.leave(forward, is_answered=not isinstance(error, Released))
+            line.leave(forward, is_answered=not isinstance(error, Released | NoRoom))
             if forward.target in self._own_topics:
                 self._count_aside(forward, -1)
             if not line.members:
@@ -226,7 +239,7 @@ class Forwards:
                 if line.is_logged and error is None:
                     text = "The forwards of topic %s to topic %s go on after %.0f s."
                     log.info(text, topic, forward.target, time.monotonic() - line.since)
-        if isinstance(error, Exception):
+        if isinstance(error, Exception) and not isinstance(error, NoRoom):
             log.error("Message %s of topic %s could not be forwarded.", job.id, topic, exc_info=error)
         self._on_ended(job, error)
 

@@ -1,6 +1,8 @@
 """Runs a job alone in its process if it is a *suspect*, which means that it may have crashed earlier processes.
 
 Another crash then shows that this job is to blame, and harms no other job.
+
+A drain never waits for the jobs of other runs, because one of their handlers may be waiting for that drain.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ class Process:
         self._hosts: tuple[Host[Any], ...] = ()
         self._lock = threading.Lock()
         self.is_isolating = False
-        """Whether a job runs alone or waits to do so. Meanwhile no engine takes another."""
+        """Whether a job runs alone or waits to do so. Meanwhile only a drain takes another."""
 
     @property
     def engines(self) -> list[EngineView]:
@@ -81,7 +83,7 @@ async def screen(engine: EngineView, jobs: Sequence[Job]) -> tuple[Sequence[Job]
     except asyncio.CancelledError:
         engine.release_now(jobs)
         raise
-    if PROCESS.is_isolating:
+    if PROCESS.is_isolating and not engine.is_draining:
         suspect = None
     elif suspect is None:
         return jobs, None
@@ -91,14 +93,15 @@ async def screen(engine: EngineView, jobs: Sequence[Job]) -> tuple[Sequence[Job]
 
 async def run_alone(engine: EngineView, job: Job) -> None:
     """Runs the job alone: it waits for the other jobs of the process to end, and lets none start meanwhile."""
-    if not PROCESS.begin_isolating():
+    is_isolating = PROCESS.begin_isolating()
+    if not is_isolating and not engine.is_draining:
         engine.release_now([job])
         return
     text = "Message %s of topic %s runs alone, because it may have crashed or frozen a process."
     log.warning(text, job.id, engine.source.topic)
     suspects, has_begun = engine.suspects, False
     try:
-        is_alone = await _wait_for_others(engine)
+        is_alone = await _wait_for_others(engine) and is_isolating
         # If another job still runs, the cluster is not told that this one is alone, or it could get the other's blame.
         if not engine.runner.is_stopped and (not is_alone or await suspects.announce(job, engine.timeout_s)):
             has_begun = True
@@ -111,7 +114,8 @@ async def run_alone(engine: EngineView, job: Job) -> None:
     finally:
         if not has_begun:
             engine.release_now([job])
-        PROCESS.is_isolating = False
+        if is_isolating:
+            PROCESS.is_isolating = False
         for each in PROCESS.engines:
             each.wake_soon()
 
@@ -120,7 +124,7 @@ async def _wait_for_others(engine: EngineView) -> bool:
     """Waits up to `ALONE_WAIT_S` for the other jobs of this process, and returns whether they have all ended."""
     deadline = time.monotonic() + ALONE_WAIT_S
     while any(each.is_working for each in PROCESS.engines):
-        if engine.runner.is_stopped or time.monotonic() > deadline:
+        if engine.runner.is_stopped or time.monotonic() > deadline or (engine.is_draining and not engine.is_working):
             return False
         await asyncio.sleep(ALONE_LOOK_S)
     return True

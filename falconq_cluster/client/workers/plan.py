@@ -55,6 +55,7 @@ class EngineView(Protocol):
     has_moved: asyncio.Event
     stop_s: float
     timeout_s: float
+    is_draining: bool
     is_aborted: bool
     has_finished: bool
     has_interrupted_jobs: bool

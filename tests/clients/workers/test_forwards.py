@@ -225,7 +225,7 @@ def test_a_stop_says_that_it_waits_for_a_forward_and_lets_it_finish(stage):
 def test_a_drain_waits_for_room_and_counts_the_job(stage):
     target, link = full_topic(stage), stage.link()
     stage.publish(["forward", target])
-    worker = stage.start(mode="drain", leaseMs=LEASE_MS, program={"url": link.url, **BRIEF})
+    worker = stage.start(mode="drain", leaseMs=LEASE_MS, program={"url": link.url, "timeoutMs": 120_000})
     worker.wait_for("the warning", lambda: worker.logged(WAIT))
     wait_for_extensions(worker, link, 5)
     make_room(stage, target)
@@ -239,9 +239,10 @@ def test_an_outage_that_outlasts_the_timeout_ends_a_drain_and_fails_no_job(stage
     link.forward_refusal = refusal("no_leader", 503)
     stage.publish(["forward", f"{stage.topic}-next"])
     worker = stage.start(mode="drain", concurrency=1, program={"url": link.url, **BRIEF})
-    assert worker.exit_code() != 0
-    assert "NoLeader" in (stage.scratch / "stderr").read_text()
-    stage.assert_released(1)
+    assert worker.exit_code() == 0
+    assert worker.logged("postpones", "no_leader")
+    assert [each.delivery_count for each in stage.client.pull(stage.topic, CONSUMER, wait_ms=20_000)] == [1]
+    assert stage.consumer().failed == 0
 
 
 # Handlers' slots.

@@ -10,7 +10,7 @@ from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.workers import isolation
 from falconq_cluster.client.workers.suspects import Suspects
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
 
 @pytest.fixture
@@ -58,3 +58,21 @@ async def test_a_suspect_waits_for_the_job_of_another_run_and_is_announced_only_
             worker.stop()
         await asyncio.gather(*runs)
     assert events == expected
+
+
+@pytest.mark.parametrize("topics", [("suspect", "long"), ("long", "suspect")], ids="-".join)
+async def test_a_drain_in_a_handler_ends_whichever_job_is_a_suspect(url, monkeypatch, topics):
+    monkeypatch.setattr(isolation, "ALONE_WAIT_S", 3600)
+    async with AsyncClient(url) as client:
+        outer, inner = (client.worker(topic, "c", stop_s=0) for topic in topics)
+        inner.handler(lambda _: None)
+
+        async def is_drained(worker):
+            return await worker.drain() == 1
+
+        @outer.handler
+        async def handle(_):
+            await until("the inner job is done", lambda: is_drained(inner))
+
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            await until("the outer job is done", lambda: is_drained(outer))
