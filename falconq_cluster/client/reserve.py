@@ -13,9 +13,14 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import concurrent.futures
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
+from functools import cache, partial, wraps
+from typing import Any
 
 reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_headers", default={})  # noqa: B039
 """The headers that publishes carry in this context. Nobody changes the default."""
@@ -28,9 +33,61 @@ def headers_for(source: tuple[str, str] | None) -> dict[str, str]:
 
 @contextmanager
 def use_reserve(source: tuple[str, str] | None = None) -> Iterator[None]:
-    """Lets the block's publishes use the reserve. Tasks that it starts inherit this, and new threads don't."""
+    """Lets the block's publishes use the reserve. Tasks that it starts inherit this; see also `pass_reserve_on`."""
     token = reserve_headers.set((source is None and reserve_headers.get()) or headers_for(source))
     try:
         yield
+    finally:
+        reserve_headers.reset(token)
+
+
+def pass_reserve_on() -> None:
+    """Lets new threads, calls in thread pools and gevent's greenlets inherit the reserve, as asyncio's tasks do.
+
+    They inherit no other variable, and those that are started without the reserve are left alone.
+    """
+    _patch_threads()
+    if (gevent := sys.modules.get("gevent")) is not None:
+        gevent.Greenlet.add_spawn_callback(_pass_to_greenlet)
+
+
+def _pass_to_greenlet(greenlet: Any) -> None:
+    if (headers := reserve_headers.get()) and greenlet.gr_context is None:
+        greenlet.gr_context = Context()
+        greenlet.gr_context.run(reserve_headers.set, headers)
+
+
+@cache
+def _patch_threads() -> None:
+    start, submit = threading.Thread.start, concurrent.futures.ThreadPoolExecutor.submit
+
+    @wraps(start)
+    def start_thread(thread: Any) -> None:
+        if headers := reserve_headers.get():
+            thread.run = partial(_run_thread, thread, thread.run, headers)
+        start(thread)
+
+    @wraps(submit)
+    def submit_call(pool: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        headers = reserve_headers.get()
+        # Another interpreter could not import this package.
+        if not headers or isinstance(pool, getattr(concurrent.futures, "InterpreterPoolExecutor", ())):
+            return submit(pool, function, *args, **kwargs)
+        # Only the call inherits the reserve. A thread that the pool starts for it will also serve other callers.
+        return _call_with({}, submit, pool, partial(_call_with, headers, function), *args, **kwargs)
+
+    threading.Thread.start = start_thread  # type: ignore[method-assign]
+    concurrent.futures.ThreadPoolExecutor.submit = submit_call  # type: ignore[method-assign]
+
+
+def _run_thread(thread: threading.Thread, run: Callable[[], None], headers: Mapping[str, str]) -> None:
+    vars(thread).pop("run", None)  # It is a reference cycle.
+    _call_with(headers, run)
+
+
+def _call_with(headers: Mapping[str, str], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = reserve_headers.set(headers)
+    try:
+        return function(*args, **kwargs)
     finally:
         reserve_headers.reset(token)

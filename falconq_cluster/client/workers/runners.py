@@ -33,7 +33,7 @@ from queue import SimpleQueue
 from types import FrameType
 from typing import Any, NoReturn
 
-from falconq_cluster.client.reserve import reserve_headers
+from falconq_cluster.client.reserve import pass_reserve_on, reserve_headers
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
 from falconq_cluster.client.workers.host import Host
@@ -100,6 +100,7 @@ class Runner(ABC):
         `Watch.look` removes the entries whose work has ended.
         """
         self._has_time_limit, self._reserve_headers = duty.has_time_limit, duty.reserve_headers
+        pass_reserve_on()
         self.is_stopped = False
         """Whether waiting work must not start any more."""
         self._ended: deque[Ended] = deque()
