@@ -136,5 +136,20 @@ def flush_output() -> None:
 
 def _exit(code: int) -> NoReturn:
     """Ends the process without waiting for anything that a stuck handler may hold."""
-    flush_output()
-    os._exit(code)
+    try:
+        flush_output()
+        _kill_pools()
+    finally:
+        os._exit(code)
+
+
+def _kill_pools() -> None:
+    """Kills the processes that an ordinary exit would end. They would go on with released jobs, and then never exit."""
+    if (multiprocessing := sys.modules.get("multiprocessing")) is None:
+        return
+    processes = [each for each in multiprocessing.active_children() if each.daemon]
+    for thread in threading.enumerate():
+        if type(thread).__module__ == "concurrent.futures.process":  # No public function lists the executors.
+            processes += getattr(thread, "processes", {}).values()
+    for each in processes:
+        each.kill()

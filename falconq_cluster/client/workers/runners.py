@@ -27,6 +27,7 @@ import traceback
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
+from concurrent.futures import BrokenExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from queue import SimpleQueue
@@ -196,6 +197,8 @@ class Runner(ABC):
     def _failure(self, work: Work, raised: BaseException) -> BaseException | None:
         if os.getpid() != self._process_id:  # A process that the handler has forked must not go on as a worker.
             _exit_as_by(raised)
+        if self.is_stopped and not self._is_supervised and isinstance(raised, BrokenExecutor | KeyboardInterrupt):
+            return Released()  # A signal to the whole process group, such as Ctrl-C, has also ended the pool's call.
         return self._conclude(work, _as_outcome(raised))
 
     def _waits_for_offloads(self, work: Work, error: BaseException | None, own: Offloads) -> Generator[float]:

@@ -1,8 +1,11 @@
 """Promises of the Python worker that the scenarios of tests/clients/workers can't express."""
 
+import os
+import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -126,3 +129,41 @@ def test_a_worker_whose_token_file_is_missing_ends_with_that_error(node, tmp_pat
         worker.handler(print)
         with pytest.raises(ValueError, match="can't be read"):
             worker.run()
+
+
+POOLED = """
+import multiprocessing, sys, time
+from concurrent.futures import ProcessPoolExecutor
+from falconq_cluster.client import Client
+
+def convert():
+    print("started", flush=True)
+    time.sleep(3600)
+
+if __name__ == "__main__":
+    url, topic, method, stop_s = sys.argv[1:]
+    pool = ProcessPoolExecutor(1, multiprocessing.get_context(method))
+    worker = Client(url).worker(topic, "c", wait_ms=100, stop_s=int(stop_s))
+    worker.handler(lambda job: pool.submit(convert).result())
+    worker.run()
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "send", "stop_s"), [("fork", os.killpg, 3600), ("spawn", os.killpg, 3600), ("fork", os.kill, 0)]
+)
+def test_a_stop_fails_no_job_in_a_process_pool_and_leaves_no_process(node, client, tmp_path, method, send, stop_s):
+    topic = f"pooled-{method}-{stop_s}"
+    client.publish(topic, 1)
+    (program := tmp_path / "pooled.py").write_text(POOLED)
+    command = [sys.executable, program, node.url, topic, method, str(stop_s)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
+        try:
+            assert process.stdout.readline()
+            send(process.pid, signal.SIGINT)
+            process.communicate(timeout=DEADLINE_SECONDS)  # A process that is left would keep the pipe open.
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    assert client.consumer(topic, "c").failed == 0
+    assert [each.delivery_count for each in client.pull(topic, "c")] == [1]
