@@ -71,25 +71,29 @@ def pause(
     topic: str,
     name: str | None = None,
     *,
-    key: Key | None = None,
+    partition_key: Key | None = None,
     for_ms: Duration | None = None,
     reason: str | None = None,
 ) -> Call[Consumer]:
     """Stops deliveries to the consumer until it is resumed, or with `for_ms` for up to a week.
 
-    With `key` and `for_ms`, only that partition key is paused. Raises: PreconditionFailed for a `key` unless the keys
+    With `partition_key` and `for_ms`, only that key is paused. Raises: PreconditionFailed for a key unless the keys
     take fair turns, as with the topic's fairness `key`.
     """
     if name is None:
-        return for_only_consumer(topic, lambda found: pause(topic, found, key=key, for_ms=for_ms, reason=reason))
-    return _paused(topic, name, "pause", partitionKey=key_text(key), forMs=milliseconds(for_ms), reason=reason)
+        return for_only_consumer(
+            topic, lambda found: pause(topic, found, partition_key=partition_key, for_ms=for_ms, reason=reason)
+        )
+    return _paused(
+        topic, name, "pause", partitionKey=key_text(partition_key), forMs=milliseconds(for_ms), reason=reason
+    )
 
 
-def resume(topic: str, name: str | None = None, *, key: Key | None = None) -> Call[Consumer]:
-    """Resumes deliveries to the consumer, or ends the pause of one `key`. Postponed jobs keep their own delays."""
+def resume(topic: str, name: str | None = None, *, partition_key: Key | None = None) -> Call[Consumer]:
+    """Resumes deliveries to the consumer, or ends the pause of one key. Postponed jobs keep their own delays."""
     if name is None:
-        return for_only_consumer(topic, lambda found: resume(topic, found, key=key))
-    return _paused(topic, name, "resume", partitionKey=key_text(key))
+        return for_only_consumer(topic, lambda found: resume(topic, found, partition_key=partition_key))
+    return _paused(topic, name, "resume", partitionKey=key_text(partition_key))
 
 
 def _paused(topic: str, name: str, action: str, **fields: object) -> Call[Consumer]:

@@ -54,19 +54,19 @@ def test_a_postponement_pauses_its_key_and_every_view_says_so_until_it_is_resume
         "429 from the CRM",
         "acme",
     )
-    client.pause("t", key="acme", for_ms="1s", reason="shorter")
-    client.pause("t", key="idle", for_ms="1m")
+    client.pause("t", partition_key="acme", for_ms="1s", reason="shorter")
+    client.pause("t", partition_key="idle", for_ms="1m")
     keys = client.keys("t", "c")
     assert [(e.partition_key, e.waiting, e.postponed, e.waits_for) for e in keys.keys] == [("acme", 2, 1, "pause")]
     assert [(e.partition_key, e.reason) for e in keys.pauses] == [("acme", "429 from the CRM"), ("idle", None)]
-    client.resume("t", key="acme")
+    client.resume("t", partition_key="acme")
     assert [job.message for job in pull(client)] == [1, 2]
 
 
 @pytest.mark.rule("P34")
 def test_the_end_of_a_pause_wakes_a_waiting_pull_and_leaves_an_operators_pause(client):
     client.publish("t", 1, partition_key="acme")
-    client.pause("t", key="acme", for_ms="1s")
+    client.pause("t", partition_key="acme", for_ms="1s")
     assert client.pause("t", for_ms="500ms", reason="upkeep").pause.reason == "upkeep"
     [job] = client.pull("t", "c", wait_ms=20_000)
     client.pause("t")
@@ -95,9 +95,9 @@ def test_a_key_is_paused_only_where_keys_take_turns(client):
     assert client.settle("t", "c", postpone=[Postponement(job.lease.id, HOUR, "key")]).unpaused == [job.lease.id]
     assert len(pull(client)) == 1
     with pytest.raises(PreconditionFailed, match="don't take turns"):
-        client.pause("t", key="acme", for_ms=HOUR)
+        client.pause("t", partition_key="acme", for_ms=HOUR)
     with pytest.raises(BadRequest, match="forMs"):
-        client.pause("t", key="acme")
+        client.pause("t", partition_key="acme")
 
 
 @pytest.mark.parametrize(
@@ -218,7 +218,7 @@ def test_an_old_job_does_not_start_again_beside_its_replacement(client, fairness
 def test_an_old_job_is_retried_while_its_replacement_only_waits(client):
     edit(client, "Hel", partition_key="a")
     pull(client)[0].nack(0)
-    client.pause("t", key="b", for_ms=HOUR)
+    client.pause("t", partition_key="b", for_ms=HOUR)
     edit(client, "Hello", partition_key="b")
     assert [job.message for job in pull(client)] == ["Hel"]
 
