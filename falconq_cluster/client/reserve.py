@@ -59,7 +59,8 @@ def _pass_to_greenlet(greenlet: Any) -> None:
 
 @cache
 def _patch_threads() -> None:
-    start, submit = threading.Thread.start, concurrent.futures.ThreadPoolExecutor.submit
+    start = threading.Thread.start
+    submit: Callable[..., Any] = concurrent.futures.ThreadPoolExecutor.submit
 
     @wraps(start)
     def start_thread(thread: Any) -> None:
@@ -76,7 +77,7 @@ def _patch_threads() -> None:
         # Only the call inherits the reserve. A thread that the pool starts for it will also serve other callers.
         return _call_with({}, submit, pool, partial(_call_with, headers, function), *args, **kwargs)
 
-    threading.Thread.start = start_thread  # type: ignore[method-assign]
+    threading.Thread.start = start_thread  # type: ignore[method-assign,assignment]
     concurrent.futures.ThreadPoolExecutor.submit = submit_call  # type: ignore[method-assign]
 
 

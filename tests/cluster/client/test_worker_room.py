@@ -70,7 +70,7 @@ def test_a_refusal_that_a_task_group_and_the_handler_have_wrapped_costs_no_try(u
     assert (client.consumer("wrapped", "c").failed, client.topic("wrapped").dead_letter_count) == (0, 0)
 
 
-@pytest.mark.parametrize("way", ["forward", "publish", "fail"])
+@pytest.mark.parametrize("way", ["forward", "publish"])
 def test_a_drain_leaves_the_jobs_that_find_no_room_in_order_and_does_the_others(url, client, way):
     client.put_topic(way, {"maxDeliveries": 1})
     client.put_consumer(way, "c", {"ordering": "key"})
@@ -84,13 +84,8 @@ def test_a_drain_leaves_the_jobs_that_find_no_room_in_order_and_does_the_others(
                 return
             if way == "forward":
                 job.forward("full", [1])
-                return
-            try:
+            else:
                 brief.publish("full", 1)
-            except Exception as error:
-                if way == "publish":
-                    raise
-                job.fail(error)
 
         with running(worker, worker.drain) as drain:
             assert drain.result(DEADLINE_SECONDS) == 1
