@@ -77,6 +77,8 @@ class SupervisedHost(Host[Engine]):
         """The slots that were never used. Those in `_free` are taken first, so that few memory pages are touched."""
         self._has_ordered_results = False
         self._spent_at: float | None = None
+        self._worked_at, self._extra_count = 0.0, 0
+        """When a spent child last did more than wait for room, and how many jobs it was allowed beyond its limit."""
         self._orders_at, self._unanswered_count = 0.0, 0
 
     # The record of the child's leases and pulls in shared memory.
@@ -209,8 +211,31 @@ class SupervisedHost(Host[Engine]):
                 why = f"uses {memory_bytes / 2**20:.0f} MiB" if self.jobs_left else "has reached --max-jobs"
                 log.info("The process %s, so another will replace it.", why)
                 self.jobs_left, self._spent_at = 0, time.monotonic()
-        if self._spent_at is not None and not any(engine.is_busy for engine in self.engines):
+        if self._spent_at is None:
+            return
+        if not any(engine.is_busy for engine in self.engines):
             self.stop()
+        elif time.monotonic() - self._spent_at > STOP_S:
+            self._pass_waiting_forwards()
+
+    def _pass_waiting_forwards(self) -> None:
+        """Ends a spent child whose last jobs wait for room, which only further jobs may free.
+
+        The child first takes another job for each of them. Released jobs are delivered first, so otherwise they could
+        use up the limit of every later child too.
+        """
+        now, engines = time.monotonic(), self.engines
+        waiting_count = sum(engine.forwards.no_room_count for engine in engines)
+        if waiting_count > self._extra_count:
+            self.jobs_left += waiting_count - self._extra_count
+            self._extra_count = waiting_count
+            for engine in engines:
+                engine.wake()
+        if self.jobs_left or waiting_count < sum(engine.unfinished_count for engine in engines):
+            self._worked_at = now
+        elif now - self._worked_at > STOP_S:
+            for engine in engines:
+                engine.forwards.release_all()
 
     def _report(
         self, exit_code: int | None = None, *, must_be_killed: bool = False, has_ended_cleanly: bool = False

@@ -55,6 +55,8 @@ class _Forward:
     target: str
     size: int = 0
     """The size of the request."""
+    lacks_room: bool = False
+    """Whether its last refusal came from a limit."""
     line: _Line | None = None
     """The queue of refused forwards in which it waits for its retry, or None until it is first refused."""
     task: asyncio.Task[bool] = field(init=False)
@@ -144,6 +146,11 @@ class Forwards:
     def __len__(self) -> int:
         return len(self._forwards)
 
+    @property
+    def no_room_count(self) -> int:
+        """The number of forwards that wait for room, and not for the end of an outage."""
+        return sum(each.lacks_room for each in self._forwards.values())
+
     def is_waiting(self, lease_id: str) -> bool:
         """Returns whether this job's forward has been refused, and has not ended."""
         return (forward := self._forwards.get(lease_id)) is not None and forward.line is not None
@@ -221,6 +228,7 @@ class Forwards:
             line.members.add(forward)
             if is_aside:
                 self._count_aside(forward, 1)
+        forward.lacks_room = is_lack_of_room(error)
         self._log_wait(forward, line, error)
         self._on_wait(is_aside)
         return line

@@ -208,6 +208,8 @@ def act(kind, lock):
 
 
 def handle(job):
+    if job.message == "forward":
+        return job.forward(f"{os.environ['TOPIC']}-full", [1])
     lock = begin(job)
     if job.message == "heed":
         return heed(job)

@@ -403,6 +403,23 @@ def test_a_process_is_replaced_after_so_many_jobs(site, kind):
     assert site.errors() == {}
 
 
+def test_forwards_that_wait_for_room_do_not_halt_the_replacement_of_processes(site):
+    full = f"{site.topic}-full"
+    site.client.publish_batch(full, [0] * 10)
+    site.client.put_topic(full, {"retention": {"messages": 1}, "overflow": "reject"})
+    (site.folder / "hasty.py").write_text(
+        "from application import *\nfrom falconq_cluster.supervisor import host\nhost.STOP_S = 0.3"
+    )
+    site.client.publish_batch(site.topic, ["forward"] * 8 + list(range(10)))
+    process = site.start("hasty:threads", "--max-jobs", "2", stop_s=3600)
+    site.wait_for_starts(10)
+    site.wait_for_output("releases the jobs")
+    site.client.put_topic(full, {"retention": {"messages": 100}})
+    site.wait_until_settled()
+    site.stop(process)
+    assert (site.errors(), site.client.topic(full).stored_count) == ({}, 18)
+
+
 def test_a_process_that_uses_too_much_memory_is_replaced_and_its_jobs_may_outlast_a_stop(site):
     site.client.publish_batch(site.topic, ["gate", 1])
     process = site.start("threads", "--max-memory-mib", "100", stop_s=0)
