@@ -27,13 +27,14 @@ import traceback
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
+from concurrent.futures import BrokenExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any, NoReturn
 
-from falconq_cluster.client.reserve import reserve_headers
+from falconq_cluster.client.reserve import pass_reserve_on, reserve_headers
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
 from falconq_cluster.client.workers.host import Host
@@ -100,6 +101,7 @@ class Runner(ABC):
         `Watch.look` removes the entries whose work has ended.
         """
         self._has_time_limit, self._reserve_headers = duty.has_time_limit, duty.reserve_headers
+        pass_reserve_on()
         self.is_stopped = False
         """Whether waiting work must not start any more."""
         self._ended: deque[Ended] = deque()
@@ -195,6 +197,8 @@ class Runner(ABC):
     def _failure(self, work: Work, raised: BaseException) -> BaseException | None:
         if os.getpid() != self._process_id:  # A process that the handler has forked must not go on as a worker.
             _exit_as_by(raised)
+        if self.is_stopped and not self._is_supervised and isinstance(raised, BrokenExecutor | KeyboardInterrupt):
+            return Released()  # A signal to the whole process group, such as Ctrl-C, has also ended the pool's call.
         return self._conclude(work, _as_outcome(raised))
 
     def _waits_for_offloads(self, work: Work, error: BaseException | None, own: Offloads) -> Generator[float]:
