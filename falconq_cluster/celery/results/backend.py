@@ -9,11 +9,11 @@ import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial, wraps
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from celery import exceptions, signals, states
+from celery import Task, exceptions, signals, states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
@@ -48,12 +48,10 @@ POLL_S_MIN, POLL_S_MAX = 2.0, 30.0
 """The timeout of a poll is the caller's remaining wait time, clamped to these bounds."""
 ERROR_CHARS_MAX = 200
 CHILDREN_KEPT = 10
-COPY, COPY_S = ".success", 300.0
-"""The key suffix and the lifetime of the copy that a retried task keeps of its SUCCESS state.
-
-Celery sends a retry before it stores RETRY, which may thus overwrite the retry's success. So the process that has
-stored RETRY restores the success from this copy.
-"""
+COPY, COPY_S = ".end", 300.0
+"""The key suffix and the lifetime of the copy that a later try keeps of its final state. See `_write_retry`."""
+BEFORE_RETRY = "_falconq_before_retry"
+"""The attribute of a request with what `read_with_copy` has returned before its retry was sent."""
 RANKS = dict.fromkeys(states.READY_STATES, 1) | {states.SUCCESS: 2}
 
 UNFINISHED_MAX = 1000
@@ -103,6 +101,7 @@ class ResultBackend(KeyValueStoreBackend):
         self.store = Store(self.client, topic, _longest(self.expires, self._failure_keep_s, self.chord_keep_s))
         orphans.watch_tasks()
         end_replacements_with_one_task()
+        _read_before_retries()
         signals.worker_ready.connect(_adapt_worker)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
@@ -153,9 +152,11 @@ class ResultBackend(KeyValueStoreBackend):
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
-        keep_s = self._failure_keep_s if state == states.FAILURE else self.expires
-        key = self.get_key_for_task(task_id)
-        if state == states.SUCCESS and getattr(request, "retries", 0):
+        key, keep_s = self.get_key_for_task(task_id), self._keep_s_of(state)
+        if state == states.RETRY:
+            self._write_retry(key, meta, getattr(request, BEFORE_RETRY, None))
+            return result
+        if state in states.READY_STATES and getattr(request, "retries", 0):
             self._write_meta(key + COPY, meta, min(keep_s or COPY_S, COPY_S), None)
         is_later = getattr(request, "retries", 0) or key in self._unfinished
         if state in states.READY_STATES:
@@ -164,9 +165,34 @@ class ResultBackend(KeyValueStoreBackend):
             self._unfinished[key] = None
         if is_later or not self._write_first(key, meta, keep_s):
             self._write_state(key, meta, keep_s)
-        if state == states.RETRY and (success := self.get(key + COPY)) is not None:
-            self._write(key, success, self.expires, None)
         return result
+
+    def _keep_s_of(self, state: str) -> float | None:
+        return self._failure_keep_s if state == states.FAILURE else self.expires
+
+    def read_with_copy(self, key: str) -> list[Any]:
+        """Returns the stored values of a task's state and of its copy."""
+        return self.store.get_many([key, key + COPY], WRITE_S)
+
+    def _write_retry(self, key: str, meta: Meta, before: list[Any] | None) -> None:
+        """Stores RETRY, which never hides a final state that was stored after the retry was sent.
+
+        Celery sends the retry first, so that may end at any time. The store has no conditional write, so an end that
+        lands between the check and the write is restored from its copy. A failure that was there `before` belongs to
+        an earlier use of the task's id, and is overwritten.
+        """
+        found = self.read_with_copy(key)
+        old_state, old_copy = before or found
+
+        def has_ended(stored: Any) -> bool:
+            return self._rank_of(stored) >= RANKS[states.SUCCESS if stored == old_state else states.FAILURE]
+
+        if has_ended(found[0]):
+            return
+        self._write_meta(key, meta, self.expires, has_ended)
+        state, copy = self.read_with_copy(key)
+        if copy not in (None, old_copy) and not has_ended(state):
+            self.store.set(key, copy, self._keep_s_of(self._decode_part(task_of(copy))["status"]), unless=has_ended)
 
     def _forget(self, task_id: str) -> None:
         if self.get(copy := self.get_key_for_task(task_id) + COPY) is not None:
@@ -396,6 +422,23 @@ class ResultBackend(KeyValueStoreBackend):
             Chord(self, options["group_id"]).note_end(
                 options["task_id"], states.FAILURE, error, options["chord"], place
             )
+
+
+@cache
+def _read_before_retries() -> None:
+    """Patches the method with which a task, or the main process for a lost one, builds a retry."""
+    build = Task.signature_from_request
+
+    @wraps(build)
+    def read_and_build(task: Any, request: Any = None, *args: Any, **kwargs: Any) -> Any:
+        own, backend = task.request if request is None else request, task.backend
+        if isinstance(backend, ResultBackend) and own.id and not own.is_eager:
+            is_ignored = vars(own).get("ignore_result", task.ignore_result)
+            if not is_ignored or task.store_errors_even_if_ignored:
+                setattr(own, BEFORE_RETRY, backend.read_with_copy(backend.get_key_for_task(own.id)))
+        return build(task, request, *args, **kwargs)
+
+    Task.signature_from_request = read_and_build
 
 
 def _adapt_worker(sender: Any, **_: Any) -> None:

@@ -671,6 +671,29 @@ def test_a_state_of_retry_that_lands_after_the_success_of_the_retry_does_not_sta
     assert backend.app.AsyncResult("task").state == states.RETRY
 
 
+@pytest.mark.parametrize("end", sorted(states.READY_STATES))
+@pytest.mark.parametrize("ends_before", ["mark_as_retry", "_write_meta"])
+def test_a_late_state_of_retry_hides_no_end_but_that_of_an_earlier_use_of_the_id(
+    make_app: MakeApp, end: str, ends_before: str
+) -> None:
+    app, other = make_app(), make_app().backend
+    go_on = getattr(app.backend, ends_before)
+
+    @app.task(bind=True, shared=False, lazy=False)
+    def retries(self: Any) -> None:
+        raise self.retry(countdown=0)
+
+    def end_first(*args: Any, **kwargs: Any) -> None:
+        delattr(app.backend, ends_before)
+        other.store_result("task", 7 if end == states.SUCCESS else ValueError(), end, request=Context(retries=1))
+        go_on(*args, **kwargs)
+
+    setattr(app.backend, ends_before, end_first)
+    for expected in end, end if end == states.SUCCESS else states.RETRY:
+        build_tracer(retries.name, retries, app=app)("task", (), {}, {"id": "task"})
+        assert other.get_state("task") == expected
+
+
 def test_on_message_gets_each_state_of_a_single_task(make_app: MakeApp) -> None:
     app, seen = make_app(), []
     later = iter([("PROGRESS", 2), (states.SUCCESS, 3)])

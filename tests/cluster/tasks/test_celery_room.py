@@ -366,6 +366,16 @@ def test_states_wait_with_another_broker_too(application, option):
     assert (application.states("tracked"), application.noted("ran")) == ({states.SUCCESS}, ["tracked"])
 
 
+def test_a_task_stays_failed_if_its_last_try_ends_before_its_first(application):
+    application.task("is_overtaken").delay()
+    application.go()
+    with application.worker("-c 2", TIMEOUT_S="30"):
+        application.until("the last try has ended", lambda: application.noted("ended"))
+        (application.folder / "overtaken").touch()
+        application.settle()
+    assert application.states("is_overtaken") == {states.FAILURE}
+
+
 def test_a_waiting_send_fails_over_to_the_next_address(application):
     application.task("sends").delay()
     application.go()

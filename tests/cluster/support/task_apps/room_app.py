@@ -85,6 +85,15 @@ def retries(self):
     return 1
 
 
+@app.task(name="is_overtaken", bind=True, max_retries=1)
+def is_overtaken(self):
+    try:
+        raise self.retry(countdown=0)
+    finally:
+        if not self.request.retries:
+            wait_for_file("overtaken")
+
+
 @app.task(name="replaces", bind=True)
 def replaces(self):
     return self.replace(plain.si())
