@@ -14,6 +14,7 @@ from celery.worker import state
 from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 
+from falconq_cluster.celery.batches import adapt_batches
 from falconq_cluster.celery.channel import DECLARE_S, EVENT_S
 from falconq_cluster.celery.differences import (
     keep_running_tasks,
@@ -112,6 +113,7 @@ class OutliveOutages(bootsteps.Step):
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
         settle_at_once(consumer)
+        adapt_batches(consumer)
         consumer.connection_for_read = partial(_connect_for_worker, consumer, consumer.connection_for_read)
 
     def create(self, consumer: Any) -> None:

@@ -366,6 +366,20 @@ def test_states_wait_with_another_broker_too(application, option):
     assert (application.states("tracked"), application.noted("ran")) == ({states.SUCCESS}, ["tracked"])
 
 
+@pytest.mark.skipif(celery.VERSION >= (5, 7), reason="celery-batches needs an earlier Celery.")
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_running_waiting_and_incomplete_batches_run_once_after_an_outage(application, pool):
+    task_ids = [application.task("batched", f"task{number}").delay().id for number in range(5)]
+    with application.worker(f"-P {pool} -c 1 --prefetch-multiplier 9 -I tests.cluster.support.task_apps.batches_app"):
+        application.until("a batch runs", lambda: application.noted("received"))
+        application.node.node.kill()
+        application.until("the connection is lost", lambda: "Connection to broker lost" in application.log())
+        application.node.restore()
+        application.go()
+        application.settle()
+    assert application.noted("ran") == task_ids
+
+
 def test_a_task_stays_failed_if_its_last_try_ends_before_its_first(application):
     application.task("is_overtaken").delay()
     application.go()
