@@ -25,6 +25,7 @@ from falconq_cluster.celery.channel import TopicChannel, payload_of
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.celery.pacing import Pacing
+from falconq_cluster.celery.priorities import by_urgency
 from falconq_cluster.celery.secrets import masked
 from falconq_cluster.celery.session import OF_WORKER, WITHOUT_BUFFER, ConnectionLost, KombuClient, Session
 from falconq_cluster.client import Message, ProblemError, RejectMessage
@@ -289,9 +290,11 @@ class Transport(virtual.Transport):
         session = self.session
         try:
             with briefly(PULL_S) if self.is_of_worker else nullcontext():
-                pulled = session.leases.pull(
-                    session.client, list(receivers), count=count, wait_s=wait_s, is_fair=self._is_fair
-                )
+                sources, is_fair = list(receivers), self._is_fair
+                if session.is_zero_first:
+                    sources, count = by_urgency(session, sources, count, is_fair=is_fair)
+                    is_fair = False
+                pulled = session.leases.pull(session.client, sources, count=count, wait_s=wait_s, is_fair=is_fair)
         except ProblemError as error:
             if not all(channel.is_consuming(queue) for channel, queue in receivers.values()):
                 return 0  # A queue was cancelled meanwhile, and perhaps deleted. The next pull covers the others.

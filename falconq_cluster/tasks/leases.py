@@ -77,7 +77,7 @@ class LeaseKeeper:
         self._header = worker_header()
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
-        self._unanswered: dict[tuple[Source, ...], list[str]] = {}
+        self._unanswered: dict[frozenset[Source], list[str]] = {}
         """The ids of pulls that got no response but may have leased messages.
 
         Later pulls reuse these ids as retries.
@@ -167,7 +167,7 @@ class LeaseKeeper:
 
         A pull that carries acks does not long-poll, because only its response tells whether they succeeded.
         """
-        earlier_id, is_single = self._take_unanswered(sources), len(sources) == 1
+        earlier_id, is_single = self._take_unanswered(frozenset(sources)), len(sources) == 1
         pull_id, is_retry = earlier_id or new_key(), earlier_id is not None
         may_carry = not is_retry and (is_single or time.monotonic() >= self._carries_from)
         carried = self._take_acks(sources) if may_carry else {}
@@ -191,7 +191,7 @@ class LeaseKeeper:
             if isinstance(error, UnknownField) and carried:
                 self._carries_from = time.monotonic() + APART_S
                 return []
-            self._unanswered.setdefault(sources, []).append(pull_id)
+            self._unanswered.setdefault(frozenset(sources), []).append(pull_id)
             raise
         finally:
             for source, (lane, acks) in carried.items():
@@ -210,7 +210,7 @@ class LeaseKeeper:
                 carried[source], room = (lane, acks), room - len(acks)
         return carried
 
-    def _take_unanswered(self, key: tuple[Source, ...]) -> str | None:
+    def _take_unanswered(self, key: frozenset[Source]) -> str | None:
         try:
             return self._unanswered[key].pop()
         except LookupError:

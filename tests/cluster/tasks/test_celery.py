@@ -229,6 +229,24 @@ def test_the_priorities_of_redis_are_kept_on_request_and_otherwise_cause_a_warni
             assert (bodies(connection, queue_of("steps")), "priority_order" in caplog.text) == (expected, not order)
 
 
+@pytest.mark.parametrize("prefetch_count", [1, 10])
+def test_the_priorities_of_redis_hold_across_queues(broker: str, prefetch_count: int) -> None:
+    queues, received = [queue_of(f"{name}{prefetch_count}") for name in ("left", "right")], []
+
+    def take(body: int, message: Any) -> None:
+        received.append(body)
+        message.ack()
+
+    with Connection(broker, transport_options={"priority_order": "redis"}) as connection:
+        for queue, priorities in zip(queues, [(9, 0, 5, 4, 7), (8, 1, 2, 6, 3)], strict=True):
+            for priority in priorities:
+                put(connection, queue, priority, priority=priority)
+        with connection.Consumer(queues, callbacks=[take], prefetch_count=prefetch_count):
+            for _ in range(10):
+                connection.drain_events(timeout=DEADLINE_SECONDS)
+    assert received == list(range(10))
+
+
 def test_a_publisher_outlives_the_deletion_of_its_topic(broker: str, node: Node) -> None:
     with Connection(broker) as connection, Client(node.url) as client:
         put(connection, queue_of("deleted"), "gone")
