@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 from falconq_cluster.client import ProblemError
-from falconq_cluster.tasks.accepted import AcceptedTask, complete, current_task
+from falconq_cluster.tasks.accepted import AcceptedTask, complete, running_task
 
 T = TypeVar("T")
 
@@ -56,7 +56,7 @@ def accepted_task() -> AcceptedTask | None:
     """
     if patience_s.get() is not None:
         return None
-    if (task := current_task.get()) is not None:
+    if (task := running_task()) is not None:
         return task
     # With another broker and --quiet, a worker loads the result backend only when a task is already running.
     celery = sys.modules.get("celery._state")

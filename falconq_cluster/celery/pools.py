@@ -27,7 +27,7 @@ from kombu.asynchronous import get_event_loop
 
 from falconq_cluster.celery.channel import keep_through_outages
 from falconq_cluster.client.workers.leases import Source
-from falconq_cluster.tasks.accepted import AcceptedTask, current_task, left_s, processing
+from falconq_cluster.tasks.accepted import AcceptedTask, left_s, processing, running_task
 from falconq_cluster.tasks.leases import source_of_lease
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,8 @@ class PoolTask(AcceptedTask):
         self.started_at, self._clock_path = time.monotonic(), clock_path
 
     def adjust_time_limit(self) -> None:
-        self.write_clock(self.waiting_since)
+        if not self.has_ended:  # One of its threads may outlive it, and the record is then another task's.
+            self.write_clock(self.waiting_since)
 
     def write_clock(self, waiting_since: float) -> None:
         if self._clock_path is not None:
@@ -148,7 +149,7 @@ def _leave_out_waits_for_producers(producers: Any) -> None:
     acquire = producers.acquire
 
     def acquire_waiting(*args: Any, **kwargs: Any) -> Any:
-        task = current_task.get()
+        task = running_task()
         with nullcontext() if task is None else task.waiting():
             return acquire(*args, **kwargs)
 

@@ -7,6 +7,7 @@ full or down. The task keeps its lease meanwhile, because other threads extend i
 Rules:
 - A *step* is a function that makes requests. It is repeated as a whole, so its publishes need one idempotency key.
 - A wait does not count toward the task's time limit. Each library has a subclass of `AcceptedTask` for that.
+- The threads and greenlets that a task starts belong to it until it ends.
 - Outside a task, a step runs once, with the client's own timeout and errors.
 """
 
@@ -18,15 +19,15 @@ import math
 import random
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from dataclasses import replace
 from typing import TypeVar
 
 from falconq_cluster.client import AsyncClient, Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.reserve import use_reserve
+from falconq_cluster.client.reserve import headers_for, pass_reserve_on, reserve_headers, use_reserve
 from falconq_cluster.client.workers.leases import is_transient
 
 T = TypeVar("T")
@@ -56,6 +57,7 @@ class AcceptedTask:
     def __init__(self, name: str, source: tuple[str, str] | None = None) -> None:
         """`source` is the topic and the consumer that it came from, if those are known."""
         self.name, self.source = name, source
+        self.has_ended = False
         self.waited_s = 0.0
         self._waited_until = -math.inf
         self._starts: list[float] = []
@@ -96,6 +98,26 @@ class AcceptedTask:
                 self.adjust_time_limit()
 
 
+class _TaskHeaders(dict[str, str]):
+    """The headers for a task's reserve. They name the task, because its threads inherit nothing else."""
+
+    task: AcceptedTask
+
+
+def share_with_threads(task: AcceptedTask) -> Token[Mapping[str, str]]:
+    """Gives this context the task's reserve, and lets the threads and greenlets that it starts find the task."""
+    pass_reserve_on()
+    headers = _TaskHeaders((task.source is None and reserve_headers.get()) or headers_for(task.source))
+    headers.task = task
+    return reserve_headers.set(headers)
+
+
+def running_task() -> AcceptedTask | None:
+    """Returns the task that runs here or has started this thread, unless it has ended."""
+    task = current_task.get() or getattr(reserve_headers.get(), "task", None)
+    return None if task is None or task.has_ended else task
+
+
 def left_s(deadline: float, waiting_since: float) -> float:
     """Returns the time until the deadline, which is infinite during a step that began before it."""
     return math.inf if waiting_since < deadline else deadline - time.monotonic()
@@ -104,10 +126,12 @@ def left_s(deadline: float, waiting_since: float) -> float:
 @contextmanager
 def processing(task: AcceptedTask) -> Iterator[None]:
     """Makes this the current task during the block."""
-    token = current_task.set(task)
+    token, shared = current_task.set(task), share_with_threads(task)
     try:
         yield
     finally:
+        task.has_ended = True
+        reserve_headers.reset(shared)
         current_task.reset(token)
 
 
@@ -157,7 +181,7 @@ class _Wait:
         try:
             yield
         except ProblemError as error:
-            if not is_transient(error):
+            if not is_transient(error) or self._task.has_ended:
                 raise
             self._task.raise_if_abandoned()
             self._log(error)

@@ -22,15 +22,24 @@ from dramatiq import errors
 from dramatiq.common import join_all
 from dramatiq.errors import DecodeError, QueueJoinTimeout
 from dramatiq.middleware import Interrupt, TimeLimit
+from dramatiq.threading import is_gevent_active
 
 from falconq_cluster.client import Client, Message, Postpone, ProblemError, RejectMessage
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.errors import Forbidden, TopicNotFound
+from falconq_cluster.client.reserve import reserve_headers
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Failed, Rejected, Released
-from falconq_cluster.tasks.accepted import AcceptedTask, TaskClient, complete, current_task
+from falconq_cluster.tasks.accepted import (
+    AcceptedTask,
+    TaskClient,
+    complete,
+    current_task,
+    running_task,
+    share_with_threads,
+)
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, source_of_lease
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
@@ -95,7 +104,7 @@ class DramatiqBroker(dramatiq.Broker):
         try:
             self.emit_before("enqueue", message, delay)
             with _as_connection_errors():
-                complete(current_task.get(), partial(self._send, message, delay, new_key(), finishing))
+                complete(running_task(), partial(self._send, message, delay, new_key(), finishing))
         except BaseException as error:
             if finishing is None:
                 raise
@@ -108,7 +117,8 @@ class DramatiqBroker(dramatiq.Broker):
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if signal == "process_message" and isinstance(args[0], _LeasedMessage):
-            current_task.set(_RunningActor(self, args[0]))
+            current_task.set(actor := _RunningActor(self, args[0]))
+            share_with_threads(actor)
         super().emit_before(signal, *args, **kwargs)
         if signal == "worker_shutdown":
             _release_prefetched(args[0])
@@ -117,7 +127,9 @@ class DramatiqBroker(dramatiq.Broker):
         """Dramatiq logs an error of these hooks and acknowledges the message, so `enqueue` has to report it."""
         if signal not in ("process_message", "skip_message") or not isinstance(args[0], _LeasedMessage):
             super().emit_after(signal, *args, **kwargs)
-            if signal in ("ack", "nack") and isinstance(current_task.get(), _RunningActor):
+            if signal in ("ack", "nack") and isinstance(settled := current_task.get(), _RunningActor):
+                settled.has_ended = True
+                reserve_headers.set({})
                 current_task.set(None)
             return
         if isinstance(running := current_task.get(), _RunningActor):
@@ -214,11 +226,14 @@ class _RunningActor(AcceptedTask):
 
         `TimeLimit` itself would do so only after the other middleware has sent the actor's follow-up messages.
         """
-        if self._limiter is not None:
-            self._limiter.manager.remove_timeout(self._thread_id)
-            self._limiter = None
+        with self._lock:
+            if self._limiter is not None:
+                self._limiter.manager.remove_timeout(self._thread_id)
+                self._limiter = None
 
     def adjust_time_limit(self) -> None:
+        if threading.get_ident() != self._thread_id and is_gevent_active():
+            return  # A new timeout would interrupt this greenlet instead of the actor's.
         left_s = self.left_s(self._deadline)
         if self._limiter is None or math.isinf(left_s) == self._is_suspended:
             return

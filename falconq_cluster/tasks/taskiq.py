@@ -25,7 +25,13 @@ from falconq_cluster.client.errors import TopicNotFound
 from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import PAUSE_S, Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Released
-from falconq_cluster.tasks.accepted import AcceptedTask, AsyncTaskClient, complete_async
+from falconq_cluster.tasks.accepted import (
+    AcceptedTask,
+    AsyncTaskClient,
+    complete_async,
+    running_task,
+    share_with_threads,
+)
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, source_of_lease
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
@@ -91,7 +97,7 @@ class TaskiqBroker(AsyncBroker):
 
         While a worker processes a task, this waits for as long as the cluster is full or down.
         """
-        delivery = _processing.get()
+        delivery = _processing.get() or (task if isinstance(task := running_task(), _Delivery) else None)
         accepted = delivery if delivery is not None and delivery.is_running else None
         try:
             await complete_async(accepted, partial(self._send, message, new_key(), accepted))
@@ -277,6 +283,8 @@ class _Delivery(AcceptedTask):
                 self._processor = task
                 task.add_done_callback(self._processor_ended)
                 _processing.set(self)
+                share_with_threads(self)
+                task.add_done_callback(lambda _: setattr(self, "has_ended", True))
 
     def _processor_ended(self, task: asyncio.Task[Any]) -> None:
         if task.cancelled():

@@ -25,7 +25,7 @@ from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
 from falconq_cluster.client.values import Duration
 from falconq_cluster.client.workers.leases import Source
-from falconq_cluster.tasks.accepted import TaskClient, complete, current_task
+from falconq_cluster.tasks.accepted import TaskClient, complete, running_task
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import BaseTaskBackend, InvalidTask, exceptions, signals
 from falconq_cluster.tasks.django.commits import after_commits, open_transactions
@@ -202,7 +202,7 @@ class Backend(BaseTaskBackend):
             except QUEUE_MAY_BE_GONE:
                 return publish(is_outdated=True)
 
-        return complete(current_task.get(), send)
+        return complete(running_task(), send)
 
     def get_result(self, result_id: str) -> Result:
         """Raises: TaskResultDoesNotExist if the id is wrong or the result is no longer kept, and ProblemError."""
@@ -213,7 +213,7 @@ class Backend(BaseTaskBackend):
         queue_name, index, number, secret = found.groups()
         try:
             look_up = partial(self._job, self.source(queue_name).topic, f"{int(index)}.{int(number)}", secret)
-            job = complete(current_task.get(), look_up)
+            job = complete(running_task(), look_up)
             is_forgotten = job.status == "unknown" or (job.ended and not job.keep_outcome_ms)
             kept = None if job.has_message else results.unsealed(job, secret)
             if not (job.has_message or kept):

@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from falconq_cluster.client import Job, Postpone, RejectMessage, RetryLater, Worker
 from falconq_cluster.client.tracebacks import traceback_of
-from falconq_cluster.client.workers.outcomes import Failed, Rejected
+from falconq_cluster.client.workers.outcomes import Failed, Rejected, refusal_for_room
 from falconq_cluster.tasks.accepted import AcceptedTask, processing
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import base, signals, task_backends
@@ -93,6 +93,8 @@ def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call])
         log.warning("Job %s will run again, because it has waited for the cluster until its time limit.", job.id)
         raise Postpone(POSTPONE_S) from None
     except BaseException as error:
+        if refusal_for_room(error):  # It comes from the task's own client, and costs no attempt in any worker.
+            raise
         text, frames = results.error_text(error), traceback_of(error)
         attempt = job.delivery_count - (job.crashes.lost_count if job.crashes else 0)
         is_final = attempt >= backend.config.max_attempts or isinstance(error, RejectMessage)

@@ -380,6 +380,21 @@ def test_running_waiting_and_incomplete_batches_run_once_after_an_outage(applica
     assert application.noted("ran") == task_ids
 
 
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_send_from_a_thread_or_greenlet_of_a_task_waits_too(application, pool):
+    application.task("spawns").delay(pool)
+    _, begin, end = fault(application, "queue")
+    begin()
+    application.go()
+    with application.worker(f"-P {pool} -c 1"):
+        application.until(
+            "it is refused", lambda: application.noted("ended") or "Task spawns waits" in application.log()
+        )
+        end()
+        application.settle()
+    assert application.states("spawns", "sent") == {states.SUCCESS}
+
+
 def test_a_task_stays_failed_if_its_last_try_ends_before_its_first(application):
     application.task("is_overtaken").delay()
     application.go()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from uuid import uuid4
 
@@ -16,6 +17,8 @@ from taskiq.exceptions import SendTaskError
 
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections import async_transport, transport
+from falconq_cluster.client.errors import TopicFull
+from falconq_cluster.tasks.accepted import AcceptedTask, complete, processing, running_task
 from falconq_cluster.tasks.dramatiq import BrokerConnectionError, DramatiqBroker
 from falconq_cluster.tasks.queues import QUEUE_SETTINGS
 from falconq_cluster.tasks.taskiq import TaskiqBroker
@@ -95,6 +98,25 @@ def dead_letters(node, queue):
     return [each.reason for each in node.client.dead_letters(queue).dead_letters]
 
 
+def in_thread(call):
+    with ThreadPoolExecutor() as threads:
+        return threads.submit(call).result()
+
+
+def test_a_thread_stops_waiting_when_its_task_has_ended():
+    tried = threading.Semaphore(0)
+
+    def refuse():
+        tried.release()
+        raise TopicFull("no room")
+
+    with ThreadPoolExecutor() as threads:
+        with processing(AcceptedTask("task")):
+            sending = threads.submit(lambda: complete(running_task(), refuse))
+            assert all(tried.acquire(timeout=DEADLINE_SECONDS) for _ in range(2))
+        assert isinstance(sending.exception(DEADLINE_SECONDS), TopicFull)
+
+
 # Dramatiq.
 
 
@@ -123,12 +145,15 @@ async def test_what_dramatiq_sends_for_an_actor_waits_without_a_failure(node, qu
     actor("calls back").send_with_options(on_success="callback")
     actor("sends", sent.send).send()
     actor("fails once", lambda: 1 / (runs.count("fails once") - 1)).send()
-    with dramatiq_worker(actors, threads=4):
-        await becomes("the actors run", lambda: len(runs) == 4)
+    spawned = actor("spawned")
+    actor("spawns", lambda: in_thread(spawned.send)).send()
+    with dramatiq_worker(actors, threads=5):
+        await becomes("the actors run", lambda: len(runs) == 5)
         fault.begin()
         await fault.end_later()
         actors.join(queue, timeout=DEADLINE_MS)
-    assert sorted(runs) == ["callback", "calls back", "fails once", "fails once", "first", "second", "sends", "sent"]
+    direct = ["callback", "calls back", "fails once", "fails once", "first", "second", "sends", "sent"]
+    assert sorted(runs) == [*direct, "spawned", "spawns"]
     assert dead_letters(node, queue) == []
 
 
@@ -198,20 +223,26 @@ async def test_what_taskiq_sends_for_a_task_waits_without_a_failure(node, queue,
         if name == "sends":
             await note.kiq("sent")
             await asyncio.sleep(0.01)  # A timeout that had passed would end the task here.
+        elif name == "spawns":
+            loop = asyncio.get_running_loop()
+            await loop.run_in_executor(
+                None, lambda: asyncio.run_coroutine_threadsafe(note.kiq("spawned"), loop).result()
+            )
         elif name == "requeues" and runs.count(name) == 1:
             await context.requeue()
         elif name == "fails once" and runs.count(name) == 1:
             raise ValueError
 
-    for name in "first", "sends", "requeues":
+    for name in "first", "sends", "requeues", "spawns":
         await note.kiq(name)
     await note.kicker().with_labels(retry_on_error=True).kiq("fails once")
-    async with taskiq_worker(broker, tasks=4):
-        await becomes("the tasks run", lambda: len(runs) == 4)
+    async with taskiq_worker(broker, tasks=5):
+        await becomes("the tasks run", lambda: len(runs) == 5)
         fault.begin()
         await fault.end_later()
         await becomes("the queue is empty", lambda: is_empty(node, queue))
-    assert sorted(runs) == ["fails once", "fails once", "first", "requeues", "requeues", "second", "sends", "sent"]
+    direct = ["fails once", "fails once", "first", "requeues", "requeues", "second", "sends", "sent"]
+    assert sorted(runs) == [*direct, "spawned", "spawns"]
     assert (errors, dead_letters(node, queue)) == ([], [])
 
 

@@ -3,7 +3,9 @@
 import json
 import os
 import signal
+import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from celery import Celery, signals
 from celery._state import get_current_worker_task
@@ -103,6 +105,15 @@ def replaces(self):
 def sends(self):
     plain.apply_async(task_id=f"{self.request.id}-sent")
     return 1
+
+
+@app.task(name="spawns")
+def spawns(pool):
+    if pool == "gevent":
+        sys.modules["gevent"].spawn(plain.apply_async, task_id="sent").get()
+    else:
+        with ThreadPoolExecutor() as threads:
+            threads.submit(plain.apply_async, task_id="sent").result()
 
 
 @app.task(name="fails")
