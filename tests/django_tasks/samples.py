@@ -13,6 +13,7 @@ from django.db import connection
 from django.tasks import signals, task
 
 from falconq_cluster.client import Postpone, RejectMessage
+from falconq_cluster.client.errors import TopicFull
 
 
 class Declined(Exception):
@@ -125,6 +126,9 @@ def misbehave_once(context, how):
     if how == "postpone" and not Path("postponed").exists():
         Path("postponed").touch()
         raise Postpone(0)
+    if how == "no room" and not Path("refused").exists():
+        Path("refused").touch()
+        raise Declined from TopicFull("the task's own client has given up")
     if context.attempt == 1 and how == "raise":
         raise Declined("not yet")
     if context.attempt == 1 and how == "crash":

@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -258,17 +259,28 @@ def full_queue():
             assert time.monotonic() < deadline, sender
             time.sleep(0.05)
         client.put_topic(topic, {"quotas": {"storedBytes": 1 << 30}})
+        refused = samples.misbehave_once.using(backend="retrying", queue_name="sending").enqueue("no room")
+        assert (finished(refused).return_value, refused.errors) == (1, []), refused
         assert (finished(sender).status, sender.attempts, sender.errors) == ("SUCCESSFUL", 1, []), sender
     assert client.topic(topic).stored_count == 2
-    assert client.topic(topic).settings["retention"] == {"acked": True}
+    retention = client.topic(topic).settings["retention"]
+    assert (retention["ms"], bool(retention.get("acked"))) == (14 * 86_400_000, False)
 
 
 def commits():
     def is_published(result):
         try:
-            return bool(samples.look_at_itself.get_result(result.id))
+            with ThreadPoolExecutor() as outside:
+                return bool(outside.submit(samples.look_at_itself.get_result, result.id).result())
         except exceptions.TaskResultDoesNotExist:
             return False
+
+    with raises(ZeroDivisionError, ""), transaction.atomic():
+        earlier = samples.echo.enqueue()
+        transaction.on_commit(lambda: 1 / 0)
+        skipped = samples.echo.enqueue()
+    for result in map(finished, (earlier, skipped)):
+        assert [each["signal"] for each in signals_of(result)].count("task_enqueued") == 1
 
     with transaction.atomic():
         committed = samples.look_at_itself.enqueue()
@@ -276,6 +288,9 @@ def commits():
             undone = samples.look_at_itself.enqueue()
             raise ZeroDivisionError
         assert not is_published(committed)
+        assert samples.look_at_itself.get_result(committed.id).status == "READY"
+        with raises(exceptions.TaskResultDoesNotExist, undone.id):
+            undone.refresh()
     assert finished(committed).return_value == [1, "RUNNING", "RUNNING", 1, True]
     assert {each["signal"] for each in signals_of(committed)} == {"task_enqueued", "task_started", "task_finished"}
     assert (is_published(undone), signals_of(undone)) == (False, [])
@@ -291,9 +306,8 @@ def commits():
     assert refused.id in logs.output[0]
     assert finished(following).status == "SUCCESSFUL"
 
-    assert not run_checks()
     with override_settings(TASKS={"default": {"BACKEND": "falconq_cluster.tasks.django.Backend"}}):
-        assert [each.id for each in run_checks()] == ["falconq_tasks.W001"]
+        assert not run_checks()
 
 
 def declared_topics():
@@ -316,6 +330,14 @@ def declared_topics():
         found = task.get_result(results[-1].id)
         assert (found.args, found.task.priority, found.return_value) == ([100], 100, [[100], {}])
         assert "echo" not in str(client.job(f"django.retrying.{queue_name}", job_id_of(found)).progress)
+
+    without_call = task.using(queue_name="own").enqueue()
+    [pulled] = client.pull("django.retrying.own", "django", wait_ms=20_000)
+    client.settle("django.retrying.own", "django", ack=[pulled.lease.id])
+    while client.topic("django.retrying.own").stored_count:
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    assert finished(without_call).status == "SUCCESSFUL"
 
 
 for scenario in sys.argv[1:]:

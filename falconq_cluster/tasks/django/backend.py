@@ -28,9 +28,9 @@ from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.tasks.accepted import TaskClient, complete, running_task
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import BaseTaskBackend, InvalidTask, exceptions, signals
-from falconq_cluster.tasks.django.commits import after_commits, open_transactions
+from falconq_cluster.tasks.django.commits import after_commits, open_transactions, uncommitted_result
 from falconq_cluster.tasks.django.results import Call, Result
-from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE, QUEUE_SETTINGS, WORK_QUEUE, Levels, ensure_queue
+from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE, QUEUE_SETTINGS, Levels, ensure_queue
 
 log = logging.getLogger("falconq.client")
 
@@ -120,8 +120,7 @@ class Backend(BaseTaskBackend):
         settings = {
             "maxInFlight": QUEUE_SETTINGS["maxInFlight"],
             "levels": list(LEVELS),
-            "retention": QUEUE_SETTINGS["retention"],
-            WORK_QUEUE: True,
+            "retention": {"ms": RETENTION},
             "maxDeliveries": max(DELIVERIES_MAX, self.config.max_attempts),
         }
         return ensure_queue(self.client, self.source(queue_name), settings)
@@ -148,7 +147,7 @@ class Backend(BaseTaskBackend):
             return self._announce(results.new_result(task, call, self._publish(task.queue_name, call).id))
         self._check_ahead(call)
         result = results.new_result(task, call, results.NO_JOB_ID)
-        after_commits(databases, partial(self._publish_committed, result, call))
+        after_commits(databases, result, partial(self._publish_committed, result, call))
         return result
 
     def _check_ahead(self, call: Call) -> None:
@@ -206,6 +205,9 @@ class Backend(BaseTaskBackend):
 
     def get_result(self, result_id: str) -> Result:
         """Raises: TaskResultDoesNotExist if the id is wrong or the result is no longer kept, and ProblemError."""
+        return uncommitted_result(result_id) or self._stored_result(result_id)
+
+    def _stored_result(self, result_id: str) -> Result:
         missing = exceptions.TaskResultDoesNotExist(result_id)
         found = results.RESULT_ID.fullmatch(str(result_id))
         if found is None or (self.queues and found[1] not in self.queues):
@@ -217,7 +219,7 @@ class Backend(BaseTaskBackend):
             is_forgotten = job.status == "unknown" or (job.ended and not job.keep_outcome_ms)
             kept = None if job.has_message else results.unsealed(job, secret)
             if not (job.has_message or kept):
-                if job.ended and job.status != "acked" and not is_forgotten:
+                if job.ended and not is_forgotten:
                     missing = results.RemovedTask(result_id)
                     missing.job = job
                     missing.add_note(f"The status of its job is {job.status}.")
@@ -231,7 +233,7 @@ class Backend(BaseTaskBackend):
 
     def cancel(self, result_id: str) -> bool:
         """Returns False if the task has already ended. A running task is not interrupted. Raises: as `get_result`."""
-        topic = self.source(self.get_result(result_id).task.queue_name).topic  # This also checks the random part.
+        topic = self.source(self._stored_result(result_id).task.queue_name).topic  # This also checks the random part.
         _, index, number, secret = str(result_id).rsplit("-", 3)
         job = self._job(topic, f"{int(index)}.{int(number)}", secret)
         return self.client.cancel_jobs(topic, CONSUMER, [job.job_id]).count == 1

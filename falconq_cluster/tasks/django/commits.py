@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from django.db import connections, transaction
 
@@ -19,14 +21,48 @@ def open_transactions() -> list[str]:
     return [each.alias for each in own or opened[:1]]
 
 
-def after_commits(aliases: list[str], call: Callable[[], None]) -> None:
+@dataclass(slots=True, eq=False)
+class _Hook:
+    """A task's callback in one database. Only its first call counts."""
+
+    alias: str
+    waiting: set[str]
+    """The databases that have not committed yet. All hooks of the task share this set."""
+    result: Any
+    publish: Callable[[], None]
+
+    def __call__(self) -> None:
+        if self.alias in self.waiting:
+            self.waiting.remove(self.alias)
+            if not self.waiting:
+                self.publish()
+
+
+def after_commits(aliases: list[str], result: Any, publish: Callable[[], None]) -> None:
     """Calls the function after the last of these databases has committed, and never if one of them rolls back."""
     waiting = set(aliases)
-
-    def committed(alias: str) -> None:
-        waiting.remove(alias)
-        if not waiting:
-            call()
-
     for alias in aliases:
-        transaction.on_commit(partial(committed, alias), using=alias)
+        connection = connections[alias]
+        if "run_and_clear_commit_hooks" not in vars(connection):
+            connection.run_and_clear_commit_hooks = partial(_run_hooks, connection)
+        transaction.on_commit(_Hook(alias, waiting, result, publish), using=alias)
+
+
+def uncommitted_result(result_id: str) -> Any:
+    """Returns the result of a task that waits for a transaction of this thread, or None."""
+    hooks = (hook for each in connections.all(initialized_only=True) for hook in _hooks_of(each))
+    return next((hook.result for hook in hooks if hook.waiting and hook.result.id == result_id), None)
+
+
+def _hooks_of(connection: Any) -> list[_Hook]:
+    return [callback for _, callback, *_ in connection.run_on_commit if isinstance(callback, _Hook)]
+
+
+def _run_hooks(connection: Any) -> None:
+    """Runs a commit's callbacks. Django skips the rest after one that raises, which would lose committed tasks."""
+    hooks = _hooks_of(connection)
+    try:
+        type(connection).run_and_clear_commit_hooks(connection)
+    finally:
+        for hook in hooks:
+            hook()

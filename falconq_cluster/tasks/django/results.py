@@ -100,7 +100,7 @@ def plain_time(moment: datetime | None) -> Any:
 
 
 class RemovedTask(exceptions.TaskResultDoesNotExist):
-    """A job has ended without a success, and its message, which names the task, is gone. A cancellation does that."""
+    """A job has ended, and its message, which names the task, is gone. A cancellation or a work queue does that."""
 
     job: JobInfo
 
@@ -109,15 +109,15 @@ class Result(base.TaskResult):
     """A `TaskResult` whose `return_value` raises `NoResult` if the cluster has not stored it."""
 
     def refresh(self) -> None:
-        with self._failing_if_removed():
+        with self._ending_if_removed():
             super().refresh()
 
     async def arefresh(self) -> None:
-        with self._failing_if_removed():
+        with self._ending_if_removed():
             await super().arefresh()
 
     @contextmanager
-    def _failing_if_removed(self) -> Iterator[None]:
+    def _ending_if_removed(self) -> Iterator[None]:
         try:
             yield
         except RemovedTask as removed:

@@ -98,12 +98,8 @@ class Command(BaseCommand):
         backend.config = replace(backend.config, timeout_s=CHECK_S)
         try:
             for name in queues:
-                topic = backend.ensure(name)
+                backend.ensure(name)
                 keep_consumer(backend.client, backend.source(name))
-                if topic.settings["retention"].get("ms"):
-                    advice = f"Run `falconq topic set {topic.name} workQueue=true retention=forever`."
-                    advice += " That ends the results of the tasks that a release before 0.6.0 has run."
-                    self.stderr.write(f"Topic {topic.name} has an age limit, so it may drop tasks unrun. {advice}")
         except ProblemError as error:
             if not is_transient(error):
                 raise
