@@ -42,8 +42,8 @@ _OWN_OPTIONS = ("missed", "skip_if_unsettled")
 """An entry of `beat_schedule` may have these among its options."""
 _CALLS_CLASS = "call_apply_async"
 """The option of an entry that says whether the task class's own `apply_async` is called for the declaration."""
-_END_HOOKS = ({"after_return"}, {"on_success", "on_failure"})
-"""A task class that defines all methods of one of these sets is notified of every outcome of a task."""
+_LOCKING_PACKAGES = ("celery_once", "celery_singleton")
+"""Their task classes take a lock when they send, which only a run frees. Other classes may choose a task's options."""
 _KEPT_HEADERS = frozenset(
     ("lang", "task", "shadow", "eta", "expires", "group", "group_index", "retries", "timelimit", "argsrepr",
      "kwargsrepr", "ignore_result", "replaced_task_nesting", "stamped_headers", "stamps", "compression", KEY_OPTION)
@@ -221,11 +221,11 @@ def _plan(app: Any, name: str, signature: Any, arguments: Mapping[str, Any]) -> 
     overriding = [each for each in type(task).__mro__ if "apply_async" in vars(each) and each is not Task]
     if overriding:
         text = "The runs of the schedule %s are sent by the cluster, so %s.apply_async can't guard or change each one."
+        if calls_class is None:
+            calls_class = not any(each.__module__.partition(".")[0] in _LOCKING_PACKAGES for each in overriding)
+            if calls_class:
+                text += f" It is called once now; if it takes a lock, set the option {_CALLS_CLASS} to False."
         log.warning(text, name, overriding[0].__name__)
-    if calls_class is None and (locking := next(filter(_may_lock, overriding), None)):
-        text = "%s.apply_async is not called for the schedule %s, since it may take a lock. The option %s decides that."
-        log.warning(text, locking.__name__, name, _CALLS_CLASS)
-        calls_class = False
     if overriding and calls_class is False:
         Task.apply_async(task, signature.args, signature.kwargs, **{**options, **added})
     else:
@@ -233,14 +233,6 @@ def _plan(app: Any, name: str, signature: Any, arguments: Mapping[str, Any]) -> 
     if not planned:
         raise ValueError(f"the class of the task {signature.task} did not send it")
     return planned
-
-
-def _may_lock(task_class: type) -> bool:
-    """Returns whether a class that overrides `apply_async` also has hooks for the end of a task.
-
-    Such a class may take a lock when the task is sent, which only a run of the task releases.
-    """
-    return any(hooks <= vars(task_class).keys() for hooks in _END_HOOKS)
 
 
 def _recurring(

@@ -92,9 +92,13 @@ class ResultBackend(KeyValueStoreBackend):
         self._failure_keep_s, idle_s = failure_expires(self), chord_expires(self)
         self.chord_renewal_s = min(idle_s or 0, RENEWAL_S_MAX)
         self.chord_keep_s = idle_s + self.chord_renewal_s if idle_s else None
-        address = _joined(self.url)
-        self.client = client_of(address, app.conf.result_backend_transport_options or {})
-        topic = TopicNames(self.client, unquote(urlsplit(address).path).strip("/")).topic_of(TOPIC)
+        if ";falconq" in self.url:
+            log.warning(
+                "Only the first address in result_backend is used. All after its ';' becomes part of a topic's name, "
+                "even a token. Put commas between the hosts instead, in all programs at once: it changes the topic."
+            )
+        self.client = client_of(self.url, app.conf.result_backend_transport_options or {})
+        topic = TopicNames(self.client, unquote(urlsplit(self.url).path).strip("/")).topic_of(TOPIC)
         self._unfinished = LRUCache(UNFINISHED_MAX)
         """The keys of the tasks for which this process has stored a state that is not their last."""
         self.known_members: dict[str, frozenset[str]] = {}
@@ -447,20 +451,6 @@ def _adapt_worker(sender: Any, **_: Any) -> None:
 
     if isinstance(sender.app.backend, ResultBackend) and complete_accepted_tasks(sender):
         sender.update_strategies()
-
-
-def _joined(url: str) -> str:
-    """Returns one address for those that kombu's `;` separates. Raises: ValueError unless only their hosts differ."""
-    first, *others = (urlsplit(each.strip()) for each in url.split(";") if each.strip())
-    hosts = [first.netloc]
-    for other in others:
-        credentials, _, host = other.netloc.rpartition("@")
-        if (other.scheme, credentials, other.path) != (first.scheme, first.netloc.rpartition("@")[0], first.path):
-            raise ValueError("the addresses in result_backend must have the same scheme, token and path")
-        if credentials:  # Celery hides only the first token in what it prints.
-            raise ValueError("put commas between the hosts in result_backend, as in falconq://:TOKEN@host1,host2//")
-        hosts.append(host)
-    return first._replace(netloc=",".join(hosts)).geturl() if others else url
 
 
 def _place_of(request: Any) -> Place:

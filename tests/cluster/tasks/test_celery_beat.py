@@ -84,8 +84,8 @@ def test_a_declaration_takes_no_lock_of_the_task_and_warns_that_runs_take_none(d
     assert len(locks) == 1
 
 
-@pytest.mark.parametrize(("options", "lock_count"), [({}, 0), ({"call_apply_async": True}, 1)])
-def test_a_declaration_takes_no_lock_of_an_unknown_class_either(deploy, falconq_client, options, lock_count):
+@pytest.mark.parametrize(("options", "lock_count"), [({}, 1), ({"call_apply_async": False}, 0)])
+def test_a_declaration_calls_an_unknown_class_unless_the_entry_forbids_it(deploy, falconq_client, options, lock_count):
     locks = []
 
     class Locking(Task):

@@ -716,16 +716,13 @@ def test_an_expiry_may_be_text_from_the_environment(make_app: MakeApp) -> None:
     assert (app.backend.expires, app.AsyncResult("task").get(timeout=0)) == (3600, 1)
 
 
-def test_addresses_with_a_semicolon_between_them_are_nodes_of_one_cluster_unless_they_have_tokens(
-    node: Node, host: str
+def test_addresses_with_a_semicolon_keep_the_results_of_0_5_0_and_cause_a_warning(
+    node: Node, host: str, tmp_path: Path, caplog: Any
 ) -> None:
-    good = node.url.replace("http", "falconq") + f"/{host}"
-    with Celery(backend=f"falconq://127.0.0.1:{free_ports(1)[0]}/{host};{good}", set_as_current=False) as app:
-        app.conf.result_backend_transport_options = {"token": ADMIN}
-        app.backend.mark_as_done("task", 1)
-        assert app.backend.store.topic == f"{host}.celery.results"
-        app.backend.client.close()
-    secret = good.replace("//", f"//:{ADMIN}@")
-    for address, text in ((f"{good};{good}-other", "the same scheme"), (f"{secret};{secret}", "put commas")):
-        with pytest.raises(ValueError, match=text):
-            _ = Celery(backend=address, set_as_current=False).backend
+    address = ";".join([node.url.replace("http://", f"falconq://:{ADMIN}@") + f"/{host}"] * 2)
+    program = f"import celery; celery.Celery(backend={address!r}).backend.mark_as_done('task', 1)"
+    environment = earlier_release(RELEASE_0_5_0, tmp_path).environment
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, check=True)
+    with Celery(backend=address, set_as_current=False) as app, app.backend.client:
+        assert app.backend.get_result("task") == 1
+    assert ("Put commas" in caplog.text, ADMIN in caplog.text) == (True, False)
