@@ -105,3 +105,11 @@ def test_the_broker_passes_its_tests_with_the_oldest_dramatiq(tmp_path):
     run(tool("uv"), "pip", "install", "--quiet", "--python", sys.executable, "--target", tmp_path, "dramatiq==1.17.0")
     tests = ("-k", "dramatiq", "tests/cluster/tasks/test_brokers.py")
     run(sys.executable, "-m", "pytest", "-q", *tests, timeout=INSTALL_SECONDS, PYTHONPATH=str(tmp_path))
+
+
+def test_celery_batches_runs_each_task_once_after_an_outage(tmp_path):
+    pins = ("celery-batches==0.11", "celery==5.6.*")
+    run(tool("uv"), "pip", "install", "--quiet", "--python", sys.executable, "--target", tmp_path, *pins)
+    tests = ("-k", "batches", "tests/cluster/tasks/test_celery_room.py")
+    shown = run(sys.executable, "-m", "pytest", "-q", *tests, timeout=INSTALL_SECONDS, PYTHONPATH=str(tmp_path))
+    assert "2 passed" in shown
