@@ -22,9 +22,9 @@ def by_urgency(session: Session, sources: Sequence[Source], count: int, *, is_fa
         return ordered, count
     waiting = {each: _count_waiting(session, each) for each in queues}
     ordered.sort(key=lambda each: -max(waiting[each], default=-1) if each in waiting else -PRIORITIES)
-    match [waiting[each] for each in ordered if any(waiting.get(each, {}).values())]:
-        case [first, second, *_]:
-            count = min(count, sum(number for urgency, number in first.items() if urgency >= max(second)))
+    backlogs = [waiting[each] for each in ordered if any(waiting.get(each, {}).values())]
+    if len(backlogs) > 1:
+        count = min(count, sum(number for urgency, number in backlogs[0].items() if urgency >= max(backlogs[1])))
     return ordered, count
 
 

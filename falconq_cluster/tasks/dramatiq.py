@@ -232,7 +232,7 @@ class _RunningActor(AcceptedTask):
                 self._limiter = None
 
     def adjust_time_limit(self) -> None:
-        if threading.get_ident() != self._thread_id and is_gevent_active():
+        if threading.get_ident() != self._thread_id and is_gevent_active():  # type: ignore[no-untyped-call]
             return  # A new timeout would interrupt this greenlet instead of the actor's.
         left_s = self.left_s(self._deadline)
         if self._limiter is None or math.isinf(left_s) == self._is_suspended:

@@ -160,9 +160,10 @@ class ResultBackend(KeyValueStoreBackend):
         if state == states.RETRY:
             self._write_retry(key, meta, getattr(request, BEFORE_RETRY, None))
             return result
-        if state in states.READY_STATES and getattr(request, "retries", 0):
+        retry_count = getattr(request, "retries", 0)
+        if state in states.READY_STATES and retry_count:
             self._write_meta(key + COPY, meta, min(keep_s or COPY_S, COPY_S), None)
-        is_later = getattr(request, "retries", 0) or key in self._unfinished
+        is_later = retry_count or key in self._unfinished
         if state in states.READY_STATES:
             self._unfinished.pop(key, None)
         else:
