@@ -671,6 +671,29 @@ def test_a_state_of_retry_that_lands_after_the_success_of_the_retry_does_not_sta
     assert backend.app.AsyncResult("task").state == states.RETRY
 
 
+@pytest.mark.parametrize("end", sorted(states.READY_STATES))
+@pytest.mark.parametrize("ends_before", ["mark_as_retry", "_write_meta"])
+def test_a_late_state_of_retry_hides_no_end_but_that_of_an_earlier_use_of_the_id(
+    make_app: MakeApp, end: str, ends_before: str
+) -> None:
+    app, other = make_app(), make_app().backend
+    go_on = getattr(app.backend, ends_before)
+
+    @app.task(bind=True, shared=False, lazy=False)
+    def retries(self: Any) -> None:
+        raise self.retry(countdown=0)
+
+    def end_first(*args: Any, **kwargs: Any) -> None:
+        delattr(app.backend, ends_before)
+        other.store_result("task", 7 if end == states.SUCCESS else ValueError(), end, request=Context(retries=1))
+        go_on(*args, **kwargs)
+
+    setattr(app.backend, ends_before, end_first)
+    for expected in end, end if end == states.SUCCESS else states.RETRY:
+        build_tracer(retries.name, retries, app=app)("task", (), {}, {"id": "task"})
+        assert other.get_state("task") == expected
+
+
 def test_on_message_gets_each_state_of_a_single_task(make_app: MakeApp) -> None:
     app, seen = make_app(), []
     later = iter([("PROGRESS", 2), (states.SUCCESS, 3)])
@@ -693,16 +716,13 @@ def test_an_expiry_may_be_text_from_the_environment(make_app: MakeApp) -> None:
     assert (app.backend.expires, app.AsyncResult("task").get(timeout=0)) == (3600, 1)
 
 
-def test_addresses_with_a_semicolon_between_them_are_nodes_of_one_cluster_unless_they_have_tokens(
-    node: Node, host: str
+def test_addresses_with_a_semicolon_keep_the_results_of_0_5_0_and_cause_a_warning(
+    node: Node, host: str, tmp_path: Path, caplog: Any
 ) -> None:
-    good = node.url.replace("http", "falconq") + f"/{host}"
-    with Celery(backend=f"falconq://127.0.0.1:{free_ports(1)[0]}/{host};{good}", set_as_current=False) as app:
-        app.conf.result_backend_transport_options = {"token": ADMIN}
-        app.backend.mark_as_done("task", 1)
-        assert app.backend.store.topic == f"{host}.celery.results"
-        app.backend.client.close()
-    secret = good.replace("//", f"//:{ADMIN}@")
-    for address, text in ((f"{good};{good}-other", "the same scheme"), (f"{secret};{secret}", "put commas")):
-        with pytest.raises(ValueError, match=text):
-            _ = Celery(backend=address, set_as_current=False).backend
+    address = ";".join([node.url.replace("http://", f"falconq://:{ADMIN}@") + f"/{host}"] * 2)
+    program = f"import celery; celery.Celery(backend={address!r}).backend.mark_as_done('task', 1)"
+    environment = earlier_release(RELEASE_0_5_0, tmp_path).environment
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, check=True)
+    with Celery(backend=address, set_as_current=False) as app, app.backend.client:
+        assert app.backend.get_result("task") == 1
+    assert ("Put commas" in caplog.text, ADMIN in caplog.text) == (True, False)
