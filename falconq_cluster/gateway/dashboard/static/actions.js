@@ -10,7 +10,7 @@ import { href } from "./route.js";
 import { SCHEDULE_ACTIONS } from "./schedule_actions.js";
 import { changedSettings, loadSchema, settingsFields } from "./settings.js";
 import { store } from "./store.js";
-import { select } from "./widgets.js";
+import { select, userText } from "./widgets.js";
 
 const BASIC_SETTINGS = ["partitions", "levels", "defaultPriority", "workQueue"];
 
@@ -155,7 +155,7 @@ const ACTIONS = {
   pauseKey: {
     label: "Pause",
     role: "manage",
-    title: () => "Pause this key?",
+    title: ({ key }) => ["Pause the key ", userText(key), "?"],
     text: "The workers receive no messages of this key until the pause ends. Other keys go on.",
     fields: () => [input("forMs", "Length, at most 7d", { value: "1h", required: true }), input("reason", "Reason", { maxlength: 200 })],
     run: (target, { forMs, reason }) => post(consumerPath(target, "pause"), { partitionKey: target.key, forMs, reason }).then(() => "Paused the key."),
@@ -163,7 +163,7 @@ const ACTIONS = {
   resumeKey: {
     label: "Resume",
     role: "manage",
-    title: () => "Resume this key?",
+    title: ({ key }) => ["Resume the key ", userText(key), "?"],
     text: "The workers receive its messages again. Postponed jobs keep their own delays.",
     run: (target) => post(consumerPath(target, "resume"), { partitionKey: target.key }).then(() => "Resumed the key."),
   },

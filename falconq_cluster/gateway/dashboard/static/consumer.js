@@ -1,11 +1,11 @@
 // The page of one consumer: its rates, backlog, settings, workers and leases, and a tab for each state of its jobs.
 
-import { pauseText } from "./job_status.js";
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { activityCharts } from "./charts.js";
 import { make } from "./dom.js";
 import { count, dateTime, duration, fromNow, number, rate } from "./format.js";
+import { pauseText } from "./job_status.js";
 import { JOB_LISTS, jobsCard, readJobs } from "./jobs.js";
 import { catchUp, lastPull, statusBadges } from "./lists.js";
 import { waitText } from "./room.js";
@@ -88,7 +88,7 @@ export const consumerPage = {
       Object.entries(JOB_LISTS).map(([status, { title }]) => link(consumerHref(owner, status, filter), [title, counts[status]], { "aria-current": status === current && "page" })),
     ];
     return [
-      pageTitle(consumer, { trail, notes: row && statusBadges(row, { hasRates: Boolean(state.rate || state.ratePerKey) }), actions }),
+      pageTitle(consumer, { trail, notes: row && statusBadges(row), actions }),
       make("nav", { class: "tabs", "aria-label": "Jobs of the consumer" }, tabs),
       current ? jobsCard(data, info, owner, current, query) : overview(owner, info, state, row, data),
     ];

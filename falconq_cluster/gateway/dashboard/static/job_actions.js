@@ -82,12 +82,14 @@ const HASTEN = { label: "Run now", question: (jobs) => `Run ${jobs} now?`, done:
 const CANCEL = { dismissal: "Keep", tone: "danger", question: (jobs) => `Cancel ${jobs}?` };
 const cancelLabel = ({ id }) => (id ? "Cancel job" : "Cancel jobs");
 
+const PAUSES_HOLD = "A job still waits for a pause of its key or consumer to end.";
+
 export const JOB_ACTIONS = {
   retryJobs: onIds({
     label: "Retry now",
     tone: "primary",
     question: (jobs) => `Retry ${jobs} now?`,
-    text: ({ consumer }) => `Only ${consumer} tries again. Its rates still hold, and a job still waits for a pause of its key or consumer to end. A dead job goes behind the later jobs of its key.`,
+    text: ({ consumer }) => `Only ${consumer} tries again. Its rates still hold. ${PAUSES_HOLD} A dead job goes behind the later jobs of its key.`,
     done: "Retried",
     send: retry,
   }),
@@ -122,18 +124,18 @@ export const JOB_ACTIONS = {
       return `${cancellation === "pending" ? "Cancelling" : "Cancelled"} job ${id} with its steps.`;
     },
   },
-  hastenJobs: onIds({ ...HASTEN, text: "A delay that the publisher has set ends for every consumer of the topic. A job still waits for a pause of its key or consumer to end.", send: retry }),
+  hastenJobs: onIds({ ...HASTEN, text: `A delay that the publisher has set ends for every consumer of the topic. ${PAUSES_HOLD}`, send: retry }),
   hastenMessages: onIds({
     ...HASTEN,
     role: "publish",
-    text: "The delay ends for every consumer of the topic. A job still waits for a pause of its key or consumer to end.",
+    text: `The delay ends for every consumer of the topic. ${PAUSES_HOLD}`,
     ...oneByOne(({ topic }, id) => request(topicPath(topic, "messages", id), { method: "PATCH", body: { delayMs: 0 } })),
   }),
   cancelMessages: onIds({
     ...CANCEL,
     label: (target) => (target.consumer ? "Cancel for all consumers" : cancelLabel(target)),
     role: "publish",
-    text: "No consumer will receive a cancelled job. One that any consumer has received can't be cancelled. A job still waits for a pause of its key or consumer to end.",
+    text: "No consumer will receive a cancelled job. One that any consumer has received can't be cancelled.",
     done: "Cancelled",
     ...oneByOne(({ topic }, id) => remove(topicPath(topic, "messages", id))),
   }),
@@ -142,7 +144,7 @@ export const JOB_ACTIONS = {
     tone: "primary",
     noun: "dead letter",
     question: (letters) => `Redrive ${letters}?`,
-    text: ({ topic }) => `A redrive returns a dead letter to ${topic}. A job still waits for a pause of its key or consumer to end.`,
+    text: ({ topic }) => `A redrive returns a dead letter to ${topic}. ${PAUSES_HOLD}`,
     fields: receivers,
     done: "Redrove",
     send: ({ topic, id }, ids, { to }) => (id ? post(topicPath(topic, "dead-letters", id, "redrive") + search({ to })) : post(redrivePath(topic), { ids, to })),

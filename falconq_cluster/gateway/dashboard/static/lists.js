@@ -15,16 +15,15 @@ const STATUSES = {
   falling_behind: ["Falling behind", "warn"],
   paused: ["Paused", "warn"],
   waiting_for_room: ["Waiting for room", "warn"],
-  rate_limited: ["Rate limited", "info"],
+  rate_limited: ["Rate limit or pause", "info"], // A node reports a backlog that waits for paused keys in this way too.
   catching_up: ["Catching up", "info"],
   keeping_up: ["Keeping up", "good"],
 };
 const ATTENTION = { dead_letters: ["New dead letters", "bad"], long_job: ["Long job", "warn"], held_back: ["Held back", "warn"] };
 
 // A consumer without workers is no problem while nothing waits for it.
-export function statusBadges({ status, backlog, attention, waitingForRoom }, { hasRates = true } = {}) {
-  // A node reports a backlog that waits for a pause as `rate_limited` too.
-  const [text, tone] = status === "rate_limited" && !hasRates ? ["Waiting for a pause", "info"] : STATUSES[status];
+export function statusBadges({ status, backlog, attention, waitingForRoom }) {
+  const [text, tone] = STATUSES[status];
   const more = attention.filter((reason) => reason in ATTENTION).map((reason) => badge(...ATTENTION[reason]));
   const alsoWaits = Boolean(waitingForRoom) && status !== "waiting_for_room" && badge(...STATUSES.waiting_for_room);
   return make("span", { class: "badges" }, badge(text, backlog || status !== "no_workers" ? tone : ""), alsoWaits, more);
