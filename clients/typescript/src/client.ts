@@ -53,9 +53,9 @@ import type {
   Topic,
   TopicSettings,
 } from "./types.js";
+import { queueOfHandler } from "./worker/callers.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
-import { queueOfHandler } from "./worker/stacks.js";
 import type { Forwarded, Handler, PullExtras, Pulled, Queue, Settings, Source, WorkerOptions } from "./worker/types.js";
 import { Worker } from "./worker/worker.js";
 

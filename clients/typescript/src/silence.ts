@@ -12,12 +12,14 @@
  *   more if it is overdue at an address that responds. A pull or a settlement is not, because it might overtake itself.
  * - All times grow with the delays that the address has recently shown. A node with many clients asks those that
  *   wait to probe less often.
+ * - A probe that has waited for a connection of the program's pool is no evidence against a node.
  * - A request that is not safe to repeat never leaves.
  *
  * `falconq_cluster/client/connections/silence.py` has the same rules.
  */
 
 import { clearTimeout, performance, setTimeout } from "./clock.js";
+import { sendThroughPool } from "./pool.js";
 import { DELAY_MS_MAX, timeoutAt } from "./waiting.js";
 
 /** The silence after which a node is probed. It is longer if the request waits, or if there is only one address. */
@@ -41,7 +43,8 @@ const MEMBERS_MAX = 64;
 const NEVER = Number.NEGATIVE_INFINITY;
 
 /** What a probe has met. A node that stops refuses connections while it ends its requests. */
-export type Probed = "node" | "proxy" | "refused" | "silence";
+export type Probed = "node" | "proxy" | "refused" | "silence" | "queued";
+export type SendProbe = (headers: Record<string, string>, signal: AbortSignal) => Promise<Response>;
 
 /** The signs of life of one address. The nodes that respond there are its members. */
 export class Health {
@@ -65,10 +68,9 @@ export class Health {
   #requestCount = 0;
   /** The most requests that were in progress together, each of which has left a connection in the pool. */
   #pooledCount = 0;
-  readonly #send: (signal: AbortSignal) => Promise<Response>;
+  readonly #send: SendProbe;
 
-  /** The function sends a probe to the address. */
-  constructor(send: (signal: AbortSignal) => Promise<Response>) {
+  constructor(send: SendProbe) {
     this.#send = send;
   }
 
@@ -113,12 +115,16 @@ export class Health {
     const attempt = new AbortController();
     const sentAt = performance.now();
     let cancel = () => {};
+    let hasWaited: boolean | undefined; // This is undefined until the probe has a connection.
+    const onSent = () => {
+      hasWaited ??= this.heardAt > sentAt || performance.now() > sentAt + patienceMs / 2;
+    };
     // A replacement of `fetch` may ignore the signal.
     const silence = new Promise<Probed>((resolve) => {
       cancel = timeoutAt(sentAt + patienceMs, () => resolve("silence"));
     });
     const ask = async (): Promise<Probed> => {
-      const response = await this.#send(attempt.signal);
+      const response = await sendThroughPool((headers) => this.#send(headers, attempt.signal), onSent, attempt.signal);
       await response.text();
       this.heard(response, performance.now() - sentAt, 0, true);
       this.probeEveryMs = Number(response.headers.get("Retry-After")) * 1000 || 0;
@@ -129,7 +135,7 @@ export class Health {
     const probed = await Promise.race([ask().catch(failed), silence]);
     cancel();
     if (probed === "silence") attempt.abort();
-    return probed;
+    return (hasWaited ?? probed === "silence") ? "queued" : probed;
   }
 
   /** Probes the address until all its members have responded, or one is known to be lost. It never throws. */
@@ -158,6 +164,10 @@ export class Health {
         continue;
       }
       hasHung ||= probed.includes("silence");
+      if (!hasHung && probed.includes("queued")) {
+        if (isHeard) this.#forgetMissing(beganAt); // The few free connections may never reach them.
+        return REST_MS;
+      }
       if (!probed.includes("node")) return REST_MS;
       if (hasHung || count >= SAMPLES_MAX) return this.#loseMissing(beganAt, hasHung);
       count = Math.min(count * 2, SAMPLES_MAX);
@@ -175,8 +185,12 @@ export class Health {
     this.lostAt = performance.now();
     this.#sampleCount = 1;
     // After a probe has hung, the balancer may still use the member, so the next request may be there too.
-    if (!hasHung) for (const [id, heardAt] of this.#members) if (heardAt < beganAt) this.#members.delete(id);
+    if (!hasHung) this.#forgetMissing(beganAt);
     return 0;
+  }
+
+  #forgetMissing(beganAt: number): void {
+    for (const [id, heardAt] of this.#members) if (heardAt < beganAt) this.#members.delete(id);
   }
 }
 

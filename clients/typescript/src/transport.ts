@@ -15,7 +15,7 @@ import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
 import { describe, FalconQError, isTransient, UnknownOutcome, Unreachable } from "./errors.js";
 import { connectionError, readResponse, retryAfterMs } from "./responses.js";
-import { Health, Watch } from "./silence.js";
+import { Health, type SendProbe, Watch } from "./silence.js";
 import type { CallOptions } from "./types.js";
 import { inRange, sleep, timeoutAt, waitAtMost } from "./waiting.js";
 
@@ -134,8 +134,10 @@ export class Transport {
       .filter(Boolean)
       .map(parseAddress)
       .map((address) => {
-        const init = { method: "GET", headers: headersFor(address, {}), ...DIRECT } as const;
-        const probe = (signal: AbortSignal) => (fetch ?? globalThis.fetch)(`${address.url}/livez`, { ...init, signal });
+        const probe: SendProbe = (headers, signal) => {
+          const init = { method: "GET", headers: headersFor(address, headers), ...DIRECT, signal };
+          return (fetch ?? globalThis.fetch)(`${address.url}/livez`, init);
+        };
         return { ...address, health: new Health(probe) };
       });
     this.#healths = this.#addresses.map(({ health }) => health);

@@ -11,6 +11,7 @@
 import { clearTimeout, performance, setTimeout } from "../clock.js";
 import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
+import { callAs } from "./callers.js";
 import type { Forwards } from "./forwards.js";
 import { jobOf } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
@@ -222,11 +223,13 @@ export class Handlers<T> {
     const { keepsOutcome } = delivery;
     const awaits = Number.isFinite(options.timeLimitMs) ? Awaits.ifAffordable() : undefined;
     const running = { delivery, lease, sequence, awaits, startedAt: performance.now(), warnAtMs: options.warnAfterMs };
-    const call = () => this.#handler(jobOf(delivery, lease, leases, this.#around.stepResults));
+    const caller = { queue: name, running: this.#running, hasEnded: false };
+    const call = () => callAs(caller, () => this.#handler(jobOf(delivery, lease, leases, this.#around.stepResults)));
     this.#running.add(running);
     this.#checkLater(running);
     try {
       const value = await (awaits ? awaits.follow(call) : call());
+      caller.hasEnded = true;
       if (value instanceof Error || isDeliberate(value)) throw value;
       // A handler that was told to end may have returned before its work was done.
       if (lease.isAborted) leases.release(lease);
@@ -239,6 +242,7 @@ export class Handlers<T> {
         return true;
       }
     } catch (error) {
+      caller.hasEnded = true;
       if (lease.isAborted || (lease.isCancelled && isAbort(error))) leases.release(lease);
       else {
         leases.finish(lease, outcomeOfError(lease.id, error, lease.isCancelled));

@@ -11,6 +11,7 @@ import { performance } from "../clock.js";
 import { describe, FalconQError, isTransient } from "../errors.js";
 import { newPullId } from "../transport.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
+import { forgetCallers } from "./callers.js";
 import { Forwards } from "./forwards.js";
 import { Guard } from "./guard.js";
 import { Handlers, type Leased } from "./handlers.js";
@@ -105,6 +106,7 @@ export class Run<T> {
     this.stop();
     await this.#finish(pulled);
     runs.delete(this);
+    if (runs.size === 0) forgetCallers();
     logger.info(`The worker of ${name} has stopped. Its handlers succeeded ${this.#handlers.succeededCount} times.`);
     if (this.#failure) throw this.#failure.error;
     return this.#handlers.succeededCount;

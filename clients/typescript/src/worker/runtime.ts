@@ -1,8 +1,9 @@
-/** The parts of Node.js that a worker uses. Nothing imports them, so the client loads in any runtime and bundler. */
+/** The parts of Node.js that the client uses. Nothing imports them, so it loads in any runtime and bundler. */
 
 interface Process {
   env: Record<string, string | undefined>;
   execArgv?: string[];
+  versions?: { undici?: string };
   pid: number;
   uptime(): number;
   getBuiltinModule?(name: string): unknown;
@@ -21,7 +22,13 @@ export interface Thread {
 interface Modules {
   async_hooks: {
     AsyncResource: new (type: string) => { runInAsyncScope<T>(call: () => T): T };
+    AsyncLocalStorage: new <Store>() => {
+      run<T>(store: Store, call: () => T): T;
+      getStore(): Store | undefined;
+      disable(): void;
+    };
   };
+  diagnostics_channel: Record<"subscribe" | "unsubscribe", (name: string, listener: (message: object) => void) => void>;
   util: { inspect(value: unknown, options: object): string };
   os: { constants: { signals: Record<string, number> }; hostname(): string };
   v8: { promiseHooks: { createHook(hooks: object): () => void } };

@@ -13,14 +13,14 @@ const FRAME_CHARS_MAX = 300;
 const CALLER = "falconq-cluster handler";
 const QUEUE_OF_CALLER = new RegExp(`${CALLER} ([\\w.-]+/[\\w.-]+)`);
 
-/** Returns a function that calls the handler so that `queueOfHandler` can tell. `queue` is its topic and consumer. */
+/** Returns a function that calls the handler so that `queueOnStack` can tell. `queue` is its topic and consumer. */
 export function namedCaller<Job>(queue: string, handler: (job: Job) => unknown): (job: Job) => Promise<unknown> {
   const name = `${CALLER} ${queue}`;
   return { [name]: async (job: Job) => await handler(job) }[name] as (job: Job) => Promise<unknown>;
 }
 
 /** Returns the queue of the handler that has called the current function, directly or through functions that it awaits. */
-export function queueOfHandler(): string | undefined {
+export function queueOnStack(): string | undefined {
   const errors = Error as { stackTraceLimit?: number };
   const limit = errors.stackTraceLimit;
   Reflect.set(errors, "stackTraceLimit", 100);

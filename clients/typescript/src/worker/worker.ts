@@ -3,10 +3,10 @@
 import { hasCode } from "../only-consumer.js";
 import type { Logger } from "../types.js";
 import { inRange } from "../waiting.js";
+import { unlessInHandler } from "./callers.js";
 import { consumerOf, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
-import { queueOfHandler } from "./stacks.js";
 import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
 
 const LEASE_MS_MAX = 43_200_000;
@@ -72,12 +72,14 @@ export class Worker<T = unknown> {
   /**
    * Stops the worker for good, and resolves once its handlers have ended and their messages are settled.
    *
-   * It never rejects. In a handler it resolves at once, because the stop waits for that handler.
+   * It never rejects. In a handler it resolves at once, because the stop waits for that handler. In a task that
+   * the handler has given to a scheduler, it resolves after a second. Don't await it there if the scheduler runs tasks
+   * in each other's asynchronous context, as p-queue, Bottleneck and p-limit 3 do, or it waits for `stopTimeoutMs`.
    */
   stop(): Promise<void> {
     this.#stopped.abort();
     this.#run?.stop();
-    return queueOfHandler() ? Promise.resolve() : this.#ended;
+    return unlessInHandler(this.#ended);
   }
 
   async #work(isDrain: boolean, { signals = [] }: RunOptions): Promise<number> {

@@ -1,0 +1,56 @@
+/**
+ * Finds out whether a call comes from a handler.
+ *
+ * The stack shows a handler that awaits the call, in any runtime and from any copy of this package. It ends at a
+ * scheduler such as p-limit, a timer or a callback, so the asynchronous context is asked next. That proves less, because
+ * it also reaches what a handler has started without waiting for it, and it outlives the handler.
+ */
+
+import { performance } from "../clock.js";
+import { sleep } from "../waiting.js";
+import { builtin } from "./runtime.js";
+import { queueOnStack } from "./stacks.js";
+
+/** A handler that has caused a call, and still runs after this time, is taken to wait for it. */
+const AWAITED_MS = 1000;
+const LOOK_MS = 10;
+
+/** One call of a handler. Timers and sockets keep it alive, so it does not refer to its job. */
+export interface Caller {
+  /** The worker's topic and consumer. */
+  queue: string;
+  /** The worker's running jobs. */
+  running: { size: number };
+  hasEnded: boolean;
+}
+
+const Storage = builtin("async_hooks")?.AsyncLocalStorage;
+const callers = Storage && new Storage<Caller>();
+
+export function callAs<T>(caller: Caller, call: () => T): T {
+  return callers ? callers.run(caller, call) : call();
+}
+
+/** Stops following contexts until the next handler starts, because that slows down all promises in Node.js 20. */
+export function forgetCallers(): void {
+  callers?.disable();
+}
+
+/** Returns the topic and consumer of the handler for which the current function runs. */
+export function queueOfHandler(): string | undefined {
+  const caller = callers?.getStore();
+  // Some schedulers, such as p-queue, start a task in the context of the previous one, whose job may have ended.
+  return queueOnStack() ?? (caller?.running.size ? caller.queue : undefined);
+}
+
+/** Waits for a worker's end, unless the caller is a handler, for which that end would wait in turn. */
+export async function unlessInHandler(ended: Promise<void>): Promise<void> {
+  if (queueOnStack()) return;
+  const caller = callers?.getStore();
+  const awaitedAt = performance.now() + AWAITED_MS;
+  while (caller && !caller.hasEnded) {
+    if (performance.now() >= awaitedAt) return;
+    await sleep(LOOK_MS);
+  }
+  await ended;
+}
