@@ -356,6 +356,23 @@ def test_a_password_in_the_address_goes_to_the_proxy_and_into_no_error(script, b
     assert "cret" not in printed
 
 
+def test_a_probe_that_waits_for_a_connection_of_a_bounded_pool_ends_no_request(script, between):
+    text = """
+    await client.pull(topic, "c");
+    const Agent = globalThis[Symbol.for("undici.globalDispatcher.1")].constructor;
+    const dispatcher = new Agent({ connections: 1 });
+    const sent = [];
+    const bounded = connect([url, other], { fetch: (to, init) => (sent.push(to), fetch(to, { ...init, dispatcher })) });
+    const pulled = bounded.pull(topic, "c", { waitMs: 20_000 });
+    const pulls = () => sent.filter((to) => to.endsWith("/pull"));
+    await until(() => pulls().length > 0 && sent.length > sent.indexOf(pulls()[0]) + 3);
+    await client.publish(topic, 1);
+    await pulled;
+    assert.equal(pulls().length, 1);
+    """
+    script(text, other=between.url)
+
+
 def test_a_dead_or_silent_node_is_passed_over_and_no_call_outlives_its_timeout_or_signal(script, client, topic):
     (port,) = free_ports(1)
     text = """
@@ -702,6 +719,108 @@ def test_a_drain_handles_what_handlers_publish_and_a_handler_may_await_the_stop(
     """
     script(text)
     assert unsettled(client, topic) == 0
+
+
+def test_a_handler_behind_a_scheduler_uses_the_reserve_and_may_await_the_stop(script, client, topic):
+    text = """
+    const schedule = (task) => new Promise((resolve, reject) => setTimeout(() => task().then(resolve, reject)));
+    const full = `${topic}-full`;
+    await put("-full", { retention: { messages: 20 }, overflow: "reject" });
+    await client.publishBatch(full, Array(20).fill({ message: 0 }));
+    await client.publish(topic, 1);
+    const claims = [];
+    const spied = connect(url, { fetch: (to, init) => (claims.push(init.headers["Use-Reserve"]), fetch(to, init)) });
+    let hasStarted = false;
+    const outside = until(() => hasStarted).then(() => spied.publish(full, 3).catch(() => {}));
+    const worker = client.worker(topic, "c", () => schedule(async () => {
+      hasStarted = true;
+      await until(() => claims.length > 1);
+      await client.publish(full, 1);
+      await client.publishBatch(full, [{ message: 2 }]);
+      await worker.stop();
+    }), { stopTimeoutMs: 3_600_000, logger });
+    await worker.run();
+    assert.deepEqual(claims.filter(Boolean), []);
+    await put("-full", { retention: { messages: 100 } });
+    await outside;
+    """
+    script(text)
+    assert (unsettled(client, topic), stored(client, f"{topic}-full")[20:22]) == (0, [1, 2])
+
+
+def test_a_stop_that_a_handler_has_scheduled_but_does_not_await_waits_for_the_other_jobs(script, client, topic):
+    text = """
+    await client.publish(topic, "slow");
+    let stopped;
+    const worker = client.worker(topic, "c", async ({ message }) => {
+      if (message === "stop") setTimeout(() => (stopped = worker.stop().then(() => process.exit())));
+      else await client.publish(topic, "stop");
+      await until(() => stopped !== undefined);
+      if (message === "slow") await sleep(1500);
+    }, { logger });
+    await worker.run();
+    """
+    script(text)
+    assert unsettled(client, topic) == 0
+
+
+FULL_TOPIC = """
+    const full = `${topic}-full`;
+    await client.publishBatch(full, Array(10).fill({ message: 0 }));
+    await put("-full", { retention: { messages: 1 }, overflow: "reject" });
+    await put("", { maxDeliveries: 1 });
+    const brief = connect(url, { timeoutMs: 3000 });
+"""
+
+
+def test_a_wrapped_refusal_at_a_limit_costs_no_try_unless_something_else_has_failed(script):
+    text = """
+    const calls = [brief.publish(full, 1), brief.publishBatch(full, [{ message: 1 }])];
+    const [cause, batch] = await Promise.all(calls.map((call) => call.catch((error) => error)));
+    const sound = [batch, new Error("not sent", { cause }), new AggregateError([cause, new Error("", { cause })])];
+    const failed = [new AggregateError([cause, new Error()]), new RetryLater("1h", { cause }), new AggregateError([])];
+    const errors = [...sound, ...failed];
+    const jobs = await client.publishBatch(topic, errors.map((_, message) => ({ message, ...KEEP })));
+    await client.worker(topic, "c", ({ message }) => Promise.reject(errors[message]), { logger }).drain();
+    const found = await Promise.all(jobs.map(({ id }) => client.job(topic, id)));
+    assert.deepEqual(found.map(({ error }) => Boolean(error)), errors.map((each) => failed.includes(each)));
+    """
+    script(FULL_TOPIC + text)
+
+
+@pytest.mark.parametrize("write", ["job.forward(full, [{ message: 1 }])", "brief.publish(full, 1)"])
+def test_a_drain_leaves_the_jobs_that_find_no_room_in_order_and_does_the_others(script, write):
+    text = """
+    await put("/consumers/c", { ordering: "key" });
+    const names = ["sound", "a1", "a2", "b1"];
+    await client.publishBatch(topic, names.map((message) => ({ message, partitionKey: message[0] })));
+    const handle = (job) => job.message === "sound" || WRITE;
+    assert.equal(await brief.worker(topic, "c", handle, { concurrency: 1, logger }).drain(), 1);
+    const seen = [];
+    const later = client.worker(topic, "c", ({ message }) => seen.push(message), { logger });
+    await until(async () => (await later.drain()) && seen.length === 3);
+    assert.deepEqual([seen.filter((name) => name !== "b1"), (await consumer()).failed], [["a1", "a2"], 0]);
+    """
+    script(FULL_TOPIC + text.replace("WRITE", write))
+
+
+def test_a_job_that_runs_alone_may_await_a_drain(script):
+    text = """
+    const inner = `${topic}-inner`;
+    await client.publish(topic, 1);
+    await client.publishBatch(inner, [{ message: 1 }, { message: 2 }]);
+    const suspecting = connect(url, { async fetch(to, init) {
+      const response = await fetch(to, init);
+      if (!to.endsWith("/pull") || response.status !== 200) return response;
+      const body = await response.json();
+      for (const each of body.deliveries) if (each.message === 1) each.crashes = { mustRunAlone: true };
+      return new Response(JSON.stringify(body), response);
+    } });
+    const drain = (name, handler) => suspecting.worker(name, "c", handler, { logger }).drain();
+    assert.equal(await drain(topic, async () => assert.equal(await drain(inner, () => {}), 2)), 1);
+    assert.equal(logged.filter((text) => text.includes("runs alone")).length, 2);
+    """
+    script(text)
 
 
 def test_a_worker_settles_failures_and_postponements_at_a_node_of_0_2_0(script, tmp_path):

@@ -225,7 +225,7 @@ def test_a_stop_says_that_it_waits_for_a_forward_and_lets_it_finish(stage):
 def test_a_drain_waits_for_room_and_counts_the_job(stage):
     target, link = full_topic(stage), stage.link()
     stage.publish(["forward", target])
-    worker = stage.start(mode="drain", leaseMs=LEASE_MS, program={"url": link.url, **BRIEF})
+    worker = stage.start(mode="drain", leaseMs=LEASE_MS, program={"url": link.url, "timeoutMs": 120_000})
     worker.wait_for("the warning", lambda: worker.logged(WAIT))
     wait_for_extensions(worker, link, 5)
     make_room(stage, target)

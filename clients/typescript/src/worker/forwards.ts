@@ -3,7 +3,8 @@
  *
  * The handler's work is done by then, so a transient error never fails the try. The job keeps its lease, and its forward
  * is sent again until the response is final, the lease is lost, the job is cancelled, or the worker stops. The lease is
- * the forward's idempotency key, so that is safe after an unknown outcome too.
+ * the forward's idempotency key, so that is safe after an unknown outcome too. A drain must end, so it gives up after
+ * the client's timeout, unless the disks are low.
  *
  * Each forward is first sent at once. Those that are refused form a line for each target. A line sends one of them at a
  * time as a probe, at least every four seconds, because the nodes report a wait only while they see it. Each one that
@@ -34,6 +35,9 @@ const JOB_SIZE = 4096;
 /** A wait is logged once in this time for each target and cause, and in at most so many lines. */
 const LOG_MS = 60_000;
 const LOGS_MAX = 10;
+
+/** A drain has given up on a forward. The text is that of the last refusal. */
+export class ForwardTimeout extends Error {}
 
 export interface Forward extends Forwarded {
   lease: Lease;
@@ -68,8 +72,10 @@ class Line {
     this.#probeAfter(PROBE_MS.first);
   }
 
-  waitForTurn(forward: Sending): Promise<void> {
-    return new Promise((resolve) => this.#turns.set(forward, resolve));
+  async waitForTurn(forward: Sending, mostMs: number): Promise<void> {
+    const timer = Number.isFinite(mostMs) ? setTimeout(() => this.wake(forward), mostMs + 1) : undefined;
+    await new Promise<void>((resolve) => this.#turns.set(forward, resolve));
+    clearTimeout(timer);
   }
 
   wake(forward: Sending): void {
@@ -113,9 +119,11 @@ export class Forwards {
   readonly #forwards = new Map<Lease, Sending>();
   readonly #lines = new Map<string, Line>();
   readonly #loggedAt = new Map<string, number>();
+  readonly #timeoutMs: number;
   #asideSize = 0;
 
-  constructor(queue: Queue, leases: Leases, logger: Required<Logger>) {
+  constructor(queue: Queue, leases: Leases, logger: Required<Logger>, isDrain: boolean) {
+    this.#timeoutMs = isDrain ? queue.timeoutMs : Number.POSITIVE_INFINITY;
     this.#queue = queue;
     this.#leases = leases;
     this.#logger = logger;
@@ -136,7 +144,7 @@ export class Forwards {
   }
 
   /**
-   * Acknowledges the lease with its messages, and throws the error of a final refusal.
+   * Acknowledges the lease with its messages, and throws the error of a final refusal or a `ForwardTimeout`.
    *
    * It returns false if the job was cancelled, its lease was lost, or the worker has abandoned it.
    */
@@ -149,6 +157,9 @@ export class Forwards {
       await this.#leases.sendProgress(forward.lease);
       isSettled = isAnswered = await this.#sendUntilFinal(forward);
       return isSettled;
+    } catch (error) {
+      isAnswered = !(error instanceof ForwardTimeout);
+      throw error;
     } finally {
       this.#forwards.delete(forward.lease);
       this.#leases.endForward(forward.lease, isSettled);
@@ -185,9 +196,11 @@ export class Forwards {
   async #sendUntilFinal(forward: Sending): Promise<boolean> {
     const { lease, to } = forward;
     const { signal } = forward.abandoned;
+    const deadline = performance.now() + this.#timeoutMs;
     let mayBeDone = false;
     while (!signal.aborted && this.#leases.beginForward(lease)) {
       let line: Line;
+      let leftMs: number;
       try {
         await this.#queue.forward(lease.id, forward, { signal, mayPause: false });
         return true;
@@ -201,11 +214,13 @@ export class Forwards {
         if (!isTransient(refusal)) throw error;
         if (lease.isCancelled) break;
         mayBeDone ||= error instanceof UnknownOutcome;
+        leftMs = refusal.code === "disk_low" ? Number.POSITIVE_INFINITY : deadline - performance.now();
+        if (leftMs <= 0) throw new ForwardTimeout(`${refusal.message} (${refusal.code})`);
         line = forward.line ?? this.#join(forward);
         this.#logWait(to, line, refusal);
       }
       if (!mayBeDone) this.#leases.endForward(lease, false); // An extension that now finds it gone has found a loss.
-      await line.waitForTurn(forward);
+      await line.waitForTurn(forward, leftMs);
       if (lease.isCancelled) break;
     }
     return false;

@@ -12,11 +12,20 @@ import { clearTimeout, performance, setTimeout } from "../clock.js";
 import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
 import { callAs } from "./callers.js";
-import type { Forwards } from "./forwards.js";
+import { NO_ROOM_MS, type RefusedJobs } from "./draining.js";
+import { type Forwards, ForwardTimeout } from "./forwards.js";
 import { jobOf } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
-import { isAbort, isDeliberate, isLackOfRoom, isRetry, outcomeOfError, outcomeOfResult } from "./outcomes.js";
+import {
+  isAbort,
+  isDeliberate,
+  isRetry,
+  outcomeOfError,
+  outcomeOfResult,
+  Postpone,
+  refusalForRoom,
+} from "./outcomes.js";
 import { Pacer } from "./pacing.js";
 import type { LeaseAhead } from "./pull-size.js";
 import { inCopiesOfContext } from "./runtime.js";
@@ -60,6 +69,8 @@ export interface Surroundings {
   stepResults: Queue["stepResults"];
   ahead: LeaseAhead;
   suspects: Suspects;
+  /** Only a drain has this. */
+  refused: RefusedJobs | undefined;
   /** This is called whenever there is room for more jobs. */
   onRoom(): void;
 }
@@ -220,6 +231,10 @@ export class Handlers<T> {
   /** Runs the handler, records the outcome, and returns whether the message is acknowledged. */
   async #handle({ delivery, lease }: Leased<T>, sequence: Sequence<T>): Promise<boolean> {
     const { name, leases, options } = this.#around;
+    if (this.#around.refused?.mustWait(delivery.id, this.succeededCount)) {
+      this.#postponeForRoom({ delivery, lease });
+      return false;
+    }
     const { keepsOutcome } = delivery;
     const awaits = Number.isFinite(options.timeLimitMs) ? Awaits.ifAffordable() : undefined;
     const running = { delivery, lease, sequence, awaits, startedAt: performance.now(), warnAtMs: options.warnAfterMs };
@@ -244,13 +259,7 @@ export class Handlers<T> {
     } catch (error) {
       caller.hasEnded = true;
       if (lease.isAborted || (lease.isCancelled && isAbort(error))) leases.release(lease);
-      else {
-        leases.finish(lease, outcomeOfError(lease.id, error, lease.isCancelled));
-        if (isLackOfRoom(error)) {
-          const what = `The handler of ${name} found no room for message ${delivery.id}`;
-          options.logger.warn(`${what}, so it will run again, which costs no try: ${(error as Error).message}`);
-        } else if (!lease.isCancelled) this.#logFailure(delivery, error);
-      }
+      else this.#fail(running, error);
     } finally {
       if (this.#forget(running))
         this.#warnIfLong(running); // No timer runs while a handler blocks.
@@ -285,13 +294,37 @@ export class Handlers<T> {
       leases.release(lease);
       return false;
     } catch (error) {
-      if (leases.finish(lease, outcomeOfError(lease.id, error))) {
+      if (error instanceof ForwardTimeout) {
+        this.#postponeForRoom(running);
+        const what = `The drain of ${name} can't forward message ${delivery.id}`;
+        options.logger.warn(`${what}, and postpones it, which costs no try: ${error.message}`);
+      } else if (leases.finish(lease, outcomeOfError(lease.id, error))) {
         options.logger.error(`Message ${delivery.id} of ${name} could not be forwarded.`, error);
       }
       return false;
     } finally {
       if (!this.#active.has(running.sequence)) onRoom(); // A job that was set aside has no place to vacate.
     }
+  }
+
+  /** Settles a job whose handler has thrown this value. */
+  #fail({ delivery, lease }: Leased<T>, error: unknown): void {
+    const { name, leases, options } = this.#around;
+    const refusal = refusalForRoom(error);
+    if (refusal) {
+      this.#postponeForRoom({ delivery, lease });
+      const what = `The handler of ${name} found no room for message ${delivery.id}`;
+      options.logger.warn(`${what}, so it will run again, which costs no try: ${refusal.message}`);
+    } else {
+      leases.finish(lease, outcomeOfError(lease.id, error, lease.isCancelled));
+      if (!lease.isCancelled) this.#logFailure(delivery, error);
+    }
+  }
+
+  #postponeForRoom({ delivery, lease }: Leased<T>): void {
+    const { leases, refused } = this.#around;
+    const delayMs = refused?.nextDelayMs(delivery.id, this.succeededCount) ?? NO_ROOM_MS;
+    leases.finish(lease, outcomeOfError(lease.id, new Postpone(delayMs)));
   }
 
   #logFailure(delivery: Delivery<T>, error: unknown): void {

@@ -1,7 +1,7 @@
 /** How the end of a handler settles its message. */
 
 import { type Duration, milliseconds, readRetryAfter } from "../durations.js";
-import { describe, FalconQError } from "../errors.js";
+import { BatchError, describe, FalconQError } from "../errors.js";
 import { byteLength, toJson, withExactIntegers } from "../json.js";
 import type { Settlement } from "../types.js";
 import { process } from "./runtime.js";
@@ -13,7 +13,7 @@ const RESULT_BYTES_MAX = 1024 * 1024;
 /** A week is the longest delay that a redelivery can have. */
 const DELAY_MS_MAX = 604_800_000;
 const NO_ROOM_CODES = ["topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"];
-const NO_ROOM_MS = 1000;
+const WRAPPERS_MAX = 32;
 /** A program may have several copies of this package, whose classes differ. All of them share this mark. */
 const OUTCOME = Symbol.for("falconq-cluster.outcome");
 
@@ -157,7 +157,6 @@ export function outcomeOfError(id: string, error: unknown, isCancelled = false):
     const { delayMs, pause, reason } = error as Postpone;
     return { postpone: [{ id, delayMs, ...(pause && { pause }), ...(reason && { reason }) }] };
   }
-  if (isLackOfRoom(error)) return { postpone: [{ id, delayMs: NO_ROOM_MS }] };
   const traceback = tracebackOf(error);
   if (chosen === "reject") {
     return { reject: [{ id, reason: validReason(String((error as RejectMessage).message)), traceback }] };
@@ -170,13 +169,31 @@ export function outcomeOfError(id: string, error: unknown, isCancelled = false):
   return { nack: [{ id, error: validReason(describe(error) + (isStray ? STRAY : "")), traceback }] };
 }
 
-/** Whether a handler's publish has given up at a limit. That says nothing of its job, so it is no failure. */
-export function isLackOfRoom(error: unknown): boolean {
+/**
+ * Returns the refusal at a limit that has led to a handler's error, however that is wrapped. It says nothing of the job.
+ *
+ * An outcome that the handler has chosen stands, and so does a group that contains any other failure.
+ */
+export function refusalForRoom(error: unknown, depth = 0): FalconQError | undefined {
   try {
-    return error instanceof FalconQError && NO_ROOM_CODES.includes(error.code);
+    if (error instanceof FalconQError && NO_ROOM_CODES.includes(error.code)) return error;
+    if (isDeliberate(error) || depth >= WRAPPERS_MAX) return undefined;
+    let refusal: FalconQError | undefined;
+    for (const each of wrappedBy(error)) {
+      refusal = refusalForRoom(each, depth + 1);
+      if (!refusal) break;
+    }
+    return refusal;
   } catch {
-    return false; // Even `instanceof` throws for a revoked proxy.
+    return undefined; // Even `instanceof` throws for a revoked proxy.
   }
+}
+
+function wrappedBy(error: unknown): unknown[] {
+  if (error instanceof BatchError) return error.results.filter((result) => result instanceof FalconQError);
+  const { errors, cause } = Object(error);
+  if (Array.isArray(errors) && errors.length > 0) return errors;
+  return cause ? [cause] : [];
 }
 
 /** Returns a smaller settlement with the same effect, for one that was refused, or nothing if there is none. */

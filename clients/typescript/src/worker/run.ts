@@ -2,7 +2,8 @@
  * One run of a worker: it pulls jobs for the handlers until it is stopped or drained, and then settles all of them.
  *
  * - It leases only what it will start now or very soon, which leaves the rest to other workers.
- * - It runs a job alone if that may be killing its processes.
+ * - It runs a job alone if that may be killing its processes. A drain never waits for the jobs of other runs, because one
+ *   of their handlers may be waiting for that drain.
  * - It logs and retries transient errors. A refusal, such as a revoked token, ends it.
  * - A stop ends at most four seconds after `stopTimeoutMs`. It releases each job that has not ended by then.
  */
@@ -12,6 +13,7 @@ import { describe, FalconQError, isTransient } from "../errors.js";
 import { newPullId } from "../transport.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
 import { forgetCallers } from "./callers.js";
+import { RefusedJobs } from "./draining.js";
 import { Forwards } from "./forwards.js";
 import { Guard } from "./guard.js";
 import { Handlers, type Leased } from "./handlers.js";
@@ -40,12 +42,13 @@ const STOP_LOOK_MS = 100;
 
 /** The runs of this process, which a job that kills it would all affect. */
 const runs = new Set<{ readonly isBusy: boolean }>();
-/** This is set while a job runs alone or waits to do so. Meanwhile no run takes another. */
+/** This is set while a job runs alone or waits to do so. Meanwhile only a drain takes another. */
 let isolation: Promise<void> | undefined;
 
 export class Run<T> {
   readonly #queue: Queue<T>;
   readonly #options: Options;
+  readonly #isDrain: boolean;
   readonly #leases: Leases;
   readonly #forwards: Forwards;
   readonly #ahead: LeaseAhead;
@@ -65,11 +68,17 @@ export class Run<T> {
   #failure: { error: unknown } | undefined;
 
   /** With `mayExit`, the worker owns its process, and ends it if a handler blocks it for good. */
-  constructor(queue: Queue<T>, handler: Handler<T>, options: Options, mayExit: boolean) {
+  constructor(
+    queue: Queue<T>,
+    handler: Handler<T>,
+    options: Options,
+    { isDrain, mayExit }: { isDrain: boolean; mayExit: boolean },
+  ) {
+    this.#isDrain = isDrain;
     this.#queue = queue;
     this.#options = options;
     this.#leases = new Leases(queue, options, new Guard(queue, options, mayExit));
-    this.#forwards = new Forwards(queue, this.#leases, options.logger);
+    this.#forwards = new Forwards(queue, this.#leases, options.logger, isDrain);
     this.#ahead = new LeaseAhead(queue, options.concurrency, this.#abandoned.signal);
     this.#budget = new ByteBudget(options.leaseMs);
     this.#suspects = new Suspects(queue);
@@ -82,6 +91,7 @@ export class Run<T> {
       stepResults: queue.stepResults,
       ahead: this.#ahead,
       suspects: this.#suspects,
+      refused: isDrain ? new RefusedJobs() : undefined,
       onRoom,
     });
   }
@@ -91,14 +101,14 @@ export class Run<T> {
     return this.#handlers.count > 0 || !this.#leases.isSettled;
   }
 
-  /** Works until it is stopped, or with `isDrain` until nothing is left. It returns how many jobs have succeeded. */
-  async work(isDrain: boolean): Promise<number> {
+  /** Works until it is stopped, or as a drain until nothing is left. It returns how many jobs have succeeded. */
+  async work(): Promise<number> {
     const { name, urls } = this.#queue;
     const { logger, concurrency } = this.#options;
     logger.info(`The worker of ${name} has started at ${urls.join(", ")}, with a concurrency of ${concurrency}.`);
     runs.add(this);
     const looked = this.#lookAtTopic();
-    const pulled = this.#pullUntilStopped(isDrain).catch((error) => this.#fail(error));
+    const pulled = this.#pullUntilStopped().catch((error) => this.#fail(error));
     const stopped = new Promise((resolve) => this.#stopped.signal.addEventListener("abort", resolve));
     if (!this.#stopped.signal.aborted) await Promise.race([stopped, pulled]);
     // A drain of a mistyped topic ends at once, and must still warn.
@@ -185,7 +195,8 @@ export class Run<T> {
     });
   }
 
-  async #pullUntilStopped(isDrain: boolean): Promise<void> {
+  async #pullUntilStopped(): Promise<void> {
+    const isDrain = this.#isDrain;
     if (this.#options.followsLease) await this.#followLease(true);
     const { concurrency, leaseAhead, logger } = this.#options;
     const { signal } = this.#abandoned;
@@ -195,7 +206,7 @@ export class Run<T> {
       // Without leasing ahead, an order or a limit may keep the next job back until an ack has arrived.
       this.#leases.lingerMs = aheadCount > 0 ? AHEAD_MS : 0;
       const room = concurrency + aheadCount - this.#handlers.count;
-      if (isolation !== undefined) await waitAtMost(PAUSE_MS, isolation);
+      if (isolation !== undefined && !isDrain) await waitAtMost(PAUSE_MS, isolation);
       else if (room < Math.max(aheadCount / 2, 1) || this.#forwards.isFull) await this.#handlerEnded();
       else if (this.#leases.hasResultBacklog || this.#leases.isPausing)
         await waitAtMost(AHEAD_MS, this.#leases.settled());
@@ -272,17 +283,19 @@ export class Run<T> {
     );
     const jobs = deliveries.map((delivery, index) => ({ delivery, lease: held[index] as Lease }));
     const suspect = await this.#suspects.firstOf(deliveries);
-    if (!suspect && isolation === undefined) return this.#handlers.receive(jobs, isAhead);
-    const alone = jobs.find(({ delivery }) => delivery === suspect && isolation === undefined);
+    const mayStart = isolation === undefined || this.#isDrain;
+    if (!suspect && mayStart) return this.#handlers.receive(jobs, isAhead);
+    const alone = jobs.find(({ delivery }) => delivery === suspect && mayStart);
     for (const job of jobs) if (job !== alone) this.#leases.release(job.lease);
     if (!alone) return;
-    isolation = this.#runAlone(alone);
+    if (isolation !== undefined) return await this.#runAlone(alone, false);
+    isolation = this.#runAlone(alone, true);
     await isolation;
     isolation = undefined;
   }
 
   /** Waits until the process holds no other lease, and then until the job has ended. */
-  async #runAlone(job: Leased<T>): Promise<void> {
+  async #runAlone(job: Leased<T>, isIsolating: boolean): Promise<void> {
     const { signal } = this.#stopped;
     const { id } = job.delivery;
     this.#options.logger.warn(
@@ -290,11 +303,11 @@ export class Run<T> {
     );
     const endsAt = performance.now() + ALONE_WAIT_MS;
     const hasOthers = () => [...runs].some(({ isBusy }) => isBusy);
-    while (hasOthers() && !signal.aborted && performance.now() < endsAt) {
+    while ((this.#isDrain ? this.isBusy : hasOthers()) && !signal.aborted && performance.now() < endsAt) {
       await sleep(ALONE_LOOK_MS, signal);
     }
     // Beside a job that has outlasted the wait, it runs unannounced, so that it is not blamed for that one's crash.
-    const isAlone = !hasOthers();
+    const isAlone = isIsolating && !hasOthers();
     if (signal.aborted || (isAlone && !(await this.#suspects.announce(job.delivery, signal)))) {
       return this.#leases.release(job.lease);
     }

@@ -62,8 +62,8 @@ export class Worker<T = unknown> {
   /**
    * Works until nothing is left to deliver, and returns how many messages were handled successfully.
    *
-   * It waits for a delivery rate and for room for its forwards, but not for delayed messages or for retries that are
-   * not due. It can be called again.
+   * It waits for a delivery rate, but not for delays, for pauses or for retries that are not due. A job that finds no
+   * room within the client's timeout is postponed, and counts no failure. A drain can be called again.
    */
   drain(options: RunOptions = {}): Promise<number> {
     return this.#work(true, options);
@@ -102,9 +102,9 @@ export class Worker<T = unknown> {
     const { signal } = this.#stopped;
     const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger: this.#options.logger, signal }));
     if (consumer === undefined || signal.aborted) return 0;
-    this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, mayExit);
+    this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, { isDrain, mayExit });
     try {
-      return await this.#run.work(isDrain);
+      return await this.#run.work();
     } catch (error) {
       const isUnnamed = source.consumer === undefined;
       throw isUnnamed && hasCode(error, "consumer_not_found") ? noConsumer(source.topic, error) : error;
