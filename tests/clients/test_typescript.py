@@ -723,7 +723,8 @@ def test_a_drain_handles_what_handlers_publish_and_a_handler_may_await_the_stop(
 
 def test_a_handler_behind_a_scheduler_uses_the_reserve_and_may_await_the_stop(script, client, topic):
     text = """
-    const schedule = (task) => new Promise((resolve, reject) => setTimeout(() => task().then(resolve, reject)));
+    // The stack would lead through `then(resolve)` to the handler.
+    const schedule = (task) => new Promise((resolve) => setTimeout(() => task().then(() => resolve())));
     const full = `${topic}-full`;
     await put("-full", { retention: { messages: 20 }, overflow: "reject" });
     await client.publishBatch(full, Array(20).fill({ message: 0 }));
