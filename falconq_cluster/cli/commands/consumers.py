@@ -294,7 +294,7 @@ def pause(
     with connection.client() as client:
         consumer = consumer_of(client, topic, consumer)
         text = f"paused {_paused_name(topic, consumer, key)}" + (f" for {duration}" if duration else "")
-        show(client.pause(topic, consumer, key=key, for_ms=for_ms, reason=reason), as_json=as_json, text=text)
+        show(client.pause(topic, consumer, partition_key=key, for_ms=for_ms, reason=reason), as_json=as_json, text=text)
 
 
 def _paused_name(topic: str, consumer: str, key: str | None) -> str:
@@ -323,7 +323,7 @@ def resume(
         if key is not None:
             _check_paused(client, topic, consumer, key)
         text = f"resumed {_paused_name(topic, consumer, key)}"
-        show(client.resume(topic, consumer, key=key), as_json=as_json, text=text)
+        show(client.resume(topic, consumer, partition_key=key), as_json=as_json, text=text)
 
 
 def _check_paused(client: Client, topic: str, consumer: str, key: str) -> None:

@@ -3,10 +3,10 @@
 import { hasCode } from "../only-consumer.js";
 import type { Logger } from "../types.js";
 import { inRange } from "../waiting.js";
+import { unlessInHandler } from "./callers.js";
 import { consumerOf, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
-import { queueOfHandler } from "./stacks.js";
 import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
 
 const LEASE_MS_MAX = 43_200_000;
@@ -62,8 +62,8 @@ export class Worker<T = unknown> {
   /**
    * Works until nothing is left to deliver, and returns how many messages were handled successfully.
    *
-   * It waits for a delivery rate and for room for its forwards, but not for delayed messages or for retries that are
-   * not due. It can be called again.
+   * It waits for a delivery rate, but not for delays, for pauses or for retries that are not due. A job that finds no
+   * room within the client's timeout is postponed, and counts no failure. A drain can be called again.
    */
   drain(options: RunOptions = {}): Promise<number> {
     return this.#work(true, options);
@@ -72,12 +72,14 @@ export class Worker<T = unknown> {
   /**
    * Stops the worker for good, and resolves once its handlers have ended and their messages are settled.
    *
-   * It never rejects. In a handler it resolves at once, because the stop waits for that handler.
+   * It never rejects. In a handler it resolves at once, because the stop waits for that handler. In a task that
+   * the handler has given to a scheduler, it resolves after a second. Don't await it there if the scheduler runs tasks
+   * in each other's asynchronous context, as p-queue, Bottleneck and p-limit 3 do, or it waits for `stopTimeoutMs`.
    */
   stop(): Promise<void> {
     this.#stopped.abort();
     this.#run?.stop();
-    return queueOfHandler() ? Promise.resolve() : this.#ended;
+    return unlessInHandler(this.#ended);
   }
 
   async #work(isDrain: boolean, { signals = [] }: RunOptions): Promise<number> {
@@ -100,9 +102,9 @@ export class Worker<T = unknown> {
     const { signal } = this.#stopped;
     const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger: this.#options.logger, signal }));
     if (consumer === undefined || signal.aborted) return 0;
-    this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, mayExit);
+    this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, { isDrain, mayExit });
     try {
-      return await this.#run.work(isDrain);
+      return await this.#run.work();
     } catch (error) {
       const isUnnamed = source.consumer === undefined;
       throw isUnnamed && hasCode(error, "consumer_not_found") ? noConsumer(source.topic, error) : error;
