@@ -272,7 +272,7 @@ class Broker:
         if forward.final_batch is not None:
             if self._engine.topic_config(forward.final_batch.topic) is None:
                 await self._waits.confirm()
-            forward.final = self._plan_final(forward.final_batch, account)
+            forward.final = self._plan_final(forward.final_batch)
         result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
         if not result.ranges[0].first.duplicate:
             self._engine.metrics.count_acked(request.topic, len(forward.leases))

@@ -12,8 +12,8 @@ such as a forward. If it were refused like new work, a full cluster could never 
 - A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
-- A final job fails without the results of its steps, so those may exceed a limit up to `OVERRUN_FACTOR_MAX`. At half of
-  that, jobs wait before they name further final jobs, which leaves room for the steps that are under way.
+- A final job fails without the results of its steps, so no limit leaves those out. They count as outcomes, and so hold
+  back further steps. Those of a flow whose final job already waits go on up to `OVERRUN_FACTOR_MAX`.
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
 
@@ -79,6 +79,8 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
     freed_count: int = 0
     freed_bytes: int = 0
     """The number and the size of the messages that are certain to leave `source` by this write."""
+    is_awaited: bool = False
+    """Whether a final job waits for the job that writes. The results that fill a limit may then be its own flow's."""
 
     @property
     def is_accepted(self) -> bool:
@@ -86,7 +88,7 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
     def under(self, *, covers_source: bool) -> Claim:
         """Returns the claim for one limit. What the write frees counts only if that limit covers its source topic."""
-        return self if covers_source else Claim(self.reserve_percent, is_circular=self.is_circular)
+        return self if covers_source else self.freeing("", 0, 0)
 
     @property
     def ordinary(self) -> Claim:
@@ -94,11 +96,11 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
         If a write fits even with this weaker claim, the topic's mark (see `Usage.above_mark`) is removed.
         """
-        return Claim(self.reserve_percent, self.source)
+        return Claim(self.reserve_percent, self.source, is_awaited=self.is_awaited)
 
     def freeing(self, source: str, count: int, size: int) -> Claim:
         """Returns this claim for a write that removes `count` messages of `size` bytes from the topic `source`."""
-        return Claim(self.reserve_percent, source, self.is_circular, count, size)
+        return Claim(self.reserve_percent, source, self.is_circular, count, size, self.is_awaited)
 
     def depth_allowed(self, most: int, backlog: int, added: int, freed: int) -> Depth:
         """Returns how far the write may go beyond a limit. The arguments have that limit's unit."""
@@ -124,23 +126,13 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     if above is not None and (above - freed + added <= half or (above <= 0 and count == 1)):
         return True
     # Outcomes and dead letters can outgrow their jobs, and must not block other jobs that the limit has accepted.
-    used -= freed + (usage.remains if claim.is_accepted and claim.source else 0)
+    used -= freed + (usage.remains if claim.is_accepted and (claim.source or claim.is_awaited) else 0)
     if used <= most or used + added <= most + half:
         depth = Depth.RESERVE
     else:
         depth = Depth.LAST_RESERVE if used < most + _reserve(most, claim) else Depth.BEYOND
     is_credited = not claim.is_accepted or used <= OVERRUN_FACTOR_MAX * most
     return depth <= claim.depth_allowed(most, usage.backlog, added, freed * is_credited)
-
-
-def awaited_result_fits(most: int, remains: int) -> bool:
-    """Whether a result that a final job awaits is stored, if ended jobs have left this many bytes under the limit."""
-    return not 0 < OVERRUN_FACTOR_MAX * most <= remains
-
-
-def may_await_results(most: int, remains: int) -> bool:
-    """Whether a job that no final job awaits may name one, if ended jobs have left this many bytes under the limit."""
-    return awaited_result_fits(most, 2 * remains)
 
 
 def count_that_fits(most: int, used: int, claim: Claim) -> int:

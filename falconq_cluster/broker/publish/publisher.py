@@ -74,7 +74,7 @@ class Publisher:
             raise
         return pending
 
-    def plan_final(self, batch: PublishBatch, account: Account | None) -> AppendMany:
+    def plan_final(self, batch: PublishBatch) -> AppendMany:
         """Plans the final job of a forward, which travels in the operation of its steps. Raises: FalconQError.
 
         Nothing is charged here, because a worker repeats a refused forward, and would so use up its token's quotas.
@@ -84,14 +84,6 @@ class Publisher:
         if plan.errors:
             raise copied(plan.errors[0])
         self._engine.limiters.check(batch.topic)
-        if account is not None and account.usage is not None and not account.usage.may_await_results():
-            assert batch.source is not None
-            try:
-                if not self._engine.views().is_awaited(batch.source[0], *batch.leases[0][:2]):
-                    account.usage.check_stored(batch.payload_bytes)
-            except FalconQError as error:
-                self._note_wait(batch, error)
-                raise
         [(append, _)] = plan.operations()
         assert isinstance(append, AppendMany)
         return replace(append, routed_by=0)  # With `routed_by=0`, the append stays valid if the topic gains partitions.

@@ -20,7 +20,7 @@ from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
-from falconq_cluster.machine.room import NEW_WORK, Claim, awaited_result_fits, fits, may_await_results
+from falconq_cluster.machine.room import NEW_WORK, Claim, fits
 from falconq_cluster.machine.room import Usage as RoomUsage
 from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
@@ -139,18 +139,6 @@ class Usage:
         if not fits(usage, size, claim, claim.freed_bytes, count):
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
         self._mark_bytes = None if fits(usage, size, claim.ordinary) else mark_bytes
-
-    def has_room_for_awaited(self) -> bool:
-        """Whether a result that a final job awaits may be stored, although `has_room` has just denied it."""
-        return awaited_result_fits(self.quotas.stored_bytes, self._remains_bytes)
-
-    def may_await_results(self) -> bool:
-        """Whether the token's topics have room for the results that one more final job will read."""
-        return self.has_room(0) or may_await_results(self.quotas.stored_bytes, self._remains_bytes)
-
-    def take_result(self, size: int) -> None:
-        self._remains_bytes += size
-        self.take(0, size)
 
     def take(self, count: int, size: int) -> None:
         """Counts `count` published messages of `size` bytes in total."""

@@ -118,10 +118,10 @@ def is_in_cancelled_flow(tx: Transaction, topic: TopicState, log_index: int, num
     return state_of(tx, first_of(tx, topic, log_index, number)).is_cancelled
 
 
-def note_cancelled_flow(tx: Transaction, topic: TopicState) -> None:
+def note_flow_job(tx: Transaction, topic: TopicState) -> None:
     """Makes the topic's pulls look for the jobs of cancelled flows."""
-    if not topic.has_cancelled_flows and not topic.is_dead_letters:
-        topic.has_cancelled_flows = True
+    if not topic.has_flow_jobs:
+        topic.has_flow_jobs = True
         tx.topic_changed(topic)
 
 
@@ -156,5 +156,4 @@ def note_step_redriven(tx: Transaction, topic: TopicState, dead: Stored, copy: S
     if (state := state_of(tx, first)) is not NO_STATE:
         put_state(tx, first, replace(state, revision=state.revision + 1))
         if state.is_cancelled:  # The leader cancels it again, so that the flow ends even if no worker pulls.
-            note_cancelled_flow(tx, topic)
             add_task(tx, FlowTaskRow(first, first, None))

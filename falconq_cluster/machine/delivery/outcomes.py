@@ -14,7 +14,7 @@ Rules (P12, P25):
 - A purge marks no page. A message that is gone without a removal was purged, and its erasure records that.
 - A result is deleted when its time is over, and the rest of an outcome that long after its message has left. If the
   message stays for longer, the outcome stops counting at its time (machine/operations/forgetting_jobs.py).
-- Nothing here can refuse a settlement: a result that does not fit is left out.
+- Nothing here can refuse a settlement: a result that does not fit is left out, unless a final job awaits it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ from falconq_cluster.machine.format.job_rows import (
     Removal,
 )
 from falconq_cluster.machine.format.keys import Kept, KeptKind, RecordBatch
-from falconq_cluster.machine.room import awaited_result_fits
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
@@ -224,12 +223,12 @@ def _store_results(tx: Transaction, topic: TopicState, first: Kept, results: Seq
         key = keys.kept_key(topic.number, Kept(first.until_ms, first.kind, first.log_index, number, first.consumer))
         replaced = rows.get(key)  # It exists only after a seek and a second ack in the same millisecond.
         size = len(result) + OUTCOME_BYTES if replaced is None else len(result) - len(replaced)
-        if 0 < quota < used_bytes + added_bytes + size or (is_limited and not has_room_for_results(topic, added_bytes)):
-            most = min(filter(None, (quota, topic.config.retention.bytes)))
-            may_exceed = awaited_result_fits(most, topic.result_bytes + added_bytes)
-            if not (may_exceed and is_awaited(tx, topic, first.log_index, number)):
-                endings.append(Ending.OVER_QUOTA)
-                continue
+        is_over = 0 < quota < used_bytes + added_bytes + size or (
+            is_limited and not has_room_for_results(topic, added_bytes)
+        )
+        if is_over and not is_awaited(tx, topic, first.log_index, number):
+            endings.append(Ending.OVER_QUOTA)
+            continue
         rows.put(key, result)
         added_bytes += size
         endings.append(Ending.WITH_RESULT)

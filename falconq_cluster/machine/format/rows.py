@@ -412,8 +412,8 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """
     superseded_count: int = 0
     """The number of its `UniqueRow`s of superseded jobs. Pulls look for such jobs only if this is not 0."""
-    has_cancelled_flows: bool = False
-    """Whether it has ever had a job of a cancelled flow. Pulls look for such jobs only then."""
+    has_flow_jobs: bool = False
+    """Whether it has ever had a step, or a cancelled first job. Only then do pulls look for cancelled flows."""
 
     @property
     def later_settings(self) -> LaterTopicSettings:

@@ -22,7 +22,7 @@ from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
 from falconq_cluster.machine.operations.retention import levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
-from falconq_cluster.machine.room import Claim, Usage, fits, may_await_results
+from falconq_cluster.machine.room import Claim, Usage, fits
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
 from falconq_cluster.machine.transaction import Transaction
@@ -55,12 +55,10 @@ def refusal_of_full(
 
 
 def refusal_of_awaiting(topic: TopicState | None) -> Refused | None:
-    """Returns a refusal if the topic has so many results that those for one more final job might not be stored."""
-    if topic is None:
+    """Refuses the steps before a further final job, if results fill a topic that would otherwise never refuse them."""
+    if topic is None or topic.config.overflow == REJECT or has_room_for_results(topic):
         return None
-    if not may_await_results(topic.quotas.stored_bytes, topic.result_bytes):
-        return refusal_of_stored(topic, OUTCOME_BYTES)
-    return None if may_await_results(topic.config.retention.bytes, topic.result_bytes) else _refusal_of_outcomes(topic)
+    return _refusal_of_outcomes(topic)
 
 
 def above_mark(state: State, topic: TopicState) -> tuple[int, int]:

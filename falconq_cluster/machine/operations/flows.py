@@ -12,7 +12,7 @@ from falconq_cluster.machine.delivery.flows import (
     add_task,
     facts_key,
     flow_of_step,
-    note_cancelled_flow,
+    note_flow_job,
     published_as,
     put_state,
     state_of,
@@ -47,7 +47,7 @@ def cancel_flow(tx: Transaction, operation: CancelFlow) -> Done | Refused:
     if not (state := state_of(tx, first)).is_cancelled:
         if not put_state(tx, first, replace(state, is_cancelled=True)):
             return missing
-        note_cancelled_flow(tx, topic)
+        note_flow_job(tx, topic)
         add_task(tx, FlowTaskRow(first, first, None))
     return Done()
 
@@ -78,7 +78,6 @@ def _mark_cancelled(tx: Transaction, first: JobRef, step: JobRef) -> None:
     facts.flows = tuple(
         (members, replace(flow, is_cancelled=True) if flow.first == first else flow) for members, flow in facts.flows
     )
-    note_cancelled_flow(tx, topic)
 
 
 def _finish_task(tx: Transaction, job: JobRef, revision: int) -> None:

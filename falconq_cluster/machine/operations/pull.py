@@ -47,10 +47,13 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
         return Pulled(topic.name, consumer.name, [], is_replay=False, start_offsets={})
     advance(tx, topic, consumer)
     if count := consumer.unsettled_count:
+        if tx.has_flows and (held := consumer.in_flight.first_dead()) is not None and held.row.is_cancelled:
+            # An earlier consume has cancelled more jobs than its entry could end. The leader ends the rest.
+            return Pulled(topic.name, consumer.name, [], False, {}, is_cut_short=True)
         text = f"consumer {consumer.name!r} has {count} messages in flight, which consume never returns"
         return Refused("messages_in_flight", f"{text}; settle them, use pull, or seek")
     taken = _take(tx, topic, consumer, operation)
-    if topic.superseded_count or topic.has_cancelled_flows:
+    if topic.superseded_count or topic.has_flow_jobs:
         leave_out_outdated(tx, topic, consumer, taken)
     remember(tx, topic, consumer, (operation.attempt, operation.worker), taken)
     is_cut_short = taken.is_cut_short and not taken.ranges

@@ -319,25 +319,43 @@ def test_results_that_a_final_job_awaits_exceed_a_limit_and_further_flows_wait_f
         "quota": {"quotas": {"storedBytes": most}},
     }
     album.client.put_topic(album.photos, settings.get(limit, {}))
-    album.begin(range(40))
+    album.begin(range(80))
     album.client.publish(album.albums, "next", keep_outcome_ms="1h")
     [following] = album.take(album.albums)
     with album.as_worker({"storedBytes": most} if limit == "token" else {}) as client:
-        for job in album.take(album.photos, 40):
+        for job in album.take(album.photos, 80):
             client.settle(album.photos, "c", complete=[Completion(job.lease.id, result)])
-    assert album.run_final() == [result] * 40
+    assert album.run_final() == [result] * 80
     assert album.post_forward(following) == 429
     album.client.delete_outcomes(album.photos)
     wait_for("there is room again", lambda: album.post_forward(following) == 200)
 
 
-def test_awaited_results_are_bounded_by_four_times_the_limit(album):
+def test_the_results_of_a_flow_hold_back_its_own_forwards_only_at_four_times_the_limit(album):
     album.client.put_topic(album.photos, {"quotas": {"storedBytes": 10_000}})
-    first = album.begin(range(6))
-    for job in album.take(album.photos, 6):
-        job.ack(result="x" * 10_000)
-    steps = album.client.steps(album.albums, first).steps
-    assert [step.has_result for step in steps if step.topic == album.photos] == [True] * 4 + [False] * 2
+    album.client.publish(album.albums, "album", keep_outcome_ms="1h")
+    [job] = album.take(album.albums)
+    album.client.forward(album.albums, "c", [job.lease.id], album.albums, range(5), final_job=(album.zips, "zip"))
+    *parts, last = album.take(album.albums, 5)
+    for part in parts:
+        album.forward(album.albums, part, [0])
+        album.take(album.photos)[0].ack(result="x" * 10_000)
+    with pytest.raises(QuotaExceeded):
+        album.forward(album.albums, last, [0])
+
+
+def test_no_step_of_a_cancelled_flow_starts_even_if_no_job_leads_to_it_any_more(album):
+    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    album.forward(album.albums, *album.take(album.albums), ["part"])
+    album.client.forward(album.photos, "c", [album.take(album.photos)[0].lease.id], album.zips, range(400))
+    album.client.put_consumer(album.zips, "reader")
+    album.client.delete_topic(album.photos)
+    album.cancel(first)
+    album.client.publish(album.zips, "other")
+    assert [job.message for job in album.take(album.zips)] == ["other"]
+    read = []
+    wait_for("it has a message", lambda: read.extend(album.client.consume(album.zips, "reader", count=300)) or read)
+    assert [each.message for each in read] == ["other"]
 
 
 def test_deleting_outcomes_spares_a_flow_until_its_final_job_has_succeeded(album):

@@ -290,23 +290,19 @@ class AckRoutes(Routes):
         return Response(encode(shown), index=settled.index, settlements=((settle, settled),))
 
     async def _charge_results(self, request: Request, usage: Usage, actions: list[LeaseAction]) -> list[LeaseAction]:
-        """Charges the results to the token's quotas. One that does not fit is dropped, and its job still succeeds."""
+        """Charges the results to the token's quotas. One that does not fit is dropped, unless a final job awaits it."""
         # The quota on stored bytes covers only topics that the token may publish to.
         is_covered, charged = request.caller.may(Role.PUBLISH, request.topic), []
         if is_covered and not usage.has_room(sum(len(each.result) for each in actions)):
             await self._service.confirm_read(request.deadline_ms)  # A lagging node would not know the jobs' flows.
         for each in actions:
-            if not is_covered or not each.result:
+            fits = not is_covered or not each.result or usage.has_room(len(each.result))
+            if fits or self._service.is_awaited(request.topic, each.lease_id):
                 usage.take(0, len(each.result))
-            elif usage.has_room(len(each.result)) or (
-                usage.has_room_for_awaited() and self._service.is_awaited(request.topic, each.lease_id)
-            ):
-                usage.take_result(len(each.result))
+                charged.append(each)
             else:
                 self._service.count_left_out_result()
                 charged.append(replace(each, result=b"", result_error=_OVER_QUOTA))
-                continue
-            charged.append(each)
         return charged
 
 

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendMany, Duplicate
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.deliver import (
@@ -82,7 +84,8 @@ def _forward_kept(
         return _end_cancelled(tx, topic, operation, forward.cancelled)
     if (refusal := forward.refusal()) is not None:
         return refusal
-    result = _append_steps(tx, topic, operation, forward.append)
+    claim, tx.claim = tx.claim, replace(tx.claim, is_awaited=forward.is_awaited)
+    result, tx.claim = _append_steps(tx, topic, operation, forward.append), claim
     if isinstance(result, Appended | AppendedMany):
         final = forward.add_final(result)
         _acknowledge(tx, operation, operation.workers if isinstance(operation, ForwardJobs) else {})

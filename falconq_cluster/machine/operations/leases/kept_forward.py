@@ -73,6 +73,7 @@ class KeptForward:
         self.cancelled = [
             place for place, job in jobs.items() if is_in_cancelled_flow(tx, topic, job.log_index, job.number)
         ]
+        self.is_awaited = any(is_awaited(tx, topic, job.log_index, job.number) for job in jobs.values())
         final = own.final if own else None
         self._joins = final is not None or self._is_only_final
         if self._joins:
@@ -120,7 +121,7 @@ class KeptForward:
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
         job = self._jobs[0]
-        if refusal is None and not is_awaited(tx, self._topic, job.log_index, job.number):
+        if refusal is None and not self.is_awaited:
             refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic))
         if refusal is not None or flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
             return refusal

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.deliver import Range
-from falconq_cluster.machine.delivery.flows import facts_key, is_in_cancelled_flow
+from falconq_cluster.machine.delivery.flows import facts_key, is_in_cancelled_flow, state_of
 from falconq_cluster.machine.delivery.outcomes import pages_of, runs_at
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.events import LeftUndone
-from falconq_cluster.machine.format.job_rows import FactsRow
+from falconq_cluster.machine.format.job_rows import PAGE_SIZE, FactsRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CANCELLED, DeadLettering
 from falconq_cluster.machine.operations.leases.returning import dead_letter
 from falconq_cluster.machine.operations.superseding import superseded_in
@@ -26,7 +26,7 @@ def take_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, t
     """Removes the outdated jobs from `taken`, and returns them."""
     outdated: Outdated = []
     # These go first, because a replacement that is not delivered must supersede nothing.
-    if topic.has_cancelled_flows and not topic.is_dead_letters:
+    if topic.has_flow_jobs and not topic.is_dead_letters:
         outdated += _take_out(taken, dict.fromkeys(_in_cancelled_flows(tx, topic, taken), ""))
     if topic.superseded_count:
         outdated += _take_out(taken, superseded_in(tx, topic, consumer, taken))
@@ -38,11 +38,19 @@ def _in_cancelled_flows(tx: Transaction, topic: TopicState, taken: Taken) -> Ite
         for run, skipped, count in runs_at(tx, topic, each.partition, each.offset, each.count):
             for _, first, own_count in pages_of(run.number + skipped, count):
                 facts = tx.job_pages.read(facts_key(topic, run.log_index, first), FactsRow)
-                if not (facts.flows or facts.flow_states or facts.job_ids):
-                    continue  # Fast path: most kept jobs belong to no flow.
+                if not _may_have_cancelled(tx, facts, (1 << own_count) - 1 << first % PAGE_SIZE):
+                    continue
                 for number in range(first, first + own_count):
                     if is_in_cancelled_flow(tx, topic, run.log_index, number):
                         yield each.partition, run.offset + number - run.number
+
+
+def _may_have_cancelled(tx: Transaction, facts: FactsRow, members: int) -> bool:
+    """A quick check for all these jobs of a page at once, since few flows are ever cancelled."""
+    if facts.job_ids or any(state.is_cancelled for _, state in facts.flow_states):
+        return True
+    flows = (flow for own, flow in facts.flows if own & members)
+    return any(flow.is_cancelled or state_of(tx, flow.first).is_cancelled for flow in flows)
 
 
 def _take_out(taken: Taken, successors: dict[tuple[int, int], str]) -> Outdated:

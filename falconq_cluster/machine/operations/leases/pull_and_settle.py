@@ -102,6 +102,8 @@ from falconq_cluster.machine.versions import (
 )
 
 NONCE_BYTES = 16
+_CHOICE_COST = 4
+"""Choosing a pull's messages once more takes as much of an entry's budget as ending this many jobs."""
 _LOST = "the lease was already settled, or has expired"
 REJECTED = "rejected"
 """Reason of a message that was rejected without one."""
@@ -159,12 +161,10 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     tx.retries_left, tx.sorts_left = max(tx.retries_left, count), max(tx.sorts_left, count)
     is_storing = not store_idle(tx, topic, consumer)
     taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
-    while isinstance(taken, Taken) and dead_letter_exhausted(tx, topic, consumer, taken) and not taken.ranges:
+    while isinstance(taken, Taken) and _has_ended_all(tx, topic, consumer, taken):
         taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     if isinstance(taken, Refused):
         return taken
-    if topic.superseded_count or topic.has_cancelled_flows:
-        leave_out_outdated(tx, topic, consumer, taken)
     if consumer.rates is not None:
         charge_total(tx, topic, consumer, sum(found.count for found in taken.ranges))
     first_number = consumer.delivery_number + 1 if operation.stream else 0
@@ -195,6 +195,19 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     return Leased(
         topic.name, consumer.name, ranges, operation.nonce, expires_ms, first_number, expired_count, is_cut_short
     )
+
+
+def _has_ended_all(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> bool:
+    """Ends the chosen jobs that must not be delivered. Returns whether the pull has none left, and may choose again."""
+    if dead_letter_exhausted(tx, topic, consumer, taken) and not taken.ranges:
+        return True
+    if not (topic.superseded_count or topic.has_flow_jobs) or not taken.ranges:
+        return False
+    leave_out_outdated(tx, topic, consumer, taken)
+    if taken.ranges or tx.move_count_left <= _CHOICE_COST or consumer.in_flight.first_dead() is not None:
+        return False
+    tx.move_count_left -= _CHOICE_COST
+    return True
 
 
 def leave_out_outdated(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> None:

@@ -117,8 +117,9 @@ class Flows:
                 for later in end.later:
                     yield from self._reached(tx, later, first)
 
-    def delivered(self, job):
-        is_stopped = job.keep_ms and (job.first or job) in self._stopped and not job.topic.state.is_dead_letters
+    def delivered(self, tx, job):
+        is_stopped = (job.first or job) in self._stopped or self.is_cancelled(tx, job)
+        is_stopped = is_stopped and job.keep_ms and not job.topic.state.is_dead_letters
         assert not is_stopped, f"{job.message} was delivered after the cancellation of its flow"
 
     def _pending(self, tx, step, first, *, is_cancelled=False):

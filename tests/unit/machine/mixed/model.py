@@ -1126,7 +1126,7 @@ class Model:
             self.delivery_count += 1
             topic.received.add(message)
             self.superseding.delivered(topic, consumer, message)
-            self.flows.delivered(topic.jobs[message.id])
+            self.flows.delivered(self._tx, topic.jobs[message.id])
             for key in {None, message.key if can_pause_keys(self._tx.state, topic.state, consumer.state) else None}:
                 is_paused = consumer.paused_until.get(key, 0) > self._tx.elapsed_ms
                 assert not is_paused or (key and getattr(pull, "partition", -1) >= 0), (

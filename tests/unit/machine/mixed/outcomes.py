@@ -37,8 +37,6 @@ class End:
     at_ms: int
     result: bytes = b""
     may_lack_room: bool = False
-    is_result_owed: bool = False
-    """Whether a final job awaits its result, and results had not filled the room that they then have."""
     letter: Job | None = field(default=None, repr=False)
     copy: Job | None = field(default=None, repr=False)
     """What a redrive has made of the dead letter."""
@@ -174,8 +172,6 @@ class Outcomes:
             is_limited = topic.state.quotas.stored_bytes > 0 or topic.state.config.retention.bytes > 0
             job.ends[name] = End("acked", topic.consumers[name], tx.elapsed_ms, result, is_limited, progress=progress)
             job.ends[name].keep_ms = job.keep_ms
-            limits = filter(None, (topic.state.quotas.stored_bytes, topic.state.config.retention.bytes))
-            job.ends[name].is_result_owed = bool(job.final) and all(topic.state.result_bytes < 4 * n for n in limits)
             job.acked_by.add(name)
             job.first_ended_ms = min(job.first_ended_ms, tx.log_time_ms)
             self._ended(job, is_announced=job.keep_ms > 0)
@@ -260,9 +256,9 @@ class Outcomes:
                     result, why = views.result(states[name])
                     is_kept = elapsed_ms < end.at_ms + end.keep_ms
                     is_refused = result is None and end.may_lack_room and "storedBytes" in why
-                    is_refused = is_refused and not end.is_result_owed
+                    is_refused = is_refused and not last.final
                     is_spared = last.final and self._is_there(last.final) and not last.final.ends
-                    is_spared = is_spared and first_of(last).flow_final is last.final and end.is_result_owed
+                    is_spared = is_spared and first_of(last).flow_final is last.final
                     is_refused = is_refused or (result is None and end.at_ms <= job.topic.deleted_ms and not is_spared)
                     expected = end.result if end.result and is_kept else None
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"

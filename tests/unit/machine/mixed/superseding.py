@@ -54,7 +54,7 @@ class Superseding:
         topic = self._model.topics.get(operation.topic) if isinstance(operation, Pull | LeasePull | LeaseEach) else None
         if topic is None or (consumer := topic.consumers.get(operation.consumer)) is None:
             return
-        if not self._key_of and not topic.state.has_cancelled_flows:
+        if not self._key_of and not topic.state.has_flow_jobs:
             return
         received = consumer.newest | {job.first or job for job in (topic.jobs[each.id] for each in delivered)}
         for message in {*delivered} & {*consumer.in_flight} if not getattr(operation, "attempt", "") else ():

@@ -18,7 +18,7 @@ from tests.unit.machine.mixed.large import LargeRun
 from tests.unit.machine.mixed.moved import OF_MOVES, MovedRun
 from tests.unit.machine.mixed.operations import GENERATORS
 from tests.unit.machine.mixed.replicas import DivergenceError
-from tests.unit.machine.mixed.run import OPERATIONS, ExpiringRun, OutcomeRun, Run, ScheduleRun, StragglerRun
+from tests.unit.machine.mixed.run import OPERATIONS, ExpiringRun, FlowRun, OutcomeRun, Run, ScheduleRun, StragglerRun
 
 SEARCHED_SEEDS = range(1, 201)
 
@@ -164,3 +164,20 @@ def test_no_step_exceeds_its_bound_in_a_large_state(seed):
 @pytest.mark.slow
 def test_gaps_are_joined_after_a_cursor_has_caught_up_with_its_taken_messages():
     LargeRun(1325502743).run()
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P33")
+@pytest.mark.parametrize(
+    ("guard", "verdict", "seed", "finding"),
+    [
+        ("operations.leases.outdated._in_cancelled_flows", (), 24, "after the cancellation of its flow"),
+        ("operations.forgetting.in_open_flows", (0, 0), 124, "with the result None"),
+        ("delivery.outcomes.is_awaited", False, 44, "with the result None"),
+    ],
+)
+def test_the_model_notices_a_flow_that_loses_a_result_or_its_cancellation(monkeypatch, guard, verdict, seed, finding):
+    """`seed` finds it at once today. After a change of the generators, a later one does."""
+    monkeypatch.setattr(f"falconq_cluster.machine.{guard}", lambda *_: verdict)
+    with pytest.raises(AssertionError, match=finding):
+        list(map(FlowRun.run, map(FlowRun, range(seed, 900, 10))))
