@@ -340,8 +340,8 @@ def test_the_results_of_a_flow_hold_back_its_own_forwards_only_at_four_times_the
     for part in parts:
         album.forward(album.albums, part, [0])
         album.take(album.photos)[0].ack(result="x" * 10_000)
-    with pytest.raises(QuotaExceeded):
-        album.forward(album.albums, last, [0])
+    with album.as_worker({}):
+        assert album.post_forward(last) == 429
 
 
 def test_no_step_of_a_cancelled_flow_starts_even_if_no_job_leads_to_it_any_more(album):
@@ -354,7 +354,9 @@ def test_no_step_of_a_cancelled_flow_starts_even_if_no_job_leads_to_it_any_more(
     album.client.publish(album.zips, "other")
     assert [job.message for job in album.take(album.zips)] == ["other"]
     read = []
-    wait_for("it has a message", lambda: read.extend(album.client.consume(album.zips, "reader", count=300)) or read)
+    wait_for(
+        "it has a message", lambda: read.extend(album.client.consume(album.zips, "reader", count=300).messages) or read
+    )
     assert [each.message for each in read] == ["other"]
 
 
