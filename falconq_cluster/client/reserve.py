@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
+from types import MethodType
 from typing import Any
 
 reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_headers", default={})  # noqa: B039
@@ -65,7 +66,8 @@ def _patch_threads() -> None:
     @wraps(start)
     def start_thread(thread: Any) -> None:
         if headers := reserve_headers.get():
-            thread.run = partial(_run_thread, thread, thread.run, headers)
+            # It must be a bound method, because Sentry calls its function with the thread.
+            thread.run = MethodType(partial(_run_thread, run=thread.run, headers=headers), thread)
         start(thread)
 
     @wraps(submit)

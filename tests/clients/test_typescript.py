@@ -721,7 +721,7 @@ def test_a_drain_handles_what_handlers_publish_and_a_handler_may_await_the_stop(
     assert unsettled(client, topic) == 0
 
 
-def test_a_handler_behind_a_scheduler_uses_the_reserve_and_may_await_the_stop(script, client, topic):
+def test_a_handler_behind_a_scheduler_uses_the_reserve_and_is_warned_of_its_stop(script, client, topic):
     text = """
     // The stack would lead through `then(resolve)` to the handler.
     const schedule = (task) => new Promise((resolve) => setTimeout(() => task().then(() => resolve())));
@@ -731,6 +731,7 @@ def test_a_handler_behind_a_scheduler_uses_the_reserve_and_may_await_the_stop(sc
     await client.publish(topic, 1);
     const claims = [];
     const spied = connect(url, { fetch: (to, init) => (claims.push(init.headers["Use-Reserve"]), fetch(to, init)) });
+    const warnings = [];
     let hasStarted = false;
     const outside = until(() => hasStarted).then(() => spied.publish(full, 3).catch(() => {}));
     const worker = client.worker(topic, "c", () => schedule(async () => {
@@ -738,8 +739,11 @@ def test_a_handler_behind_a_scheduler_uses_the_reserve_and_may_await_the_stop(sc
       await until(() => claims.length > 1);
       await client.publish(full, 1);
       await client.publishBatch(full, [{ message: 2 }]);
-      await worker.stop();
-    }), { stopTimeoutMs: 3_600_000, logger });
+      let hasStopped = false;
+      void worker.stop().then(() => (hasStopped = true));
+      await until(() => warnings.some((text) => text.includes("stop()")));
+      assert.equal(hasStopped, false);
+    }), { stopTimeoutMs: 3_600_000, logger: { ...logger, warn: (text) => warnings.push(text) } });
     await worker.run();
     assert.deepEqual(claims.filter(Boolean), []);
     await put("-full", { retention: { messages: 100 } });

@@ -73,7 +73,9 @@ def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | Non
         is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
         if refusal := refusal_for_room(error):
             text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"
-            context.run(log.warning, text, topic, job.id, refusal)
+            # The traceback shows any other error that the refusal has led to, or has hidden.
+            is_plain = error is refusal and refusal.__context__ is None
+            context.run(log.warning, text, topic, job.id, refusal, exc_info=None if is_plain else error)
         elif (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
             write = log.warning if is_last_retry else log.error

@@ -23,6 +23,23 @@ worker = client.worker("green", "c")
 worker.handler(lambda job: Pool(2).map(lambda each: client.publish("green-next", each), [1, 2]))
 assert worker.drain() == 1
 """
+SENTRY = """
+import sys, threading, sentry_sdk
+from falconq_cluster.client import Client
+client, ran = Client(sys.argv[1]), []
+worker = client.worker("sentry", "c")
+@worker.handler
+def handle(job):
+    for thread in threading.Thread(target=ran.append, args=[1]), threading.Timer(0, ran.append, [2]):
+        thread.start()
+        thread.join()
+client.put_consumer("sentry", "c")
+if sys.argv[2] == "after":
+    worker.drain()
+sentry_sdk.init(dsn="", auto_enabling_integrations=False)
+client.publish("sentry", 1)
+assert (worker.drain(), ran) == (1, [1, 2])
+"""
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +70,7 @@ def running(worker, method):
             worker.stop()
 
 
-def test_a_refusal_that_a_task_group_and_the_handler_have_wrapped_costs_no_try(url, client):
+def test_a_refusal_that_a_task_group_and_the_handler_have_wrapped_costs_no_try(url, client, caplog):
     client.put_topic("wrapped", {"maxDeliveries": 1})
     client.publish("wrapped", 1)
     worker = client.worker("wrapped", "c")
@@ -68,6 +85,7 @@ def test_a_refusal_that_a_task_group_and_the_handler_have_wrapped_costs_no_try(u
 
     assert worker.drain() == 0
     assert (client.consumer("wrapped", "c").failed, client.topic("wrapped").dead_letter_count) == (0, 0)
+    assert "the invoice was not sent" in caplog.text
 
 
 @pytest.mark.parametrize("way", ["forward", "publish"])
@@ -127,3 +145,8 @@ def test_the_greenlets_of_a_handler_use_the_reserve(url, client):
     fill(client, "green-next")
     client.publish("green", 1)
     subprocess.run([sys.executable, "-c", GREENLETS, url], check=True, timeout=DEADLINE_SECONDS)
+
+
+@pytest.mark.parametrize("order", ["before", "after"])
+def test_the_threads_of_a_handler_run_when_sentry_wraps_them_too(url, order):
+    subprocess.run([sys.executable, "-c", SENTRY, url, order], check=True, timeout=DEADLINE_SECONDS)

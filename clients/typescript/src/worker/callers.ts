@@ -6,14 +6,13 @@
  * it also reaches what a handler has started without waiting for it, and it outlives the handler.
  */
 
-import { performance } from "../clock.js";
-import { sleep } from "../waiting.js";
+import { clearTimeout, setTimeout } from "../clock.js";
+import type { Logger } from "../types.js";
 import { builtin } from "./runtime.js";
 import { queueOnStack } from "./stacks.js";
 
-/** A handler that has caused a call, and still runs after this time, is taken to wait for it. */
+/** A handler that has caused a call, and still runs after this time, may be waiting for it. */
 const AWAITED_MS = 1000;
-const LOOK_MS = 10;
 
 /** One call of a handler. Timers and sockets keep it alive, so it does not refer to its job. */
 export interface Caller {
@@ -43,14 +42,19 @@ export function queueOfHandler(): string | undefined {
   return queueOnStack() ?? (caller?.running.size ? caller.queue : undefined);
 }
 
-/** Waits for a worker's end, unless the caller is a handler, for which that end would wait in turn. */
-export async function unlessInHandler(ended: Promise<void>): Promise<void> {
+/**
+ * Waits for a worker's end, unless the caller is a handler, for which that end would wait in turn.
+ *
+ * The context can't tell whether its handler awaits this call. To resolve early would let a program close its database
+ * under running jobs, so such a call only gets a warning.
+ */
+export async function unlessInHandler(ended: Promise<void>, logger: Logger): Promise<void> {
   if (queueOnStack()) return;
   const caller = callers?.getStore();
-  const awaitedAt = performance.now() + AWAITED_MS;
-  while (caller && !caller.hasEnded) {
-    if (performance.now() >= awaitedAt) return;
-    await sleep(LOOK_MS);
-  }
+  const timer = setTimeout(() => {
+    if (!caller || caller.hasEnded) return;
+    logger.warn(`A handler of ${caller.queue} has called stop(), which waits for it. Don't await stop() there.`);
+  }, AWAITED_MS);
   await ended;
+  clearTimeout(timer);
 }

@@ -72,14 +72,13 @@ export class Worker<T = unknown> {
   /**
    * Stops the worker for good, and resolves once its handlers have ended and their messages are settled.
    *
-   * It never rejects. In a handler it resolves at once, because the stop waits for that handler. In a task that
-   * the handler has given to a scheduler, it resolves after a second. Don't await it there if the scheduler runs tasks
-   * in each other's asynchronous context, as p-queue, Bottleneck and p-limit 3 do, or it waits for `stopTimeoutMs`.
+   * It never rejects. In a handler it resolves at once, because the stop waits for that handler. Don't await it in a
+   * task that a handler has given to a scheduler such as p-limit, or it waits for `stopTimeoutMs`.
    */
   stop(): Promise<void> {
     this.#stopped.abort();
     this.#run?.stop();
-    return unlessInHandler(this.#ended);
+    return unlessInHandler(this.#ended, this.#options.logger);
   }
 
   async #work(isDrain: boolean, { signals = [] }: RunOptions): Promise<number> {
