@@ -388,7 +388,9 @@ class Stage(Answer, frozen=True):
     succeeded: int
     """The number of those that are `acked`."""
     failed: int
-    """The number of those that have ended in any other way."""
+    """The number of those that have ended without success."""
+    unknown: int
+    """The number of those whose outcome is gone, or in another shard."""
 
 
 class FlowProgress(Answer, frozen=True, kw_only=True):
@@ -404,7 +406,9 @@ class FlowProgress(Answer, frozen=True, kw_only=True):
     succeeded: int
     """The number of those that are `acked`."""
     failed: int
-    """The number of those that have ended in any other way."""
+    """The number of those that have ended without success."""
+    unknown: int
+    """The number of those whose outcome is gone, or in another shard."""
     stages: list[Stage]
     """The same numbers for each topic, beginning with that of the job."""
     cancellation: str | None = None

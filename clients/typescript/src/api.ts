@@ -615,8 +615,10 @@ export interface components {
             total: number;
             /** @description Number of those that are `acked`. */
             succeeded: number;
-            /** @description Number of those that have ended in any other way. */
+            /** @description Number of those that have ended without success. */
             failed: number;
+            /** @description Number of those whose outcome is gone, or in another shard. */
+            unknown: number;
             /** @description The same for each topic, beginning with that of the job. */
             stages: components["schemas"]["StageAnswer"][];
             /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
@@ -1287,8 +1289,10 @@ export interface components {
             total: number;
             /** @description Number of those that are `acked`. */
             succeeded: number;
-            /** @description Number of those that have ended in any other way. */
+            /** @description Number of those that have ended without success. */
             failed: number;
+            /** @description Number of those whose outcome is gone, or in another shard. */
+            unknown: number;
         };
         /**
          * StepAnswer

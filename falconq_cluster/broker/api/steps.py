@@ -48,6 +48,7 @@ class StepCounts(msgspec.Struct, frozen=True, gc=False):
     total: int = 0
     succeeded: int = 0
     failed: int = 0
+    unknown: int = 0
 
 
 class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):

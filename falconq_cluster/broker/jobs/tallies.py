@@ -40,8 +40,13 @@ class Tally:
 
     def add(self, seen: Seen, views: StepViews) -> None:
         topic, count, is_success = seen.branch.steps.topic, seen.step_count, seen.state.status == "acked"
-        old, failed = self.stages.get(topic, _NO_STEPS), count * (seen.has_ended and not is_success)
-        self.stages[topic] = StepCounts(old.total + count, old.succeeded + count * is_success, old.failed + failed)
+        old, is_unknown = self.stages.get(topic, _NO_STEPS), seen.state.status == "unknown"
+        self.stages[topic] = StepCounts(
+            old.total + count,
+            old.succeeded + count * is_success,
+            old.failed + count * (seen.has_ended and not is_success and not is_unknown),
+            old.unknown + count * is_unknown,
+        )
         self.has_ended &= seen.has_ended
         self.have_all_succeeded &= is_success
         if not is_success and (self.cause is None or seen.rank < self.rank) and not views.is_handled(seen):

@@ -279,6 +279,8 @@ def pause(
 ) -> None:
     """Stop delivering messages to a consumer, or those of one key.
 
+    A pause that ends later stays in force. To shorten it, resume first.
+
     Examples:
         falconq consumer pause orders billing
         falconq consumer pause orders billing --key acme --for 1h --reason "their API is down"
@@ -293,7 +295,7 @@ def pause(
         raise stop("--for needs a time with its unit, of at most a week, such as 30s or 1h", EXIT_USAGE)
     with connection.client() as client:
         consumer = consumer_of(client, topic, consumer)
-        text = f"paused {_paused_name(topic, consumer, key)}" + (f" for {duration}" if duration else "")
+        text = f"paused {_paused_name(topic, consumer, key)}" + (f" for at least {duration}" if duration else "")
         show(client.pause(topic, consumer, partition_key=key, for_ms=for_ms, reason=reason), as_json=as_json, text=text)
 
 
@@ -313,7 +315,8 @@ def resume(
 ) -> None:
     """Deliver messages to a paused consumer again, or those of a paused key.
 
-    With --key, it fails if that key is not paused.
+    With --key, it fails if that key is not paused. Without --key, paused keys stay paused. A job that a handler has
+    postponed keeps its own delay, which `falconq job retry` ends.
 
     Examples:
         falconq consumer resume orders billing

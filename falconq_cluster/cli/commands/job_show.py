@@ -132,8 +132,11 @@ def show_progress(found: FlowProgress, *, as_json: bool) -> None:
         return
     fields({"status": found.status} | ({"cancellation": found.cancellation} if found.cancellation else {}))
     echo("")
-    rows = [(each.topic or "(no role for it)", each.total, each.succeeded, each.failed) for each in found.stages]
-    table(("topic", "steps", "succeeded", "failed"), rows, shorten=("topic",))
+    rows = [
+        (each.topic or "(no role for it)", each.total, each.succeeded, each.failed, each.unknown)
+        for each in found.stages
+    ]
+    table(("topic", "steps", "succeeded", "failed", "unknown"), rows, shorten=("topic",))
 
 
 def _show_steps(found: JobSteps, *, as_json: bool) -> None:

@@ -112,7 +112,7 @@ def _report_flows(flows: ExportedFlows, directory: Path) -> None:
         "ordinary jobs, for which no flow or final job waits"
     )
     for first in islice(flows.broken, SHOWN_FLOWS_MAX):
-        warn(f"restart the flow of job {first.id} in topic {first.topic}")
+        warn(f"if you restore from this export, restart the flow of job {first.id} in topic {first.topic}")
     warn(f"{directory / FLOWS_FILE} lists all flows to restart")
     if (directory / FINAL_FILE).exists():
         warn(f"waiting final jobs are only in {directory / FINAL_FILE}, because they would run without their steps")

@@ -20,7 +20,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
-from falconq_cluster.machine.operations.retention import levels_of, settled_by_all, settled_count
+from falconq_cluster.machine.operations.retention import left_for, levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.room import Claim, Usage, fits
 from falconq_cluster.machine.state.state import State, TopicState
@@ -153,6 +153,9 @@ def _refusal_of_reject(
     has_outcomes = size.remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
     if _both_fit(usages, (added[0], added[1] + has_outcomes), claim):
         return None
+    has_mostly_outcomes = size.remains > 0 and 2 * topic.outcomes.size_bytes > size.used
+    if messages.remains and has_mostly_outcomes and _both_fit((messages, size._replace(most=0)), added, claim):
+        return _refusal_of_outcomes(topic)
     if messages.remains:
         return _refusal_of_letters(topic, messages, size.remains - topic.outcomes.size_bytes)
     if size.remains > size.backlog and _both_fit((messages, size._replace(used=size.backlog, remains=0)), added, claim):
@@ -170,11 +173,13 @@ def _refusal_of_messages(tx: Transaction, topic: TopicState, count: int, why: st
 
 
 def _of_idlest(topic: TopicState) -> str:
-    """Returns a suffix for a refusal that names the idlest consumer, a common and easily overlooked cause."""
+    """Returns a suffix for a refusal that names the idlest consumer, if most of the messages stay for it."""
     if not topic.config.retention.acked or len(topic.consumers) < 2:  # noqa: PLR2004
         return ""
     _, name = min((each.used_ms, each.name) for each in topic.consumers.values())
-    return f"; a message stays until all its consumers have settled it, and {name!r} has been idle for longest"
+    if 2 * left_for(topic, topic.consumers[name]) <= topic.retained_count:
+        return ""
+    return f"; a message stays until all its consumers have settled it, and {name!r} has yet to settle most of them"
 
 
 def _refusal_of_outcomes(topic: TopicState) -> Refused:

@@ -115,13 +115,16 @@ def settled_by_all(topic: TopicState) -> int:
     consumers = topic.consumers
     if not 0 < len(consumers) * len(topic.partitions) * len(topic.config.levels) <= _COUNTED_MAX:
         return 0
-    needed_count = 0
-    for consumer in consumers.values():
-        needed_count += topic.retained_count + consumer.unsettled_count
-        for partition in topic.partitions:
-            for cursor, level in zip(consumer.cursors.get(partition.number, ()), partition.levels, strict=False):
-                needed_count -= level.retained_count - cursor.left_count(level)
-    return max(topic.retained_count - needed_count, 0)
+    return max(topic.retained_count - sum(left_for(topic, each) for each in consumers.values()), 0)
+
+
+def left_for(topic: TopicState, consumer: ConsumerState) -> int:
+    """Returns an upper bound of the retained messages that the consumer has not settled."""
+    count = topic.retained_count + consumer.unsettled_count
+    for partition in topic.partitions:
+        for cursor, level in zip(consumer.cursors.get(partition.number, ()), partition.levels, strict=False):
+            count -= level.retained_count - cursor.left_count(level)
+    return count
 
 
 def removes_settled(state: State, topic: TopicState) -> bool:

@@ -378,7 +378,34 @@ def test_deleting_outcomes_spares_a_flow_until_its_final_job_has_succeeded(album
     album.client.retry_jobs(album.zips, "c", [final.id])
     assert album.run_final() == [0, 1]
     delete_outcomes_until_gone(album.photos, steps[0].id)
+    progress = album.client.flow_progress(album.albums, first)
+    assert (progress.status, progress.failed, progress.unknown > 0) == ("acked", 0, True)
     delete_outcomes_until_gone(album.albums, first)
+
+
+def test_a_full_queue_names_what_takes_its_room(album):
+    def refusal():
+        url = f"{album.urls[0]}/v1/topics/{album.photos}/messages"
+        return urllib3.request(
+            "POST",
+            url,
+            json={"message": 0},
+            headers={"Authorization": f"Bearer {ADMIN}"},
+            retries=False,
+            timeout=DEADLINE_SECONDS,
+        ).json()["detail"]
+
+    album.client.put_consumer(album.photos, "audit")
+    album.begin(range(20))
+    album.complete(*album.client.pull(album.photos, "audit", count=20, lease_ms=LEASE_MS))
+    album.client.put_topic(album.photos, {"retention": {"messages": 20}})
+    assert "'audit'" not in refusal()
+    album.client.put_topic(album.photos, {"retention": {"bytes": 1 << 20}})
+    dead, *others = album.take(album.photos, 20)
+    dead.reject("it is blurred")
+    for job in others:
+        job.ack(result="x" * 60_000)
+    assert "delete-outcomes" in refusal()
 
 
 def test_a_deleted_consumer_does_not_fail_a_step_that_another_one_has_done(album):
@@ -591,7 +618,7 @@ def test_the_start_of_a_running_job_does_not_move_with_an_outage(album):
 def test_the_commands_count_and_cancel_a_flow(album):
     first, where = album.begin([0, 1]), ("--url", ",".join(album.urls))
     shown = album.nodes.cli("job", "show", album.albums, first, "--progress", *where, token=ADMIN)
-    assert shown.stdout.split()[-3:] == ["1", "0", "0"], shown
+    assert shown.stdout.split()[-4:] == ["1", "0", "0", "0"], shown
     cancelled = album.nodes.cli("job", "cancel", album.albums, first, "--steps", *where, token=ADMIN)
     assert (cancelled.returncode, "effective" in cancelled.stdout) == (0, True), cancelled
     assert album.counts(first) == [(1, 1, 0), (2, 0, 2), (1, 0, 1)]

@@ -23,9 +23,9 @@ export function progressBar(json) {
   return share >= 0 && share <= 1 ? make("span", { class: "meter" }, track(["published", share]), `${Math.floor(share * 100)}%`) : null;
 }
 
-export function stageRow({ topic, total, succeeded, failed }, isCancelled) {
-  const open = total - succeeded - failed;
-  const counts = [`${exact(succeeded)} of ${exact(total)} succeeded`, failed > 0 && `${exact(failed)} ${isCancelled ? "cancelled or failed" : "failed"}`, open > 0 && `${exact(open)} to go`];
+export function stageRow({ topic, total, succeeded, failed, unknown }, isCancelled) {
+  const open = total - succeeded - failed - unknown;
+  const counts = [`${exact(succeeded)} of ${exact(total)} succeeded`, failed > 0 && `${exact(failed)} ${isCancelled ? "cancelled or failed" : "failed"}`, unknown > 0 && `${exact(unknown)} no longer known`, open > 0 && `${exact(open)} to go`];
   // A single failure among thousands must still be visible.
   const failedFrom = failed > 0 ? Math.min(succeeded / total, 0.99) : 0;
   const bars = [["acked", succeeded / total], [isCancelled ? "warn" : "bad", failed > 0 ? failedFrom + Math.max(failed / total, 0.01) : 0, failedFrom]];

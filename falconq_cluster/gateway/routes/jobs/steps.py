@@ -112,7 +112,8 @@ class StageAnswer(msgspec.Struct, frozen=True):
     topic: Annotated[str | None, describe("Topic name; null if the token has no role for it.")]
     total: Annotated[int, describe("Number of steps that exist so far.")]
     succeeded: Annotated[int, describe("Number of those that are `acked`.")]
-    failed: Annotated[int, describe("Number of those that have ended in any other way.")]
+    failed: Annotated[int, describe("Number of those that have ended without success.")]
+    unknown: Annotated[int, describe("Number of those whose outcome is gone, or in another shard.")]
 
 
 class FlowProgressAnswer(msgspec.Struct, frozen=True):
@@ -122,7 +123,8 @@ class FlowProgressAnswer(msgspec.Struct, frozen=True):
     ended: Ended
     total: Annotated[int, describe("Number of steps that exist so far.")]
     succeeded: Annotated[int, describe("Number of those that are `acked`.")]
-    failed: Annotated[int, describe("Number of those that have ended in any other way.")]
+    failed: Annotated[int, describe("Number of those that have ended without success.")]
+    unknown: Annotated[int, describe("Number of those whose outcome is gone, or in another shard.")]
     stages: Annotated[list[StageAnswer], describe("The same for each topic, beginning with that of the job.")]
     cancellation: Annotated[
         Cancellation | None,
@@ -305,9 +307,11 @@ def _shown(caller: Caller, show_forward: Callable[[Forwarded], ForwardedAnswer |
 
 def _progress_response(request: Request, found: FlowProgress) -> Response:
     stages = [
-        StageAnswer(topic if request.caller.sees(topic) else None, each.total, each.succeeded, each.failed)
+        StageAnswer(
+            topic if request.caller.sees(topic) else None, each.total, each.succeeded, each.failed, each.unknown
+        )
         for topic, each in found.stages.items()
     ]
-    total, succeeded, failed = (sum(getattr(e, name) for e in stages) for name in ("total", "succeeded", "failed"))
-    shown = FlowProgressAnswer(found.status, found.has_ended, total, succeeded, failed, stages, found.cancellation)
+    sums = {name: sum(getattr(each, name) for each in stages) for name in ("total", "succeeded", "failed", "unknown")}
+    shown = FlowProgressAnswer(found.status, found.has_ended, stages=stages, cancellation=found.cancellation, **sums)
     return Response(encode(shown), index=found.index)
