@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache, partial
+from http import HTTPStatus
 from typing import Any, Literal, TypedDict
 
 import msgspec
@@ -195,10 +196,8 @@ def publish_batch(
     A refused message's result is its error, which is also logged. A batch has up to 10,000 messages. An `atomic`
     batch has up to 1,000, and stores all of them or none.
     """
-    return Call(
-        "POST",
+    return _Batch(topic).call(
         path("v1", "topics", topic, "messages:batch", atomic=atomic or None),
-        partial(_logged_results, topic),
         _encode_messages(messages),
         {**JSON, **key_header(idempotency_key), **reserve_headers.get()},
     )
@@ -215,10 +214,8 @@ def publish_bytes(
     """Like `publish_batch`, but the bytes are sent and stored without base64. `Message.data` returns them."""
     # The length of an array or a memoryview counts items, which need not be bytes.
     payloads = [each if isinstance(each, bytes) else bytes(memoryview(each)) for each in listed(payloads, "payloads")]
-    return Call(
-        "POST",
+    return _Batch(topic).call(
         path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
-        partial(_logged_results, topic),
         b"".join(_BINARY_RECORD.pack(1 + len(each), _NO_KEY, _NO_HEADERS) + each for each in payloads),
         {**COMPACT, **key_header(idempotency_key), **reserve_headers.get()},
     )
@@ -402,9 +399,44 @@ def _results(reply: Reply) -> list[Published | ProblemError]:
     ]
 
 
-def _logged_results(topic: str, reply: Reply) -> list[Published | ProblemError]:
+class _Batch:
+    """Repeats a batch while a node's trouble has failed some messages. With the same key, a retry stores only those."""
+
+    def __init__(self, topic: str) -> None:
+        self._topic = topic
+        self._results: list[Published | ProblemError] = []
+
+    def call(self, target: str, content: bytes, headers: Mapping[str, str]) -> Call[list[Published | ProblemError]]:
+        return Call("POST", target, self._read, content, headers, salvage=self._salvage)
+
+    def _read(self, reply: Reply) -> list[Published | ProblemError]:
+        latest = _results(reply)
+        self._results = list(map(_after_retry, self._results, latest)) or latest
+        for known, result in zip(self._results, latest, strict=True):
+            if isinstance(known, ProblemError) and isinstance(result, ProblemError) and _is_trouble(result):
+                raise result
+        return _logged(self._topic, self._results)
+
+    def _salvage(self, error: ProblemError) -> list[Published | ProblemError] | None:
+        results = self._results
+        if isinstance(error, UnknownOutcome):  # A try without a response may have stored them.
+            results = [error if isinstance(each, ProblemError) and each.code.is_retryable else each for each in results]
+        return _logged(self._topic, results) or None
+
+
+def _is_trouble(error: ProblemError) -> bool:
+    """Whether another node may do better. A limit is no trouble, and the caller learns of it at once."""
+    return isinstance(error, UnknownOutcome) or error.code.status == HTTPStatus.SERVICE_UNAVAILABLE
+
+
+def _after_retry(earlier: Published | ProblemError, later: Published | ProblemError) -> Published | ProblemError:
+    """Returns a message's result after two tries. The first may have stored it, even if the second is refused."""
+    is_open = isinstance(earlier, UnknownOutcome) and isinstance(later, ProblemError)
+    return earlier if is_open or isinstance(earlier, Published) else later
+
+
+def _logged(topic: str, results: list[Published | ProblemError]) -> list[Published | ProblemError]:
     """A caller that overlooks the returned errors loses messages, so each kind is logged once a minute."""
-    results = _results(reply)
     refused = [each for each in results if isinstance(each, ProblemError)]
     if refused and next(_counter(topic, refused[0].code, time.monotonic() // 60)) == 0:
         text = "Topic %r has refused %d of %d messages of a batch, whose results have the errors. The first is: %s"

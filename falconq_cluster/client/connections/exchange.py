@@ -144,6 +144,8 @@ class Call(Generic[T]):
     """The asynchronous transport calls this whenever a part of the response arrives."""
     divide: Callable[[ProblemError], Division[T]] | None = None
     """Takes the error with which this call was refused, and returns the smaller calls to send in its place."""
+    salvage: Callable[[ProblemError], T | None] | None = None
+    """Takes the error with which this call has ended, and returns what its earlier responses had achieved, or None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +231,8 @@ def exchange(
     try:
         result = yield from _retried(call, configured, homes, timeout_s=timeout_s, seeks_leader=seeks_leader)
     except ProblemError as refusal:
+        if call.salvage is not None and (achieved := call.salvage(refusal)) is not None:
+            return achieved
         if call.divide is None or not (division := call.divide(refusal)).calls:
             raise
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from email.utils import formatdate
 
@@ -40,6 +41,38 @@ def test_a_try_gets_more_time_after_a_live_node_has_not_finished_the_last_one(is
 
     script.play(messages.publish("t", 1), answers())
     assert [each.timeout_s for each in script.sent] == expected
+
+
+def batch_reply(*results):
+    """Each result is an id or an error's code."""
+    return reply(
+        {
+            "results": [
+                {"topic": "t", "id": each}
+                if each[0].isdigit()
+                else json.loads(problem(each).body) | {"status": problem(each).status}
+                for each in results
+            ]
+        }
+    )
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected"),
+    [
+        ([("5.0", "unknown_outcome"), ("not_ready", "not_ready"), ("5.0", "6.0")], ["5.0", "6.0"]),
+        ([("5.0", "topic_full")], ["5.0", "topic_full"]),
+        ([("5.0", "unknown_outcome"), ("5.0", "quota_exceeded")], ["5.0", "unknown_outcome"]),
+        ([("5.0", "no_leader"), problem("unauthorized")], ["5.0", "no_leader"]),
+        ([("5.0", "no_leader"), LOST, problem("unauthorized")], ["5.0", "unknown_outcome"]),
+    ],
+)
+def test_a_batch_is_repeated_while_a_node_fails_some_messages_and_keeps_the_results_so_far(answers, expected):
+    script = Script()
+    replies = [batch_reply(*each) if type(each) is tuple else each for each in answers]
+    results = script.play(messages.publish_batch("t", [1, 2]), replies)
+    assert [each.code.code if isinstance(each, errors.ProblemError) else each.id for each in results] == expected
+    assert len({send.call.headers["Idempotency-Key"] for send in script.sent}) == 1
 
 
 def test_all_nodes_are_asked_before_the_first_pause() -> None:
