@@ -16,7 +16,7 @@ def by_urgency(session: Session, sources: Sequence[Source], count: int, *, is_fa
 
     Commands and redeliveries have no known priority, so their sources go first unless other tasks wait there.
     """
-    ordered = random.sample(sources, len(sources)) if is_fair else list(sources)
+    ordered = random.sample(sources, len(sources)) if is_fair else list(sources)  # nosec B311
     queues = [each for each in ordered if each not in session.subscriptions.values()]
     if len(queues) <= 1:
         return ordered, count

@@ -140,6 +140,11 @@ class Usage:
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
         self._mark_bytes = None if fits(usage, size, claim.ordinary) else mark_bytes
 
+    def take_result(self, size: int) -> None:
+        """Counts a job's result of `size` bytes, which no further work frees."""
+        self._remains_bytes += size
+        self.take(0, size)
+
     def take(self, count: int, size: int) -> None:
         """Counts `count` published messages of `size` bytes in total."""
         self._stored_bytes += size

@@ -249,9 +249,19 @@ def poison(stage, deliveries_max):
     return sum(each.names("started")["m2"] for each in workers)
 
 
-@pytest.mark.parametrize("deliveries_max", [1, 20])
+@pytest.mark.parametrize("deliveries_max", [2, 20])
 def test_a_job_that_kills_its_process_takes_no_other_to_the_dead_letters(stage, deliveries_max):
     assert poison(stage, deliveries_max) <= 5
+
+
+@once_per_language
+def test_a_job_with_a_single_delivery_is_a_dead_letter_once_its_worker_is_killed(stage):
+    stage.declare({"maxDeliveries": 1})
+    [job_id] = stage.publish(["wait"])
+    worker = stage.start(leaseMs=LEASE_MS)
+    worker.wait_for_starts(1)
+    worker.process.kill()
+    assert stage.client.job(stage.topic, job_id, wait_ms=20_000).status == "dead"
 
 
 def test_a_job_that_kills_its_process_is_found_at_a_node_of_0_5_0(stage):

@@ -318,7 +318,7 @@ def test_an_export_names_the_flows_that_it_breaks_and_can_be_published(tmp_path,
         else:
             job.forward("albums.photos", [NewMessage(job.message, keep_outcome_ms=None if joiner else 2 * keep_ms)])
         if job.message == joiner:
-            job.then("albums.photos", "zip")
+            job.set_final_job("albums.photos", "zip")
 
     for topic in ("albums", "albums.parts"):
         worker = client.worker(topic, "c", concurrency=1)

@@ -329,7 +329,7 @@ def test_the_command_reports_a_key_as_resumed_only_if_it_was_paused(client, falc
     def resume(key):
         return CliRunner().invoke(app, ["consumer", "resume", "t", "c", "--key", key, "--url", falconq_url])
 
-    client.pause("t", "c", key="acme", for_ms=HOUR)
+    client.pause("t", "c", partition_key="acme", for_ms=HOUR)
     mistyped = resume("acne")
     assert (mistyped.exit_code, mistyped.stdout) == (65, "")
     assert "'acme'" in mistyped.stderr
@@ -338,8 +338,8 @@ def test_the_command_reports_a_key_as_resumed_only_if_it_was_paused(client, falc
 
     # A node lists only the longest pauses.
     client.publish("t", "held back", partition_key="acme")
-    client.pause("t", "c", key="acme", for_ms=HOUR)
+    client.pause("t", "c", partition_key="acme", for_ms=HOUR)
     for number in range(50):
-        client.pause("t", "c", key=f"other-{number}", for_ms="1d")
+        client.pause("t", "c", partition_key=f"other-{number}", for_ms="1d")
     assert "check its spelling" in resume("acme").stderr
     assert client.pull("t", "c", wait_ms=20_000)

@@ -149,7 +149,7 @@ async def test_the_refusal_of_a_full_work_queue_names_a_consumer_that_nobody_use
     await mails.pull(consumer="forgotten")
     await mails.publish(1, 2)
     await mails.finish(2)
-    assert "'forgotten' has been idle" in (await mails.send("POST", "/messages", {"message": 3})).body["detail"]
+    assert "'forgotten' has yet to" in (await mails.send("POST", "/messages", {"message": 3})).body["detail"]
 
 
 async def test_jobs_go_round_two_topics_that_earlier_stages_have_filled(queue):

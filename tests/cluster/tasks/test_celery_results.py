@@ -716,13 +716,9 @@ def test_an_expiry_may_be_text_from_the_environment(make_app: MakeApp) -> None:
     assert (app.backend.expires, app.AsyncResult("task").get(timeout=0)) == (3600, 1)
 
 
-def test_addresses_with_a_semicolon_keep_the_results_of_0_5_0_and_cause_a_warning(
-    node: Node, host: str, tmp_path: Path, caplog: Any
-) -> None:
-    address = ";".join([node.url.replace("http://", f"falconq://:{ADMIN}@") + f"/{host}"] * 2)
-    program = f"import celery; celery.Celery(backend={address!r}).backend.mark_as_done('task', 1)"
-    environment = earlier_release(RELEASE_0_5_0, tmp_path).environment
-    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, check=True)
-    with Celery(backend=address, set_as_current=False) as app, app.backend.client:
-        assert app.backend.get_result("task") == 1
+def test_addresses_with_a_semicolon_keep_the_topic_of_0_5_0_and_cause_a_warning(node: Node, caplog: Any) -> None:
+    address = node.url.replace("http://", f"falconq://:{ADMIN}@") + "/shop;falconq://:secret@other/shop"
+    with Celery(backend=address, set_as_current=False) as app, app.backend.client as client:
+        app.backend.mark_as_done("task", 1)
+        assert client.topic("shop_falconq____secret_other_shop-e6992316.celery.results").stored_count == 1
     assert ("Put commas" in caplog.text, ADMIN in caplog.text) == (True, False)

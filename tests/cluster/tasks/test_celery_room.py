@@ -7,6 +7,7 @@ import os
 import pickle
 import signal
 import threading
+from importlib.util import find_spec
 from itertools import islice
 from types import SimpleNamespace
 from uuid import uuid4
@@ -366,7 +367,7 @@ def test_states_wait_with_another_broker_too(application, option):
     assert (application.states("tracked"), application.noted("ran")) == ({states.SUCCESS}, ["tracked"])
 
 
-@pytest.mark.skipif(celery.VERSION >= (5, 7), reason="celery-batches needs an earlier Celery.")
+@pytest.mark.skipif(not find_spec("celery_batches"), reason="`make applications` installs the library and runs this.")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_running_waiting_and_incomplete_batches_run_once_after_an_outage(application, pool):
     task_ids = [application.task("batched", f"task{number}").delay().id for number in range(5)]

@@ -63,8 +63,8 @@ def batch_reply(*results):
         ([("5.0", "unknown_outcome"), ("not_ready", "not_ready"), ("5.0", "6.0")], ["5.0", "6.0"]),
         ([("5.0", "topic_full")], ["5.0", "topic_full"]),
         ([("5.0", "unknown_outcome"), ("5.0", "quota_exceeded")], ["5.0", "unknown_outcome"]),
-        ([("5.0", "no_leader"), problem("unauthorized")], ["5.0", "no_leader"]),
-        ([("5.0", "no_leader"), LOST, problem("unauthorized")], ["5.0", "unknown_outcome"]),
+        ([("5.0", "no_leader"), problem("forbidden")], ["5.0", "no_leader"]),
+        ([("5.0", "no_leader"), LOST, problem("forbidden")], ["5.0", "unknown_outcome"]),
     ],
 )
 def test_a_batch_is_repeated_while_a_node_fails_some_messages_and_keeps_the_results_so_far(answers, expected):

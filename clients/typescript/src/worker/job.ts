@@ -21,8 +21,7 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, re
     job.progress = value;
   };
   const forward: Job["forward"] = (to, messages, options) => addForward(delivery, lease, to, messages, options);
-  const setFinalJob: Job["setFinalJob"] = (to, message, options) =>
-    addFinal(delivery, lease, to, message, options);
+  const setFinalJob: Job["setFinalJob"] = (to, message, options) => addFinal(delivery, lease, to, message, options);
   const stepResults: Job["stepResults"] = (options) => results(delivery.id, lease.signal, options?.consumer);
   // These are not enumerable, because a job with a function could not be posted to another thread.
   Object.defineProperty(job, "setProgress", { value: setProgress, writable: true });

@@ -298,7 +298,7 @@ class AckRoutes(Routes):
         for each in actions:
             fits = not is_covered or not each.result or usage.has_room(len(each.result))
             if fits or self._service.is_awaited(request.topic, each.lease_id):
-                usage.take(0, len(each.result))
+                usage.take_result(len(each.result))
                 charged.append(each)
             else:
                 self._service.count_left_out_result()
