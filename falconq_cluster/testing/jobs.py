@@ -82,7 +82,9 @@ def make_job(
     return job
 
 
-def _read(results: Sequence[Any] | Exception, _job: Job, result_type: Any, _after: object) -> Future[Any]:
+def _read(
+    results: Sequence[Any] | Exception, _job: Job, result_type: Any, _consumer: str | None, _after: object
+) -> Future[Any]:
     page: Future[Any] = Future()
     if isinstance(results, Exception):
         page.set_exception(results)

@@ -421,3 +421,7 @@ class QuerySet:
 @pytest.mark.parametrize("many", [(1, 2), iter([1, 2]), range(1, 3), deque([1, 2]), {1: 1, 2: 2}.values(), QuerySet()])
 def test_messages_may_come_in_any_kind_of_list(many):
     assert publish_batch("t", many).body == b'[{"message":1},{"message":2}]'
+
+
+def test_a_job_for_a_test_yields_the_step_results_that_it_was_given() -> None:
+    assert list(make_job(1, step_results=[450, 380]).step_results(int, consumer="c")) == [450, 380]
