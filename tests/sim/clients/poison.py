@@ -1,7 +1,8 @@
 """A worker whose process some jobs end, with or without a supervisor that reports it (P32).
 
 In the last phase all jobs must end. A poisonous one must be a dead letter after few starts, and a sound one may be that
-only if faults have ended as many of its leases while it ran alone.
+only if faults have ended as many of its leases while it ran alone. With a single delivery, any lost lease makes a dead
+letter instead, and a job starts again only after a supervisor has reported a crash.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Poison(BrokerClients):
     _is_published = _is_draining = _has_stopped = False
 
     def start(self) -> None:
-        self._starts, self._alone = Counter[bytes](), Counter[bytes]()
+        self._starts, self._alone, self._reported = Counter[bytes](), Counter[bytes](), Counter[bytes]()
         self._deliveries_max = self._random.choice((1, 2, 20))
         self._set_up()
 
@@ -117,6 +118,7 @@ class Poison(BrokerClients):
             self.done_count += len(leases)
             self._settle([(ActionKind.ACK, name) for name in leases], lambda _: self._pull_soon())
         elif self._random.random() < 0.5:
+            self._reported.update(leases.values())
             self._settle([(ActionKind.CRASH, name) for name in leases], lambda _: self._pull_soon())
         else:
             self._pull_soon()
@@ -139,7 +141,10 @@ class Poison(BrokerClients):
         for job in JOBS:
             if b"poison" in job and (job not in dead or self._starts[job] > STARTS_MAX):
                 raise Violation(f"{job} has started {self._starts[job]} times, and the dead letters are {dead}")
-            if b"sound" in job and job in dead and self._alone[job] < min(CRASHES_MAX, self._deliveries_max):
+            if self._deliveries_max == 1:
+                if self._starts[job] > 1 + self._reported[job]:
+                    raise Violation(f"{job} has a single delivery, and has started again after a lost lease")
+            elif b"sound" in job and job in dead and self._alone[job] < CRASHES_MAX:
                 raise Violation(f"{job} is a dead letter, although it ran alone only {self._alone[job]} times")
 
     def _drain(self) -> None:
