@@ -45,6 +45,8 @@ from falconq_cluster.client.workers.signals import StopSignals
 
 TASKS_S = 2.0
 """How long a failed job's outcome waits for tasks that its handler left running. A library's tasks may never end."""
+SIGNAL_S = 0.5
+"""A signal to the process group can end a pool's call this long before the worker's main thread handles it."""
 LOOK_S = 0.02
 
 Ended = tuple[Work, BaseException | None]
@@ -194,11 +196,21 @@ class Runner(ABC):
     @abstractmethod
     def _frames(self, running: Running) -> list[FrameType]: ...
 
+    def _may_be_signal(self, raised: BaseException) -> bool:
+        """Returns whether a signal to the whole process group, such as Ctrl-C, may have ended a call in a pool."""
+        return isinstance(raised, BrokenExecutor | KeyboardInterrupt) and not (self._is_supervised or self.is_forked)
+
+    def _waits_for_signal(self, raised: BaseException) -> Generator[float]:
+        """Yields the times to sleep until it is known whether a signal that stops the worker has caused the error."""
+        deadline = time.monotonic() + SIGNAL_S
+        while self._may_be_signal(raised) and not self.is_stopped and time.monotonic() < deadline:
+            yield LOOK_S
+
     def _failure(self, work: Work, raised: BaseException) -> BaseException | None:
         if os.getpid() != self._process_id:  # A process that the handler has forked must not go on as a worker.
             _exit_as_by(raised)
-        if self.is_stopped and not self._is_supervised and isinstance(raised, BrokenExecutor | KeyboardInterrupt):
-            return Released()  # A signal to the whole process group, such as Ctrl-C, has also ended the pool's call.
+        if self.is_stopped and self._may_be_signal(raised):
+            return Released()
         return self._conclude(work, _as_outcome(raised))
 
     def _waits_for_offloads(self, work: Work, error: BaseException | None, own: Offloads) -> Generator[float]:
@@ -314,6 +326,8 @@ class Threads(Runner):
                     if self.is_forked:
                         sys.exit(0)
                 except BaseException as raised:  # noqa: BLE001 (it becomes the outcome)
+                    for pause_s in self._waits_for_signal(raised):
+                        time.sleep(pause_s)
                     error = context.run(self._failure, work, raised)
                 else:
                     if type(work) is list or "failure" in work.__dict__:
@@ -448,6 +462,7 @@ class Tasks(Runner):
             if isinstance(raised, KeyboardInterrupt) and _may_be_ctrl_c():
                 error = Released()
                 raise
+            await _pause(self._waits_for_signal(raised))
             error = self._failure(work, raised)
         finally:
             if error is not None or (self._has_time_limit and own):

@@ -1,15 +1,18 @@
 """Promises of the Python worker that the scenarios of tests/clients/workers can't express."""
 
+import asyncio
 import os
 import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import BrokenExecutor
 from contextlib import suppress
 
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, Nack
+from falconq_cluster.client.workers import runners
 from tests.clients.workers.link import link
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -167,3 +170,30 @@ def test_a_stop_fails_no_job_in_a_process_pool_and_leaves_no_process(node, clien
                 os.killpg(process.pid, signal.SIGKILL)
     assert client.consumer(topic, "c").failed == 0
     assert [each.delivery_count for each in client.pull(topic, "c")] == [1]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("raised", "stops"), [(KeyboardInterrupt, True), (BrokenExecutor, True), (BrokenExecutor, False)]
+)
+async def test_a_pool_that_ends_just_before_the_stop_fails_no_job(node, client, monkeypatch, raised, stops, is_async):
+    topic = f"early-{raised.__name__}-{stops}-{is_async}"
+    client.put_topic(topic, {"retry": {"minMs": 600_000, "maxMs": 600_000}})
+    client.publish(topic, 1)
+    if stops:
+        monkeypatch.setattr(runners, "SIGNAL_S", DEADLINE_SECONDS)
+    monkeypatch.setattr(runners, "_may_be_ctrl_c", lambda: False)  # As under `run`, which handles the signal itself.
+
+    def handle(_):
+        if stops:
+            threading.Timer(0.1, worker._stop).start()
+        raise raised
+
+    async def handle_async(job):
+        handle(job)
+
+    async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as async_client:
+        worker = (async_client if is_async else client).worker(topic, "c")
+        worker.handler(handle_async if is_async else handle)
+        await (worker.drain() if is_async else asyncio.to_thread(worker.drain))
+    assert client.consumer(topic, "c").failed == (0 if stops else 1)
