@@ -38,9 +38,8 @@ class ExportedFlows:
 
         A flow with a final job doubles that time, which can take it beyond what a publish may ask for.
         """
-        if job.forwarded_by is None or job.keep_outcome_ms is None:
+        if (first := _earlier_of(job)) is None or job.keep_outcome_ms is None:
             return _asked_ms(job)
-        first = job.forwarded_by
         while not isinstance(first, FirstJob):
             first = self._earlier(first)
         if not job.ended:
@@ -62,13 +61,13 @@ class ExportedFlows:
             return False
 
     def _read_earlier(self, address: JobAddress) -> JobAddress:
-        """Returns the job that has forwarded this one, or else this one as a `FirstJob`."""
+        """Returns an earlier job of this one's flow, or else this one as a `FirstJob`."""
         try:
             job = self._client.job(address.topic, address.id)
         except _UNREADABLE:
             return FirstJob(address.topic, address.id)
         facts = job.partition_key, job.published_at, _asked_ms(job)
-        return job.forwarded_by or FirstJob(address.topic, address.id, *facts)
+        return _earlier_of(job) or FirstJob(address.topic, address.id, *facts)
 
     def _read_has_final(self, first: FirstJob) -> bool:
         after = None
@@ -81,6 +80,11 @@ class ExportedFlows:
                 return True
             if (after := page.following) is None:
                 return False
+
+
+def _earlier_of(job: JobInfo) -> JobAddress | None:
+    """Returns the first job of a step's flow. A step from before cluster version 12 knows only who has forwarded it."""
+    return job.first_job or job.forwarded_by
 
 
 def _asked_ms(job: JobInfo) -> int | None:

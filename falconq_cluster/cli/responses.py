@@ -51,6 +51,7 @@ def steps_fields(found: JobSteps) -> dict[str, Any]:
         "resultCount",
         "consumers",
         "forwardedBy",
+        "firstJob",
     }
     steps = [{name: value for name, value in job_fields(each).items() if name not in absent} for each in found.steps]
     whole = {"status": found.status, "ended": found.ended, "truncated": found.truncated, "next": found.following}

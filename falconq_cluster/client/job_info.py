@@ -283,6 +283,8 @@ class JobInfo(_Outcome, Generic[Result], frozen=True, kw_only=True):
     """When it was published, if that is known."""
     forwarded_by: JobAddress | None = None
     """The job that has forwarded this one, or None. Only kept jobs have this."""
+    first_job: JobAddress | None = None
+    """The first job of the flow of which this one is a step, or None. Only the lookup of a job has this."""
     headers: dict[str, str] | None = None
     """Its headers, or None if it has none or the message is gone."""
     raw: msgspec.Raw = msgspec.field(name="message", default=_ABSENT)

@@ -461,6 +461,8 @@ export interface components {
             publishedAt: string | null;
             /** @description The job of which this kept one is a step. */
             forwardedBy: components["schemas"]["JobAddressAnswer"] | null;
+            /** @description The first job of its flow, if it is a step of one flow. */
+            firstJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description Message headers as published. */
             headers: {
                 [key: string]: string;

@@ -119,6 +119,7 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The id that the job got when it was first published."""
     published_ms: int | None = None
     forwarded_by: tuple[str, str] | None = None
+    first_job: tuple[str, str] | None = None
     priority: str
     """Name of the level."""
     level: int

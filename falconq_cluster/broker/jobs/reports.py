@@ -58,6 +58,7 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
         partition_key=job.facts.key if body is None else body.key,
         published_ms=job.facts.published_ms or shown.timestamp_ms,
         forwarded_by=job.facts.forwarded_by,
+        first_job=None if (first := job.facts.first) is None else (first.topic, first.id),
         expires_ms=(job.expires_ms if view is None else view.expires_ms) or None,
         keep_outcome_ms=job.keep_ms,
         result_count=result_count,

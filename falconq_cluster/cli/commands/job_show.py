@@ -82,8 +82,9 @@ def show_job(
         found["status"] = _status(found)
     if found.get("jobId") == found["id"]:
         hidden.add("jobId")
-    if parent := found.get("forwardedBy"):
-        found["forwardedBy"] = f"{parent['id']} in topic {parent['topic']}"
+    for name in ("forwardedBy", "firstJob"):
+        if earlier := found.get(name):
+            found[name] = f"{earlier['id']} in topic {earlier['topic']}"
     if absence := _why_no_message(found, sees_consumers=bool(consumers)):
         found["message"] = f"none is shown: {absence}"
     fields({name: value for name, value in found.items() if value is not None and name not in hidden})

@@ -349,3 +349,22 @@ def test_an_export_names_the_flows_that_it_breaks_and_can_be_published(tmp_path,
     client.delete_topic("albums")
     assert f"{first.id} in topic albums" in run("topic", "export", "albums.photos", tmp_path / "orphans").stderr
     run("publish", "copy", "--batch", "-f", tmp_path / "orphans/messages.jsonl")
+
+
+def test_an_export_names_the_flow_of_shared_steps_and_of_their_steps(tmp_path, falconq_client, falconq_url):
+    client, keep_ms = falconq_client, 30 * DAY_S * 1000
+    first = client.publish("albums", "summer", keep_outcome_ms=keep_ms)
+
+    def forward(topic, count, to, messages, **more):
+        client.forward(topic, "c", [job.lease.id for job in client.pull(topic, "c", count=count)], to, messages, **more)
+
+    forward("albums", 1, "albums.parts", ["a", "b"], final_job=("albums.zips", "zip"))
+    forward("albums.parts", 2, "albums.sheets", ["front", "back"])
+    forward("albums.sheets", 1, "albums.prints", ["print"])
+    assert client.job("albums", first.id).first_job is None
+
+    for topic in ("albums.sheets", "albums.prints"):
+        done = CliRunner().invoke(app, ["topic", "export", topic, str(tmp_path / topic), "--url", falconq_url])
+        assert f"restart the flow of job {first.id} in topic albums\n" in done.stderr
+        exported = (tmp_path / topic / "messages.jsonl").read_text().splitlines()
+        assert {json.loads(line)["keepOutcomeMs"] for line in exported} == {keep_ms}

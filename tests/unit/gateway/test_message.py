@@ -27,6 +27,7 @@ SHOWN = RUNNING | {
     "hasMessage": True,
     "publishedAt": TIME,
     "forwardedBy": None,
+    "firstJob": None,
     "topic": "orders",
     "message": {"a": [1, 2.5, "ä"]},
     "priority": "high",

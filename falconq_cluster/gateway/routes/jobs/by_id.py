@@ -131,6 +131,7 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
     ]
     published_at: Annotated[str | None, describe("When it was published, if that is known.", format="date-time")]
     forwarded_by: Annotated[JobAddressAnswer | None, describe("The job of which this kept one is a step.")]
+    first_job: Annotated[JobAddressAnswer | None, describe("The first job of its flow, if it is a step of one flow.")]
     headers: Headers
     partition_key: Annotated[str | None, describe("Key that determined its partition. A kept outcome keeps it.")]
     unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish; null if `hasMessage` is false.")]
@@ -189,6 +190,7 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
         has_message=message.has_message,
         published_at=shown_time(message.published_ms),
         forwarded_by=None if message.forwarded_by is None else JobAddressAnswer(*message.forwarded_by),
+        first_job=None if message.first_job is None else JobAddressAnswer(*message.first_job),
         message=msgspec.Raw(message.message),
         priority=message.priority,
         level=message.level,
