@@ -112,6 +112,7 @@ class Proxies:
             task = self._loop.create_task(self._connection(link, reader, writer))
             link.tasks.add(task)
             task.add_done_callback(link.tasks.discard)
+            task.add_done_callback(lambda _: writer.transport.abort())  # A cut can cancel the task at any point.
 
         return accepted
 
@@ -119,7 +120,6 @@ class Proxies:
         try:
             there_reader, there_writer = await asyncio.open_connection("127.0.0.1", link.target_port, limit=CHUNK_BYTES)
         except OSError:
-            writer.transport.abort()
             return
         there = self._directions[link.source, link.target]
         back = self._directions[link.target, link.source]
