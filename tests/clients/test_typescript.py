@@ -373,6 +373,23 @@ def test_a_probe_that_waits_for_a_connection_of_a_bounded_pool_ends_no_request(s
     script(text, other=between.url)
 
 
+def test_a_new_client_leaves_a_silent_node_behind_a_balancer_that_gets_its_retry_too(script, client, topic):
+    text = """
+    import { createServer } from "node:net";
+    const server = createServer((socket) => socket.unref()).listen(0, "127.0.0.1").unref();
+    await once(server, "listening");
+    let [publishCount, probeCount] = [0, 0];
+    function balance(to, init) {
+      // The balancer drops the silent node once that has the retry.
+      const isSilent = to.endsWith("/livez") ? publishCount < 2 && ++probeCount % 3 === 0 : ++publishCount <= 2;
+      return fetch(isSilent ? `http://127.0.0.1:${server.address().port}` : to, init);
+    }
+    await connect(url, { fetch: balance, silenceMs: 3_600_000 }).publish(topic, 1);
+    """
+    script(text)
+    assert stored(client, topic) == [1]
+
+
 def test_a_dead_or_silent_node_is_passed_over_and_no_call_outlives_its_timeout_or_signal(script, client, topic):
     (port,) = free_ports(1)
     text = """

@@ -40,6 +40,8 @@ const SAMPLES_MAX = 32;
 /** Other clients of the process share the pool of `fetch`, so it may have more connections than this one has used. */
 const POOLED_MIN = 8;
 const MEMBERS_MAX = 64;
+/** This stands for a member that has never responded, so that only a probe that hangs shows it. */
+const UNKNOWN_MEMBER = "";
 const NEVER = Number.NEGATIVE_INFINITY;
 
 /** What a probe has met. A node that stops refuses connections while it ends its requests. */
@@ -68,6 +70,7 @@ export class Health {
   #requestCount = 0;
   /** The most requests that were in progress together, each of which has left a connection in the pool. */
   #pooledCount = 0;
+  #search: Promise<void> | undefined;
   readonly #send: SendProbe;
 
   constructor(send: SendProbe) {
@@ -136,6 +139,20 @@ export class Health {
     cancel();
     if (probed === "silence") attempt.abort();
     return (hasWaited ?? probed === "silence") ? "queued" : probed;
+  }
+
+  /**
+   * Looks for a silent member that has never responded, so that later checks miss it.
+   *
+   * The pool may give a retry any connection, also one to that member. Concurrent calls share one search.
+   */
+  findUnknownMember(): Promise<void> {
+    const probeAll = () => Promise.all(Array.from({ length: POOLED_MIN }, () => this.probe(this.patienceMs())));
+    this.#search ??= probeAll().then((probed) => {
+      if (probed.includes("silence") && probed.includes("node")) this.#members.set(UNKNOWN_MEMBER, NEVER);
+      this.#search = undefined;
+    });
+    return this.#search;
   }
 
   /** Probes the address until all its members have responded, or one is known to be lost. It never throws. */

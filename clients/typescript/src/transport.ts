@@ -213,7 +213,7 @@ export class Transport {
           if (!response && error instanceof UnknownOutcome) mayOvertake = false;
           if (!response && address.health.heardAt > sentAt) {
             if (performance.now() >= sentAt + silenceMs + (call.waitMs ?? 0)) silenceMs *= SILENCE_GROWTH;
-            if (this.#addresses.length === 1) await connectPastSilence(address.health, deadline - performance.now());
+            if (this.#addresses.length === 1) await connectPastSilence(address.health, sentAt, deadline);
           }
           tried.add(address);
           const isLeft = (each: Node) => !tried.has(each) && !each.health.isSilent;
@@ -337,9 +337,12 @@ export class Transport {
 }
 
 /** Gets a connection that responds for a retry, because a balancer may send a new one to the silent node again. */
-async function connectPastSilence(health: Health, leftMs: number): Promise<void> {
+async function connectPastSilence(health: Health, sentAt: number, deadline: number): Promise<void> {
   const patienceMs = health.patienceMs();
-  for (let count = Math.min(RECONNECTS_MAX, leftMs / 2 / patienceMs); count >= 1; count--) {
+  const affordableCount = () => (deadline - performance.now()) / 2 / patienceMs;
+  const isUnexplained = health.lostAt < sentAt && performance.now() > sentAt + patienceMs;
+  if (isUnexplained && affordableCount() >= 1) await health.findUnknownMember();
+  for (let count = Math.min(RECONNECTS_MAX, affordableCount()); count >= 1; count--) {
     if ((await health.probe(patienceMs)) !== "silence") return;
   }
 }
