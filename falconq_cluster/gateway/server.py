@@ -148,6 +148,7 @@ class Gateway:
             gate=LoadGate(clock, units=limits.heavy_requests_max),
             is_draining=lambda: self._pipeline.is_draining,
             advice_to_probes=self._advice_to_probes,
+            stay_awake=self._pauses.stay_awake,
         )
         self.router = Router(
             all_routes(

@@ -70,6 +70,8 @@ export class Health {
   #requestCount = 0;
   /** The most requests that were in progress together, each of which has left a connection in the pool. */
   #pooledCount = 0;
+  /** Whether the last response to a request came much later than those before it. */
+  #wasLate = false;
   #search: Promise<void> | undefined;
   readonly #send: SendProbe;
 
@@ -90,18 +92,25 @@ export class Health {
 
   /** Records a response. One that came before the end of its wait only shows what the delay is at most. */
   heard({ headers }: Response, tookMs: number, waitMs: number, isProbe = false): void {
-    this.heardAt = performance.now();
-    this.isSilent = false;
     // A relayed response names a node of another shard.
     const id = headers.has("FalconQ-Home") ? null : headers.get("FalconQ-Node");
+    const member = `${headers.get("FalconQ-Shard")}/${id}`;
+    if (!isProbe && tookMs >= waitMs) {
+      this.responseMs = Math.max(tookMs - waitMs, this.responseMs / 2);
+      const wasLate = this.#wasLate;
+      this.#wasLate = tookMs - waitMs > this.patienceMs() / 2;
+      // A single late response is no sign of life, because a node that keeps stalling gives one now and then.
+      if (this.#wasLate && !wasLate && this.#members.has(member)) return;
+    }
+    this.heardAt = performance.now();
+    this.isSilent = false;
     if (this.#members.size >= MEMBERS_MAX) this.#members.clear();
-    if (id) this.#members.set(`${headers.get("FalconQ-Shard")}/${id}`, this.heardAt);
+    if (id) this.#members.set(member, this.heardAt);
     if (tookMs < waitMs) {
       this.delayMs = Math.min(this.delayMs, Math.max(tookMs, this.delayMs / 2));
       return;
     }
     this.delayMs = Math.max(tookMs - waitMs, this.delayMs / 2);
-    if (!isProbe) this.responseMs = Math.max(tookMs - waitMs, this.responseMs / 2);
   }
 
   fellSilent(): void {

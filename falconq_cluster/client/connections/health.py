@@ -37,6 +37,8 @@ class Health:
         """How late responses have recently been. It rises at once, and halves with each prompt response."""
         self.response_s = 0.0
         """Like `delay_s`, but it ignores probes, which are quicker because they need no disk."""
+        self._was_late = False
+        """Whether the last response to a request came much later than those before it."""
         self.probe_every_s = 0.0
         """The least time between probes during a long poll or a stream. A node with many clients sets it."""
         self.probe_at = -math.inf
@@ -51,7 +53,14 @@ class Health:
         """Records a response that took `took_s`, to a request that allowed the node to wait for `wait_s`.
 
         If it came before `wait_s` was over, `took_s` is only an upper bound on the delay, and can only lower `delay_s`.
+
+        A single late response is no sign of life, because a node that keeps stalling gives one now and then.
         """
+        if not is_probe and took_s >= wait_s:
+            self.response_s = max(took_s - wait_s, self.response_s / 2)
+            was_late, self._was_late = self._was_late, took_s - wait_s > self.patience_s / 2
+            if self._was_late and not was_late and member in self.members:
+                return
         self.heard_at, self.is_silent = now, False
         if member is not None:
             if len(self.members) >= MEMBERS_MAX:
@@ -64,8 +73,6 @@ class Health:
             self.delay_s = min(self.delay_s, max(took_s, self.delay_s / 2))
             return
         self.delay_s = max(took_s - wait_s, self.delay_s / 2)
-        if not is_probe:
-            self.response_s = max(took_s - wait_s, self.response_s / 2)
 
     def last_heard(self, member: str | None) -> float:
         """Returns when this node has last responded. For None, it returns the earliest such time of all nodes."""

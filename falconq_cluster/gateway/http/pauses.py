@@ -8,10 +8,12 @@ Rules:
 - After a pause that is longer than the request timeout, all connections are closed, because a proxy may hide that its
   client has left.
 - The process may wake anywhere, so it looks for a pause before it begins a write, and before it sends one to a peer.
+- A process that has just woken answers a probe only after it has kept running for a moment.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 
 import structlog
@@ -27,6 +29,10 @@ PAUSE_MS = 500
 """The process was paused if its timer has not run for this long. Clients wait as long for the response to a probe."""
 LONG_PAUSE_MS_MIN = 2000
 """The shortest pause that closes all connections, however short the request timeout is. Load causes shorter ones."""
+STALL_MS, STALL_CPU_SHARE = 2 * PERIOD_MS, 0.25
+"""The process has stalled if its timer has not run for this long, and it has used less than this share of that time."""
+AWAKE_MS = 50
+"""For how long after a stall the process counts as just woken."""
 KERNEL_TICK_MS = 10
 """The kernel times the arrival of bytes at least this exactly."""
 NS_PER_MS = 1_000_000
@@ -48,14 +54,14 @@ class PauseGuard:
         self._clock, self._long_pause_ms = clock, max(request_timeout_ms, LONG_PAUSE_MS_MIN)
         self._busy, self._drop_connections, self._renew_session = busy, drop_connections, renew_session
         self._timer: Timer | None = None
-        self._ticked_ms = 0
+        self._ticked_ms = self._ticked_cpu_ms = self._awake_ms = 0
         self._woke_ms: int | None = None
         """When the last pause ended. It is None once the requests of that time have timed out."""
         self.check_after_ns = NEVER_NS
         """A request that starts before this monotonic time needs no `check`."""
 
     def start(self) -> None:
-        self._ticked_ms = self._clock.monotonic_ms()
+        self._ticked_ms = self._awake_ms = self._clock.monotonic_ms()
         self._tick()
 
     def stop(self) -> None:
@@ -78,10 +84,26 @@ class PauseGuard:
         if connection.is_stale:
             raise FalconQError("not_ready", "the request has waited while the node was paused; nothing was done")
 
+    async def stay_awake(self) -> None:
+        """Waits for a moment if the process has just woken from a stall.
+
+        A process that runs only in short bursts could otherwise answer each probe, and so keep clients that it can't
+        serve. A busy process has not stalled, and does not wait.
+        """
+        now_ms = self._clock.monotonic_ms()
+        if self._timer is not None and (now_ms < self._awake_ms or self._has_stalled(now_ms)):
+            await asyncio.sleep(AWAKE_MS / 1000)
+
+    def _has_stalled(self, now_ms: int) -> bool:
+        late_ms = now_ms - self._ticked_ms
+        return late_ms > STALL_MS and self._clock.cpu_ms() - self._ticked_cpu_ms < late_ms * STALL_CPU_SHARE
+
     def _tick(self) -> None:
         self.stop()
         now_ms = self._clock.monotonic_ms()
-        paused_ms, self._ticked_ms = now_ms - self._ticked_ms, now_ms
+        if self._has_stalled(now_ms):
+            self._awake_ms = now_ms + AWAKE_MS
+        paused_ms, self._ticked_ms, self._ticked_cpu_ms = now_ms - self._ticked_ms, now_ms, self._clock.cpu_ms()
         if paused_ms > PAUSE_MS:
             self._woke_ms = now_ms
             writing = [each for each in self._busy() if each.is_writing]

@@ -47,6 +47,8 @@ class Backend:
     gate: LoadGate
     is_draining: Callable[[], bool]
     advice_to_probes: Callable[[], dict[str, str]]
+    stay_awake: Callable[[], Awaitable[None]]
+    """Holds the response to a probe back if the process has just woken from a stall."""
 
 
 class Routes(ABC):

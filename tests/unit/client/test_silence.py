@@ -84,13 +84,28 @@ def test_a_request_that_is_not_safe_to_repeat_never_leaves():
 
 def test_a_node_that_has_been_slow_gets_more_time():
     scene = Scene([SILENCE])
-    scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
+    for _ in range(2):
+        scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
     assert scene.silence_s(PULL) == pytest.approx(4.0)
+
+
+def test_a_single_late_response_gives_a_node_no_more_time():
+    scene = Scene([SILENCE])
+    scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
+    assert scene.silence_s(PULL) <= 1
+
+
+def test_a_single_late_response_does_not_bring_a_silent_node_back():
+    scene = Scene([SILENCE])
+    scene.silence_s(PULL)
+    scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
+    assert scene.a.health.is_silent
 
 
 def test_pulls_that_end_before_their_wait_show_that_a_node_is_prompt_again():
     scene = Scene([SILENCE])
-    scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
+    for _ in range(2):
+        scene.a.health.heard("n1", scene.time, 1.0, is_probe=False)
     for took_s in (0.1, 0.1, 15.0, 0.1):
         scene.a.health.heard("n1", scene.time, took_s, wait_s=20.0, is_probe=False)
     assert scene.silence_s(PULL) <= 1

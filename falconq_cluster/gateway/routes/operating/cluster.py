@@ -235,6 +235,7 @@ class ClusterRoutes(Routes):
     def __init__(self, backend: Backend, metrics: Metrics) -> None:
         super().__init__(backend)
         self._metrics, self._advice_to_probes = metrics, backend.advice_to_probes
+        self._stay_awake = backend.stay_awake
         self._scrapes: SharedReads[bytes] = SharedReads()
         """Concurrent scrapes share one result, because two running at once would mix up the metrics of consumers."""
 
@@ -251,6 +252,7 @@ class ClusterRoutes(Routes):
         ]
 
     async def livez(self, _request: Request) -> Response:
+        await self._stay_awake()
         is_live = self._node.live()
         return Response(encode(LiveAnswer(is_live)), status=200 if is_live else 503, headers=self._advice_to_probes())
 
