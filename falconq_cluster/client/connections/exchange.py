@@ -319,7 +319,7 @@ def _retried(
         may_be_done = may_be_done or is_unknown
         if is_unknown and call.retry_headers is not None:
             call = replace(call, headers={**call.headers, **call.retry_headers}, retry_headers=None)
-        wait_s = 0.0
+        wait_s, may_be_balanced = 0.0, False
         if error.code.status == HTTPStatus.TOO_MANY_REQUESTS:
             wait_s = _retry_after_s(reply)
         elif is_unknown and may_stay and "shard" in error.details:
@@ -331,8 +331,7 @@ def _retried(
                     node.health.fell_silent(nodes.now())
                 elif nodes.now() >= sent_at + silence_s:
                     try_s *= TRY_GROWTH
-                if node.health.heard_at >= sent_at and len(nodes.all) == 1:
-                    yield from _connect_past_silence(node, deadline - nodes.now())
+                may_be_balanced = node.health.heard_at >= sent_at and len(nodes.all) == 1
             if error.code.code not in OTHER_SHARD_CODES:
                 nodes.failed(node)
             tried.add(node)
@@ -351,6 +350,8 @@ def _retried(
             raise _given_up(error, refusal, may_be_done=may_be_done, timeout_s=timeout_s) from refusal
         if wait_s:
             yield Pause(wait_s)
+        if may_be_balanced:  # This follows the pause, during which another probe could take or close the connection.
+            yield from _connect_past_silence(node, deadline - nodes.now())
         if call.wait_s:
             call = _waiting_at_most(call, deadline - nodes.now() - timeout_s / 2)
 

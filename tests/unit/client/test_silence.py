@@ -11,7 +11,7 @@ import pytest
 
 from falconq_cluster.client import errors
 from falconq_cluster.client.calls import messages, queues, topics
-from falconq_cluster.client.connections.exchange import Reply, Send
+from falconq_cluster.client.connections.exchange import Pause, Probe, Reply, Send, exchange
 from falconq_cluster.client.connections.silence import Watch, quiet_s
 from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
 
@@ -201,6 +201,14 @@ def test_behind_a_balancer_a_retry_first_gets_a_connection_that_responds():
     scene.nodes.all = scene.nodes.all[:1]
     scene.play(PUBLISH, [SILENCE, PUBLISHED])
     assert (scene.probed, scene.asked) == (["a"] * 3, ["a"] * 2)
+
+
+def test_behind_a_balancer_a_retry_takes_that_connection_before_another_probe_can_close_it():
+    scene = Scene(["n2"])
+    scene.nodes.all = scene.nodes.all[:1]
+    steps = exchange(PUBLISH, scene.nodes, timeout_s=30)
+    next(steps)
+    assert [type(steps.send(outcome)) for outcome in (SILENCE, None, reply({}))] == [Pause, Probe, Send]
 
 
 def test_only_a_request_that_waits_probes_as_seldom_as_a_crowded_node_asks():
