@@ -373,20 +373,24 @@ def test_a_probe_that_waits_for_a_connection_of_a_bounded_pool_ends_no_request(s
     script(text, other=between.url)
 
 
-def test_a_new_client_leaves_a_silent_node_behind_a_balancer_that_gets_its_retry_too(script, client, topic):
+@pytest.mark.parametrize("probes_hang", [True, False])
+def test_a_new_client_leaves_a_silent_node_that_a_balancer_gives_its_retry_too(script, client, topic, probes_hang):
     text = """
     import { createServer } from "node:net";
     const server = createServer((socket) => socket.unref()).listen(0, "127.0.0.1").unref();
     await once(server, "listening");
     let [publishCount, probeCount] = [0, 0];
-    function balance(to, init) {
+    async function balance(to, init) {
       // The balancer drops the silent node once that has the retry.
-      const isSilent = to.endsWith("/livez") ? publishCount < 2 && ++probeCount % 3 === 0 : ++publishCount <= 2;
-      return fetch(isSilent ? `http://127.0.0.1:${server.address().port}` : to, init);
+      const isProbe = to.endsWith("/livez");
+      const isSilent = isProbe ? ++probeCount % 3 === 0 && probesHang && publishCount < 2 : ++publishCount <= 2;
+      const headers = { "FalconQ-Node": probeCount % 4 === 0 && !probesHang ? "n3" : "n2" };
+      const response = await fetch(isSilent ? `http://127.0.0.1:${server.address().port}` : to, init);
+      return isProbe ? new Response(response.body, { headers }) : response;
     }
     await connect(url, { fetch: balance, silenceMs: 3_600_000 }).publish(topic, 1);
     """
-    script(text)
+    script(text, probesHang=probes_hang)
     assert stored(client, topic) == [1]
 
 

@@ -40,7 +40,7 @@ const SAMPLES_MAX = 32;
 /** Other clients of the process share the pool of `fetch`, so it may have more connections than this one has used. */
 const POOLED_MIN = 8;
 const MEMBERS_MAX = 64;
-/** This stands for a member that has never responded, so that only a probe that hangs shows it. */
+/** This stands for a member that has never responded, so that the next check misses it. */
 const UNKNOWN_MEMBER = "";
 const NEVER = Number.NEGATIVE_INFINITY;
 
@@ -151,14 +151,16 @@ export class Health {
   }
 
   /**
-   * Looks for a silent member that has never responded, so that later checks miss it.
+   * Assumes a silent member that has never responded, if probes show that not all members were known.
    *
    * The pool may give a retry any connection, also one to that member. Concurrent calls share one search.
    */
   findUnknownMember(): Promise<void> {
     const probeAll = () => Promise.all(Array.from({ length: POOLED_MIN }, () => this.probe(this.patienceMs())));
+    const knownCount = Math.max(this.#members.size, 1);
     this.#search ??= probeAll().then((probed) => {
-      if (probed.includes("silence") && probed.includes("node")) this.#members.set(UNKNOWN_MEMBER, NEVER);
+      const hasHung = probed.includes("silence") && probed.includes("node");
+      if (hasHung || this.#members.size > knownCount) this.#members.set(UNKNOWN_MEMBER, NEVER);
       this.#search = undefined;
     });
     return this.#search;
