@@ -146,13 +146,13 @@ async def test_after_an_idle_week_each_consumer_goes_on_and_the_dead_letters_are
     await witness.put()
     await witness.pull()
 
-    clock.set("+8d")
+    await clock.jump(cluster["n1"], "+8d")
     await until_expired(witness, "c")
     for topic in topics:
         assert await topic.finish(10, "mailer") == [7, 8, 9]
     # The return of one consumer is no reason for the other to expire either.
     await witness.call("PUT", "/consumers/brief", {"expireAfterMs": 600_000})
-    clock.set("+193h")
+    await clock.jump(cluster["n1"], "+193h")
     await until_expired(witness, "brief")
     for topic in topics:
         assert await topic.finish(10, "billing") == list(range(2, 10))

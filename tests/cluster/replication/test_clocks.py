@@ -161,7 +161,7 @@ async def test_a_worker_that_was_off_for_eight_days_does_not_run_its_finished_jo
         await client.publish_batch("jobs", [1, 2, 3])
         for job in await client.pull("jobs", "worker", count=3):
             await job.ack()
-        clock.set("+8d")
+        await clock.jump(cluster["n1"], "+8d")
 
         async def has_idle_expired():
             return "idle" not in [each.consumer for each in await client.consumers("jobs")]

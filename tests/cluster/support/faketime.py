@@ -2,6 +2,9 @@
 
 from pathlib import Path
 
+from tests.cluster.support.clients import Http
+from tests.cluster.support.processes import Node
+from tests.cluster.support.waiting import until
 from tests.deploy.tools import leave_out
 
 
@@ -30,3 +33,22 @@ class FakedClock:
         written = self._file.with_suffix(".new")
         written.write_text(offset)
         written.replace(self._file)
+
+    async def jump(self, node: Node, offset: str) -> None:
+        """Sets the clocks ahead by more than the request timeout, and waits until the node serves again.
+
+        The node takes such a jump for a pause, and closes all its connections (P31). A request that is sent before it
+        has done so may get no response.
+        """
+
+        def pauses_count() -> int:
+            return node.log.read_text().count("stale_connections_closed")
+
+        count_before = pauses_count()
+        self.set(offset)
+        async with Http() as http:
+
+            async def has_woken() -> bool:
+                return pauses_count() > count_before and await http.ask(node, "/livez") is not None
+
+            await until("the node has closed its connections, and responds again", has_woken)
