@@ -7,7 +7,8 @@
  * - When a request and its node have both been quiet for a while, the address is probed. All requests share that check.
  * - A request leaves if the probe stays silent, while another address or another node at this address responds.
  * - Behind a load balancer, `fetch` does not tell which node has a request. So each node that has responded there must
- *   respond again. If many probes reach only the others, the balancer has dropped it.
+ *   respond again. If many probes reach only the others, the balancer has dropped it. Before the retry of a request
+ *   whose silence no known node explains, the client looks for a node that has never responded.
  * - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
  *   more if it is overdue at an address that responds. A pull or a settlement is not, because it might overtake itself.
  * - All times grow with the delays that the address has recently shown. A node with many clients asks those that
@@ -15,7 +16,8 @@
  * - A probe that has waited for a connection of the program's pool is no evidence against a node.
  * - A request that is not safe to repeat never leaves.
  *
- * `falconq_cluster/client/connections/silence.py` has the same rules.
+ * `falconq_cluster/client/connections/silence.py` follows the same approach. Its rules differ behind a balancer,
+ * because it knows which node each connection leads to.
  */
 
 import { clearTimeout, performance, setTimeout } from "./clock.js";

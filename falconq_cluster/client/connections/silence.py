@@ -15,7 +15,8 @@ Rules:
   wait to probe less often.
 - A request that is not safe to repeat never leaves, and neither does a pull whose leases a retry would not find.
 
-`clients/typescript/src/silence.ts` has the same rules.
+`clients/typescript/src/silence.ts` follows the same approach. Its rules differ behind a balancer, because it can't tell
+which node has a request.
 """
 
 from __future__ import annotations
