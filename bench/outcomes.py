@@ -24,6 +24,8 @@ WORKERS = "workers"
 JOB_BATCHES = 10
 KEY_COUNT, ROUND_COUNT = 100, 2000
 MEMORY_STEPS, MEMORY_STEP_COUNT = 5, 200_000
+DRAIN_SECONDS = 5
+"""wrk abandons its last leases when it ends. In short turns, their redeliveries would take most of the nodes' time."""
 Fields = Mapping[str, int]
 
 
@@ -127,7 +129,7 @@ def _memory() -> Iterator[str]:
             while nodes.backlog() < step * MEMORY_STEP_COUNT:
                 _batches(nodes, KEPT, 1)
             while client.consumer("bench", f"{WORKERS}-0").lag_count:
-                nodes.pull(TAKEN, 8, 1, consumer=WORKERS)
+                nodes.pull(TAKEN, 8, DRAIN_SECONDS, consumer=WORKERS)
             yield f"| {nodes.backlog():,} | {max(anonymous_mib(each.pid) for each in nodes.processes.values()):.0f} |"
 
 

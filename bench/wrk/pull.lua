@@ -17,9 +17,10 @@ function request()
 end
 
 function response(status, headers, body)
-  leases[#leases + 1] = body:match('"leases": ?(%[[^%]]*%])', math.max(1, #body - 1000))
-  local at = body:find('"deliveryCount"', 1, true)
+  local last, at = 1, body:find('"deliveryCount"', 1, true)
   while at do
-    messages, at = messages + 1, body:find('"deliveryCount"', at + 1, true)
+    messages, last, at = messages + 1, at, body:find('"deliveryCount"', at + 1, true)
   end
+  -- The list follows the deliveries. It is long if they are redeliveries, which come from many leases.
+  leases[#leases + 1] = body:match('"leases": ?(%[[^%]]*%])', last)
 end
