@@ -91,7 +91,14 @@ class Shards:
 
     async def wait_members(self) -> None:
         async def probe() -> bool:
-            views = [await self.call(node, "GET", "/v1/shards") for cluster in self for node in cluster.running]
+            # A shard that is not added yet may still be starting, or electing its first leader.
+            try:
+                views = [await self.call(node, "GET", "/v1/shards") for cluster in self for node in cluster.running]
+            except aiohttp.ClientConnectorError:
+                return False
+            assert all(view.status in (200, 503) for view in views), views
+            if any(view.status == 503 for view in views):
+                return False
             counts = [{each["name"]: len(each["members"]) for each in view.body["shards"]} for view in views]
             counts = [each for view, each in zip(views, counts, strict=True) if view.body["position"]]  # Added ones.
             return all(count == len(self[name].members) for each in counts for name, count in each.items())
