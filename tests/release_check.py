@@ -24,7 +24,8 @@ def checks(seed: int) -> dict[str, list[str]]:
     """Returns each target with its variables."""
     seeded = f"ARGS=--seed {seed}"
     return {
-        "prove": [f"FROM={seed}", "SECONDS=420"],
+        # The kept seeds take about five minutes. The rarest features then need about a hundred fresh seeds to occur.
+        "prove": [f"FROM={seed}", "SECONDS=1200"],
         "model": [f"FROM={seed}", "SECONDS=120"],
         "fuzz": [f"SEED={seed}", "CASES=30000", "SECONDS=60"],
         "soak": ["SECONDS=240", seeded],
