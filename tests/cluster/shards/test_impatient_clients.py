@@ -80,11 +80,13 @@ async def test_a_publish_gets_its_response_on_a_link_that_a_leaving_client_has_j
 
 async def test_publishers_get_every_response_beside_impatient_pullers(shards):
     async def keep_publishing():
-        return {(await publish(shards, "far", number)).status for number in range(60)}
+        answers = [await publish(shards, "far", number) for number in range(60)]
+        return [answer for answer in answers if answer.status != 201]
 
     pull = raw_request("POST", "/v1/topics/idle/consumers/c/pull", {})
     async with impatient_clients(shards.node(), pull, 30, patience_s=0.02):
-        assert await asyncio.gather(*(keep_publishing() for _ in range(30))) == [{201}] * 30
+        failures = await asyncio.gather(*(keep_publishing() for _ in range(30)))
+        assert not any(failures), f"{failures}\n{shards.logs()}"
 
 
 async def test_moves_end_beside_impatient_publishers(shards):
