@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import EXIT_DISK, REPLACE_DATA, CorruptionError, StopProcess
 from falconq_cluster.machine.machine import Machine, read_version
-from falconq_cluster.machine.versions import require_readable
+from falconq_cluster.machine.versions import LATEST_VERSION, require_readable
 from falconq_cluster.raft.journal.salvage import salvage
 from falconq_cluster.raft.membership.disk_identity import DiskIdentity
 from falconq_cluster.raft.repair.checkpoints import Checkpoint, checkpoint_of
@@ -48,7 +48,13 @@ def finding_of(error: BaseException | str) -> str:
 
 
 def salvage_journal(
-    files: FileSystem, data_dir: str, open_store: Callable[[str], Store], identity: DiskIdentity, *, is_leaving: bool
+    files: FileSystem,
+    data_dir: str,
+    open_store: Callable[[str], Store],
+    identity: DiskIdentity,
+    *,
+    is_leaving: bool,
+    reads_version: int = LATEST_VERSION,
 ) -> bool:
     """Rewrites a stopped node's damaged journal if its store has all the lost entries. Returns whether it did.
 
@@ -61,7 +67,7 @@ def salvage_journal(
             return False
         store = open_store(path)
         try:
-            require_readable(read_version(store))
+            require_readable(read_version(store), reads_version)
             machine = Machine.load(store)
         finally:
             store.discard()

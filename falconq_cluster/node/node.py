@@ -208,7 +208,14 @@ class Node:
         except CorruptionError as error:
             if is_store_damaged or not settings.repair.store_repair:
                 raise
-            if not salvage_journal(parts.files, settings.data_dir, parts.open_store, identity, is_leaving=False):
+            if not salvage_journal(
+                parts.files,
+                settings.data_dir,
+                parts.open_store,
+                identity,
+                is_leaving=False,
+                reads_version=settings.reads_version,
+            ):
                 raise
             parts.log("journal_repaired", finding=finding_of(error))
         return open_journal()
