@@ -47,10 +47,10 @@ class Voting:
 
         It may do so only once, because a node that can send but not receive requests pre-votes forever.
         """
-        self._voter_pace_ms = 0
-        """The longest sync time reported by the members that granted this node's latest pre-vote."""
-        self._votes_due = (0, 0)
-        """The term of this node's last campaign, and when its slowest voter should have answered."""
+        self._awaited: dict[str, int] = {}
+        """The sync time of each slow member that granted the latest pre-vote, while its vote may still come."""
+        self._campaign_ms = 0
+        """When that pre-vote led to a campaign."""
 
     # Asking.
 
@@ -77,7 +77,7 @@ class Voting:
         if is_installing or self._holds_back() or not self._may_campaign():
             core.election.let_pass()
             return
-        self._has_yielded, self._voter_pace_ms = False, 0
+        self._has_yielded, self._awaited = False, {}
         term = core.library.term + 1
         round_number = core.election.ask(term=term)
         if self._granted(core.node_id, round_number, term):
@@ -89,8 +89,8 @@ class Voting:
         core, disk = self._core, self._core.disk_health
         if len(core.membership.voters) == 1:
             return False
-        term, due_ms = self._votes_due
-        if term == core.library.term and core.clock.monotonic_ms() < due_ms:
+        due_ms = self._campaign_ms + VOTER_SYNCS * max(self._awaited.values(), default=0)
+        if core.library.is_candidate and core.clock.monotonic_ms() < due_ms:
             return True
         if (disk.is_suspect or core.pace.is_slow) and core.election.passed_count < SLOW_TIMEOUTS:
             return True
@@ -111,7 +111,8 @@ class Voting:
         if core.library.leads or not core.membership.counts(peer):
             return
         if frame.term == core.library.term + 1:
-            self._voter_pace_ms = max(self._voter_pace_ms, frame.pace_ms)
+            if frame.pace_ms >= core.times.slow_margin_ms:
+                self._awaited[peer] = min(frame.pace_ms, HUNG_STALLS * core.times.sync_stall_ms)
             self._granted(peer, frame.round, frame.term)
 
     def _granted(self, voter: str, round_number: int, term: int) -> bool:
@@ -120,10 +121,7 @@ class Voting:
         if count < core.membership.grants_needed() or not self._may_campaign():
             return False
         core.election.round_is_over()
-        self._election_ms = core.clock.monotonic_ms()
-        if self._voter_pace_ms >= core.times.slow_margin_ms:
-            sync_ms = min(self._voter_pace_ms, HUNG_STALLS * core.times.sync_stall_ms)
-            self._votes_due = term, self._election_ms + VOTER_SYNCS * sync_ms
+        self._election_ms = self._campaign_ms = core.clock.monotonic_ms()
         core.counters.campaigns += 1
         core.log("campaign_started", term=term, last_index=core.journal.last_index)
         core.library.campaign()
@@ -147,8 +145,14 @@ class Voting:
         """Count a vote for this node, once per voter and term."""
         core = self._core
         core.learn_time(frame)
+        if frame.term == core.library.term:
+            self.stop_awaiting(peer)
         if core.membership.counts(peer) and self._tally.is_new(voter=peer, term=frame.term):
             core.library.deliver(peer, {"type": "response_vote", "term": frame.term})
+
+    def stop_awaiting(self, peer: str) -> None:
+        """Stop waiting for the peer's vote: it has come, its connection is gone, or the peer wants a later election."""
+        self._awaited.pop(peer, None)
 
     # Granting.
 
@@ -163,6 +167,8 @@ class Voting:
             and self._is_up_to_date(frame.last_index, frame.last_term)
         )
         self._note_lagging_candidate(peer, frame)
+        if frame.term > core.library.term and core.library.is_candidate:
+            self.stop_awaiting(peer)
         if granted and not self._has_yielded:
             self._election_ms, self._has_yielded = core.clock.monotonic_ms(), True
         if granted and peer < core.node_id:
