@@ -59,7 +59,7 @@ class Poison(BrokerClients):
         publish = partial(self._publish, "all", JOBS, self._begin)
         self._until_ok(lambda node, ms: node.broker.set_topic(request(deadline_ms=ms)), publish)
 
-    def _publish(self, key: str, jobs: list[bytes], then: Callable[[], None]) -> None:
+    def _publish(self, key: str | None, jobs: list[bytes], then: Callable[[], None]) -> None:
         batch = PublishBatch(TOPIC)
         batch.idempotency_key = key
         for job in jobs:
@@ -134,7 +134,8 @@ class Poison(BrokerClients):
             self._pull_soon()
         self._drain()
         self._is_published = False
-        self._publish("late", LATE_JOBS, self._pull_together)
+        # A second key could exceed `dedupe_per_topic_max` for the whole window, and duplicates do no harm here.
+        self._publish(None, LATE_JOBS, self._pull_together)
         self._drain()
         self._is_draining = False
         dead = {each.message for each in messages_from(self._views(), f"{TOPIC}.dead", 0)}
