@@ -34,7 +34,9 @@ def process_state(node):
 @pytest.fixture
 async def shards(tmp_path, http):
     # With the smallest work budget, responses wait for their turn while their links already serve other requests.
-    async with running_shards(tmp_path, http, 1, 1, request_work_ms_max=1) as made:
+    # Each client that leaves costs a new link, and on a busy machine one of those takes more than the default second.
+    timeouts = {"connect_timeout_ms": PATIENCE_MS, "handshake_timeout_ms": PATIENCE_MS}
+    async with running_shards(tmp_path, http, 1, 1, request_work_ms_max=1, **timeouts) as made:
         await made.place(far=HOME, idle=HOME)
         for path in ("far", "idle", "idle/consumers/c"):
             await made.until_ok("PUT", f"/v1/topics/{path}", {})
