@@ -175,7 +175,6 @@ class RaftDriver:
         def disconnected() -> None:
             self.core.membership.lost(peer)
             self.core.pace.forget(peer)
-            self.voting.stop_awaiting(peer)
             self.replication.peer_disconnected(peer)
             self.installing.peer_lost(peer)
             self._inbox = collections.deque(item for item in self._inbox if item[0] != peer)

@@ -59,6 +59,8 @@ class Election:
         """Campaigns since the last leader."""
         self.passed_count = 0
         """Timeouts since the last leader at which this node did not ask for votes."""
+        self.voted_ms: int | None = None
+        """When this node last voted, for itself or another, unless there has been a leader since."""
         self.deadline_ms = 0
         self._timeout_ms = 0
         self._was_late = False
@@ -83,6 +85,7 @@ class Election:
         self.silences_count += self.leader_is_silent(self._now_ms())
         self._leader_heard_ms = self._now_ms()
         self._campaigns_count = self.passed_count = 0
+        self.voted_ms = None
         self._asks_term, self._has_given_way = 0, False
         # The timeout is reused, because a new random number would cost a system call for each frame.
         self._set_deadline(self._leader_heard_ms + self._timeout_ms)
@@ -168,3 +171,4 @@ class Election:
     def won(self) -> None:
         """Reset the back-off and the count of skipped timeouts, because this node has won the election."""
         self._campaigns_count = self.passed_count = 0
+        self.voted_ms = None

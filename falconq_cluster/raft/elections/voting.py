@@ -7,6 +7,7 @@ Rules:
 - Votes of members that do not count are ignored, and each voter counts once per term (S12).
 - A node under repair campaigns only to pass its entries on to an intact member that lacks them (P27).
 - A slow node lets the others campaign first, and leaves an election the time that its syncs need (P7).
+- A node that has voted starts no election that needs a slow voter, until that voter has had the time to vote too (P7).
 """
 
 from __future__ import annotations
@@ -47,10 +48,8 @@ class Voting:
 
         It may do so only once, because a node that can send but not receive requests pre-votes forever.
         """
-        self._awaited: dict[str, int] = {}
-        """The sync time of each slow member that granted the latest pre-vote, while its vote may still come."""
-        self._campaign_ms = 0
-        """When that pre-vote led to a campaign."""
+        self._paces: dict[str, int] = {}
+        """The sync time of each member that granted the open pre-vote."""
 
     # Asking.
 
@@ -77,7 +76,7 @@ class Voting:
         if is_installing or self._holds_back() or not self._may_campaign():
             core.election.let_pass()
             return
-        self._has_yielded, self._awaited = False, {}
+        self._has_yielded, self._paces = False, {}
         term = core.library.term + 1
         round_number = core.election.ask(term=term)
         if self._granted(core.node_id, round_number, term):
@@ -85,13 +84,10 @@ class Voting:
         core.send_to_others(PreVote(term, core.journal.last_index, core.journal.last_term, round_number))
 
     def _holds_back(self) -> bool:
-        """Whether a faster node than this one, or an election that waits for a slow disk, should get more time."""
+        """Whether a faster node, or an election that waits for this node's disk, should get more time."""
         core, disk = self._core, self._core.disk_health
         if len(core.membership.voters) == 1:
             return False
-        due_ms = self._campaign_ms + VOTER_SYNCS * max(self._awaited.values(), default=0)
-        if core.library.is_candidate and core.clock.monotonic_ms() < due_ms:
-            return True
         if (disk.is_suspect or core.pace.is_slow) and core.election.passed_count < SLOW_TIMEOUTS:
             return True
         sync_ms = min(disk.pace_ms(), HUNG_STALLS * core.times.sync_stall_ms)
@@ -111,17 +107,25 @@ class Voting:
         if core.library.leads or not core.membership.counts(peer):
             return
         if frame.term == core.library.term + 1:
-            if frame.pace_ms >= core.times.slow_margin_ms:
-                self._awaited[peer] = min(frame.pace_ms, HUNG_STALLS * core.times.sync_stall_ms)
-            self._granted(peer, frame.round, frame.term)
+            self._granted(peer, frame.round, frame.term, frame.pace_ms)
 
-    def _granted(self, voter: str, round_number: int, term: int) -> bool:
+    def _awaits_slow_voter(self) -> bool:
+        """Whether the fastest majority that granted needs a slow voter, which may still be syncing its last vote."""
+        core = self._core
+        sync_ms, voted_ms = sorted(self._paces.values())[core.membership.grants_needed() - 1], core.election.voted_ms
+        if sync_ms < core.times.slow_margin_ms or voted_ms is None:
+            return False
+        return core.clock.monotonic_ms() < voted_ms + VOTER_SYNCS * min(sync_ms, HUNG_STALLS * core.times.sync_stall_ms)
+
+    def _granted(self, voter: str, round_number: int, term: int, pace_ms: int = 0) -> bool:
         core = self._core
         count = core.election.grant_received(voter=voter, round_number=round_number, term=term)
-        if count < core.membership.grants_needed() or not self._may_campaign():
+        if count:
+            self._paces[voter] = pace_ms
+        if count < core.membership.grants_needed() or not self._may_campaign() or self._awaits_slow_voter():
             return False
         core.election.round_is_over()
-        self._election_ms = self._campaign_ms = core.clock.monotonic_ms()
+        self._note_vote()
         core.counters.campaigns += 1
         core.log("campaign_started", term=term, last_index=core.journal.last_index)
         core.library.campaign()
@@ -145,14 +149,8 @@ class Voting:
         """Count a vote for this node, once per voter and term."""
         core = self._core
         core.learn_time(frame)
-        if frame.term == core.library.term:
-            self.stop_awaiting(peer)
         if core.membership.counts(peer) and self._tally.is_new(voter=peer, term=frame.term):
             core.library.deliver(peer, {"type": "response_vote", "term": frame.term})
-
-    def stop_awaiting(self, peer: str) -> None:
-        """Stop waiting for the peer's vote: it has come, its connection is gone, or the peer wants a later election."""
-        self._awaited.pop(peer, None)
 
     # Granting.
 
@@ -167,8 +165,6 @@ class Voting:
             and self._is_up_to_date(frame.last_index, frame.last_term)
         )
         self._note_lagging_candidate(peer, frame)
-        if frame.term > core.library.term and core.library.is_candidate:
-            self.stop_awaiting(peer)
         if granted and not self._has_yielded:
             self._election_ms, self._has_yielded = core.clock.monotonic_ms(), True
         if granted and peer < core.node_id:
@@ -201,9 +197,14 @@ class Voting:
         """Send the library's vote once it is on disk."""
         core = self._core
         core.election.postpone()
-        self._election_ms, self._has_yielded = core.clock.monotonic_ms(), False
+        self._note_vote()
+        self._has_yielded = False
         log_time = core.log_time
         core.promise(peer, Vote(message["term"], log_time.now_ms(), log_time.counted_ms(), log_time.term))
+
+    def _note_vote(self) -> None:
+        """Record that this node votes now, for itself or for another."""
+        self._election_ms = self._core.election.voted_ms = self._core.clock.monotonic_ms()
 
     def _hears_leader(self) -> bool:
         return self._core.library.leads or self._core.election.hears_live_leader()
@@ -241,7 +242,8 @@ class Voting:
             return
         if core.pace.is_slow or not self._may_campaign():
             return
-        self._campaigns_for_transfer, self._election_ms = True, core.clock.monotonic_ms()
+        self._campaigns_for_transfer = True
+        self._note_vote()
         core.log("leadership_transferred", leader=core.library.leader, to=core.node_id, term=core.library.term + 1)
         core.library.campaign()
         core.request_step()
