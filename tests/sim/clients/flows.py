@@ -22,6 +22,7 @@ from falconq_cluster.machine.commands.append import Appended, AppendedMany
 from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.deliver import Leased, LeasedEach
 from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps, JobRef
+from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.delivery.flows import task_key
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import iter_records
@@ -214,6 +215,10 @@ class Flows(BrokerClients):
         self._stopped: set[str] = set()
         """The documents whose cancellation has taken effect."""
         self._letters: set[str] = set()
+        self._purged: set[str] = set()
+        """The documents that had pages at a purge."""
+        self._cut_off: set[str] = set()
+        """The parts of pages that were purged while they ran. They belong to no flow."""
         return super().watching_replay()
 
     def replayed(self, applied, operations, views) -> None:
@@ -224,7 +229,9 @@ class Flows(BrokerClients):
             elif getattr(operation, "topic", "") not in TOPICS:
                 continue
             elif isinstance(operation, ForwardSteps) and isinstance(result, Appended | AppendedMany):
-                self._forwarded(operation, [f"{index}.{result.first_id + n}" for n in range(result.count + 1)])
+                self._forwarded(operation, [f"{index}.{result.first_id + n}" for n in range(result.count + 1)], views)
+            elif isinstance(operation, Purge):
+                self._purged.update(self._steps)
             elif isinstance(operation, CancelFlow) and isinstance(result, Done):
                 job = JobRef(DOCUMENTS, operation.topic_number, operation.log_index, operation.number)
                 self._cancelled[next(name for name, own in self._ids.items() if str(own) == job.id)] = job
@@ -238,12 +245,19 @@ class Flows(BrokerClients):
         for letter in (
             views.peek(f"{PAGES}.dead", partition=0, offset=0, count=1000, bytes_max=1 << 40) if has_letters else ()
         ):
-            if letter.id not in self._letters and _document(_name(letter.message)) in was_cancelled:
+            if letter.id not in self._letters and self._flow_of(letter.message) in was_cancelled:
                 raise Violation(f"{letter.message} has become a dead letter after its flow was cancelled")
             self._letters.add(letter.id)
 
-    def _forwarded(self, operation: ForwardSteps, ids: list[str]) -> None:
-        document = _document(_name(next(iter_records(operation.append.parts[0].records)).message))
+    def _flow_of(self, body: bytes) -> str | None:
+        return None if _name(body) in self._cut_off else _document(_name(body))
+
+    def _forwarded(self, operation: ForwardSteps, ids: list[str], views: Views) -> None:
+        names = [_name(record.message) for part in operation.append.parts for record in iter_records(part.records)]
+        document, first = _document(names[0]), MessageId.of(ids[0])
+        if document in self._purged and views.jobs(0).follow(PAGES, first.log_index, first.number, None) is None:
+            self._cut_off.update(names)
+            return
         if document in self._cancelled:
             raise Violation(f"document {document} has forwarded after its cancellation")
         if operation.topic == DOCUMENTS:
@@ -268,7 +282,7 @@ class Flows(BrokerClients):
 
     def _check_starts(self, leased: Leased, views: Views) -> None:
         for message in views.read_ranges(leased.topic, [each.messages for each in leased.ranges]):
-            document = _document(_name(message.message))
+            document = self._flow_of(message.message)
             if leased.topic == FINALS and document not in self._released:
                 raise Violation(f"{message.message} has started before its release")
             if document in self._stopped:
