@@ -5,6 +5,8 @@ reserve. The nodes recognise it by the header `Use-Reserve`, which releases befo
 
 Rules:
 - A publish has the header if its call is built inside `use_reserve`. A producer builds its calls when it sends.
+- A handler may also publish through a thread that can't be traced to it. Once that has failed a job for lack of room,
+  the worker lends its header to the whole process, for that topic and while it has running jobs (`Loan`).
 - The header names the job's topic and consumer, so that the nodes can tell which consumer waits for room in which
   topic.
 - Beyond the reserve, the publish is refused like any other. Its sender keeps its lease, and tries again for as long
@@ -22,6 +24,9 @@ from contextvars import Context, ContextVar
 from functools import cache, partial, wraps
 from types import MethodType
 from typing import Any
+from weakref import WeakValueDictionary
+
+from falconq_cluster.client.errors import ProblemError
 
 reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_headers", default={})  # noqa: B039
 """The headers that publishes carry in this context. Nobody changes the default."""
@@ -30,6 +35,28 @@ reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_hea
 def headers_for(source: tuple[str, str] | None) -> dict[str, str]:
     """Returns the headers for a job of this topic and consumer, or of unknown ones."""
     return {"Use-Reserve": "/".join(source) if source and all(source) else "true"}
+
+
+class Loan:
+    """A worker's header, for the publishes of its handlers that are made in other contexts."""
+
+    def __init__(self, headers: Mapping[str, str], has_running_jobs: Callable[[], bool]) -> None:
+        self.headers, self.has_running_jobs = headers, has_running_jobs
+
+    def cover(self, refusal: ProblemError) -> None:
+        """Covers the topic of a publish that was refused as new work, although it has failed one of the jobs."""
+        if topic := refusal._new_work_topic:  # noqa: SLF001
+            _loans[topic] = self
+
+
+_loans = WeakValueDictionary[str, Loan]()
+
+
+def headers_of_publish(topic: str) -> Mapping[str, str]:
+    """Returns the header of a publish to this topic that is built now, or no header if it is new work."""
+    if not (headers := reserve_headers.get()) and (loan := _loans.get(topic)) and loan.has_running_jobs():
+        return loan.headers
+    return headers
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache, partial
 from http import HTTPStatus
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, TypedDict, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -34,11 +34,12 @@ from falconq_cluster.client.calls.building import (
 )
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
-from falconq_cluster.client.reserve import reserve_headers
+from falconq_cluster.client.reserve import headers_of_publish
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
 from falconq_cluster.client.values import Duration, Key, Moment, key_text, milliseconds, rfc3339
 
 log = logging.getLogger("falconq.client")
+T = TypeVar("T")
 
 MINIMAL = {"Prefer": "return=minimal"}
 LINES = {"Content-Type": "application/x-ndjson"}
@@ -179,13 +180,8 @@ def publish(
         partition=partition,
         expected_last_offset=expected_last_offset,
     )
-    return Call(
-        "POST",
-        path("v1", "topics", topic, "messages"),
-        _published,
-        encode_message(new),
-        {**JSON, **key_header(idempotency_key), **reserve_headers.get()},
-    )
+    target = path("v1", "topics", topic, "messages")
+    return _publish_call(topic, target, _published, encode_message(new), {**JSON, **key_header(idempotency_key)})
 
 
 def publish_batch(
@@ -199,7 +195,7 @@ def publish_batch(
     return _Batch(topic).call(
         path("v1", "topics", topic, "messages:batch", atomic=atomic or None),
         _encode_messages(messages),
-        {**JSON, **key_header(idempotency_key), **reserve_headers.get()},
+        {**JSON, **key_header(idempotency_key)},
     )
 
 
@@ -217,7 +213,7 @@ def publish_bytes(
     return _Batch(topic).call(
         path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
         b"".join(_BINARY_RECORD.pack(1 + len(each), _NO_KEY, _NO_HEADERS) + each for each in payloads),
-        {**COMPACT, **key_header(idempotency_key), **reserve_headers.get()},
+        {**COMPACT, **key_header(idempotency_key)},
     )
 
 
@@ -274,12 +270,12 @@ def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int
     With an idempotency `key`, the batch is atomic and is stored once. Without one, each message succeeds or fails
     alone, and a retry after an unknown outcome may store it twice.
     """
-    return Call(
-        "POST",
+    return _publish_call(
+        topic,
         path("v1", "topics", topic, "messages:batch", atomic=True if key else None),
         _nothing_failed if key else _failures,
         lines,
-        {**LINES, **MINIMAL, **({"Idempotency-Key": key} if key else {}), **reserve_headers.get()},
+        {**LINES, **MINIMAL, **({"Idempotency-Key": key} if key else {})},
         is_traced=False,  # The request carries messages of many spans.
     )
 
@@ -301,8 +297,7 @@ def publish_unique_lines(topic: str, lines: Sequence[bytes], stored: set[int]) -
         return failures
 
     target = path("v1", "topics", topic, "messages:batch")
-    headers = {**LINES, **key_header(None), **reserve_headers.get()}
-    return Call("POST", target, read, b"\n".join(lines), headers, is_traced=False)
+    return _publish_call(topic, target, read, b"\n".join(lines), {**LINES, **key_header(None)}, is_traced=False)
 
 
 def consume(
@@ -385,6 +380,13 @@ _read_page = reads_messages(Page, "messages")
 _decode_published: Callable[[Any], Published] = partial(msgspec.convert, type=Published)
 
 
+def _publish_call(
+    topic: str, target: str, read: Callable[[Reply], T], content: bytes, headers: Mapping[str, str], **more: Any
+) -> Call[T]:
+    reserve = headers_of_publish(topic)
+    return Call("POST", target, read, content, {**headers, **reserve}, new_work_topic="" if reserve else topic, **more)
+
+
 def _published(reply: Reply) -> Published:
     published = msgspec.json.decode(reply.body, type=Published)
     return replace(published, index=reply.headers.get("falconq-index", ""))
@@ -403,18 +405,22 @@ class _Batch:
     """Repeats a batch while a node's trouble has failed some messages. With the same key, a retry stores only those."""
 
     def __init__(self, topic: str) -> None:
-        self._topic = topic
+        self._topic, self._new_work_topic = topic, ""
         self._results: list[Published | ProblemError] = []
 
     def call(self, target: str, content: bytes, headers: Mapping[str, str]) -> Call[list[Published | ProblemError]]:
-        return Call("POST", target, self._read, content, headers, salvage=self._salvage)
+        call = _publish_call(self._topic, target, self._read, content, headers, salvage=self._salvage)
+        self._new_work_topic = call.new_work_topic
+        return call
 
     def _read(self, reply: Reply) -> list[Published | ProblemError]:
         latest = _results(reply)
         self._results = list(map(_after_retry, self._results, latest)) or latest
         for known, result in zip(self._results, latest, strict=True):
-            if isinstance(known, ProblemError) and isinstance(result, ProblemError) and _is_trouble(result):
-                raise result
+            if isinstance(known, ProblemError) and isinstance(result, ProblemError):
+                result._new_work_topic = self._new_work_topic  # noqa: SLF001
+                if _is_trouble(result):
+                    raise result
         return _logged(self._topic, self._results)
 
     def _salvage(self, error: ProblemError) -> list[Published | ProblemError] | None:

@@ -33,7 +33,7 @@ from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound, UnknownOutcome
 from falconq_cluster.client.identity import with_header, worker_header
-from falconq_cluster.client.reserve import headers_for
+from falconq_cluster.client.reserve import Loan, headers_for
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.waiting import results_of_awaited
@@ -112,9 +112,10 @@ class Engine:
         self._reserve_headers = headers_for(None if self._is_spread else self.source)
         self._unanswered: list[str] = []
         """The ids of pulls whose responses were lost. The next pulls reuse them, to get any jobs that were leased."""
+        loan = Loan(self._reserve_headers, lambda: bool(self.runner.running))
         duty = Duty(
             handle=handle,
-            conclude=partial(conclude, self.source.topic, self.suspects),
+            conclude=partial(conclude, self.source.topic, self.suspects, loan),
             on_ended=partial(self._call, self.collect),
             host=host,
             count=options.concurrency,

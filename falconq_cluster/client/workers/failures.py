@@ -13,6 +13,7 @@ import time
 import traceback
 from contextlib import suppress
 
+from falconq_cluster.client.reserve import Loan
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
 from falconq_cluster.client.workers.outcomes import (
     CHOSEN_OUTCOMES,
@@ -50,14 +51,14 @@ class Sweeper:
             self._next_at = started_at + (time.thread_time() - cpu_s) / COLLECTION_SHARE
 
 
-def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | None) -> BaseException | None:
+def conclude(topic: str, suspects: Suspects, loan: Loan, work: Work, raised: Exception | None) -> BaseException | None:
     """Logs the errors that a handler has raised or passed to `Job.fail`, and frees their frames.
 
     Returns the outcome for the `raised` exception, or None if the handler has raised none.
     """
     if isinstance(raised, Cancelled) and any(job.is_cancelled for job in jobs_of(work)):
         _clear_frames(raised)
-        conclude(topic, suspects, work, None)
+        conclude(topic, suspects, loan, work, None)
         return Released()  # This ends a cancelled job, and costs the others of its batch no try.
     errors: dict[int, tuple[Exception, Job]] = {}  # The jobs of a batch may share an error.
     for job in sorted(jobs_of(work), key=lambda job: job.is_cancelled):
@@ -72,6 +73,7 @@ def conclude(topic: str, suspects: Suspects, work: Work, raised: Exception | Non
         context = job.__dict__.pop("context", None) or contextvars.copy_context()
         is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
         if refusal := refusal_for_room(error):
+            loan.cover(refusal)
             text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"
             # The traceback shows any other error that the refusal has led to, or has hidden.
             is_plain = error is refusal and refusal.__context__ is None
