@@ -13,7 +13,7 @@ such as a forward. If it were refused like new work, a full cluster could never 
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
 - A final job fails without the results of its steps, so no limit leaves those out. They count as outcomes, and so hold
-  back further steps. Those of a flow whose final job already waits go on up to `OVERRUN_FACTOR_MAX`.
+  back further flows. They never hold back a flow whose final job already waits, since only its end frees them.
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
 
@@ -34,8 +34,8 @@ NEARLY_EMPTY_SHARE = 16
 OVERRUN_FACTOR_MAX = 4
 """The multiple of a limit at which the exceptions for accepted work end.
 
-If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait. If the jobs themselves exceed
-it, accepted work no longer passes just because it frees as much as it adds.
+If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait unless a final job awaits it. If
+the jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds.
 """
 
 
@@ -62,6 +62,10 @@ class Usage(NamedTuple):
 
     It is 0 while no mark is set, and None for a limit that keeps no mark.
     """
+
+    @property
+    def is_overrun(self) -> bool:
+        return self.remains > OVERRUN_FACTOR_MAX * self.most
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
@@ -119,7 +123,7 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     most, used = usage.most, usage.used
     if used - freed + added <= most:
         return True
-    if usage.remains > OVERRUN_FACTOR_MAX * most:
+    if usage.is_overrun and not claim.is_awaited:
         return False  # A chain of jobs could otherwise leave outcomes and dead letters without end.
     half = _reserve(most, claim) // 2
     above = usage.above_mark if claim.is_circular and claim.is_accepted else None

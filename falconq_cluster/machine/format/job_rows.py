@@ -181,6 +181,8 @@ class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_cancelled: bool = False
     final: JobRef | None = None
     """The latest final job for which no other one waits."""
+    has_parallel_finals: bool = False
+    """Whether `final` has ever replaced one that could still run, so that its end need not be the flow's."""
 
 
 class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -22,7 +22,7 @@ from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
 from falconq_cluster.machine.operations.retention import left_for, levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
-from falconq_cluster.machine.room import Claim, Usage, fits
+from falconq_cluster.machine.room import NEW_WORK, Claim, Usage, fits
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
 from falconq_cluster.machine.transaction import Transaction
@@ -59,6 +59,13 @@ def refusal_of_awaiting(topic: TopicState | None) -> Refused | None:
     if topic is None or topic.config.overflow == REJECT or has_room_for_results(topic):
         return None
     return _refusal_of_outcomes(topic)
+
+
+def refusal_of_overrun(tx: Transaction, topic: TopicState | None) -> Refused | None:
+    """Returns a refusal if what ended jobs have left is so much that the topic takes only the steps of begun flows."""
+    if topic is not None and any(each.is_overrun for each in _refusing_limits(tx.state, topic)):
+        return _refusal(tx, topic, (), 0, NEW_WORK)
+    return refusal_of_awaiting(topic)
 
 
 def above_mark(state: State, topic: TopicState) -> tuple[int, int]:
@@ -119,8 +126,12 @@ def fullest(state: State, topic: TopicState) -> Usage | None:
     """Returns the usage of the topic's fullest limit among those that refuse publishes, or None if it has none."""
     if topic.is_dead_letters:
         return None  # Dead letters enter it whatever its limits are.
+    return max(_refusing_limits(state, topic), key=lambda each: (each.used << 32) // each.most, default=None)
+
+
+def _refusing_limits(state: State, topic: TopicState) -> list[Usage]:
     usages = [stored_usage(topic), *(_usages(state, topic, 0) if topic.config.overflow == REJECT else ())]
-    return max((each for each in usages if each.most), key=lambda each: (each.used << 32) // each.most, default=None)
+    return [each for each in usages if each.most]
 
 
 def _usages(

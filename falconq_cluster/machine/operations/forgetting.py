@@ -280,7 +280,8 @@ def _sweep_timer(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> 
     row = tx.job_pages.read(page_key := keys.job_key(keys.JOBS, topic.number, timer.log_index, page), JobsRow)
     if timer.kind == KeptKind.RESULT:
         job = row.job(timer.number)
-        spared, read_count = in_open_flows(tx, topic, (timer.log_index, page), 0 if job is None else job.members)
+        members = 0 if job is None else job.members
+        spared, read_count = in_open_flows(tx, topic, (timer.log_index, page), members, is_result=True)
         is_deleted = job is None or (not spared and _was_stored_before(tx, topic, sweep, timer, job))
         cost += read_count + len(rows.get(key) or b"") // _BYTES_PER_KEY
     elif timer.kind == KeptKind.PAGE and row.runs and row.is_finished and timer.until_ms > tx.elapsed_ms:

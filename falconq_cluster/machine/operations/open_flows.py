@@ -14,23 +14,32 @@ _READS_MAX = 32
 """A final job with so many consumers or redrives that it needs more reads than this is taken to be unfinished."""
 
 
-def in_open_flows(tx: Transaction, topic: TopicState, page: tuple[int, int], members: int) -> tuple[int, int]:
-    """Returns those of the page's jobs in the bit mask `members` that must stay, and the number of rows read."""
+def in_open_flows(
+    tx: Transaction, topic: TopicState, page: tuple[int, int], members: int, *, is_result: bool = False
+) -> tuple[int, int]:
+    """Returns those of the page's jobs in the bit mask `members` that must stay, and the number of rows read.
+
+    No row tells when a flow with parallel final jobs has ended. So its jobs stay for their whole time, which lets
+    callers follow and cancel it, and only results go early.
+    """
     if not tx.has_flows or not members:
         return 0, 0
     pages_before = len(tx.job_pages)
     facts = tx.job_pages.read(facts_key(topic, page[0], page[1] << PAGE_BITS), FactsRow)
-    finals = [(1 << member, state.final) for member, state in facts.flow_states]
-    for own, flow in facts.flows:
-        finals += [(own, flow.final), (own, state_of(tx, flow.first).final)] if own & members else []
+    flows = [(own, flow) for own, flow in facts.flows if own & members]
+    states = [(1 << member, state) for member, state in facts.flow_states]
+    states += [(own, state_of(tx, flow.first)) for own, flow in flows]
     spared = 0
-    for own, final in finals:
-        if own & members & ~spared and final is not None and _may_run(tx, final):
+    for own, state in states:
+        if state.has_parallel_finals and not is_result:
+            spared |= own & members
+    for own, final in [(own, flow.final) for own, flow in flows] + [(own, state.final) for own, state in states]:
+        if own & members & ~spared and final is not None and may_run(tx, final):
             spared |= own & members
     return spared, len(tx.job_pages) - pages_before
 
 
-def _may_run(tx: Transaction, final: JobRef) -> bool:
+def may_run(tx: Transaction, final: JobRef) -> bool:
     """Whether the job has not ended for some consumer, or is dead and may be retried."""
     if (topic := topic_of(tx.state, final)) is None:
         return False

@@ -54,10 +54,10 @@ class Album:
         self.token = self.client.create_token(f"{self.albums}-w", roles, quotas=quotas).token
         return Client(self.urls, token=self.token, timeout_s=DEADLINE_SECONDS)
 
-    def post_forward(self, job):
+    def post_forward(self, job, topic=None):
         """Sends a forward with a final job once, with the token of `as_worker`, and returns the response's status."""
-        body = {"ack": [job.lease.id], "topic": self.photos, "messages": [{"message": 0}]}
-        body["finalJob"] = {"topic": self.photos, "job": {"message": "z" * 9000}}
+        body = {"ack": [job.lease.id], "topic": topic or self.photos, "messages": [{"message": 0}]}
+        body["finalJob"] = {"topic": topic or self.photos, "job": {"message": "z" * 9000}}
         url = f"{self.nodes[self.client.cluster().leader].url}/v1/topics/{self.albums}/consumers/c/forward"
         return urllib3.request(
             "POST",
@@ -331,17 +331,50 @@ def test_results_that_a_final_job_awaits_exceed_a_limit_and_further_flows_wait_f
     wait_for("there is room again", lambda: album.post_forward(following) == 200)
 
 
-def test_the_results_of_a_flow_hold_back_its_own_forwards_only_at_four_times_the_limit(album):
-    album.client.put_topic(album.photos, {"quotas": {"storedBytes": 10_000}})
-    album.client.publish(album.albums, "album", keep_outcome_ms="1h")
-    [job] = album.take(album.albums)
-    album.client.forward(album.albums, "c", [job.lease.id], album.albums, range(5), final_job=(album.zips, "zip"))
-    *parts, last = album.take(album.albums, 5)
-    for part in parts:
-        album.forward(album.albums, part, [0])
-        album.take(album.photos)[0].ack(result="x" * 10_000)
-    with album.as_worker({}):
-        assert album.post_forward(last) == 429
+@pytest.mark.parametrize("limit", ["retention", "dropping", "quota", "token"])
+def test_results_in_a_later_stage_hold_back_further_flows_and_never_their_own(album, limit):
+    most, result = 1 << 20, "x" * 60_000
+    settings = {
+        "retention": {"retention": {"bytes": most}},
+        "dropping": {"workQueue": False, "retention": {"bytes": most}, "overflow": "drop-oldest"},
+        "quota": {"quotas": {"storedBytes": most}},
+    }
+    album.client.put_topic(album.photos, settings.get(limit, {}))
+    album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
+    first, following = album.take(album.albums, 2)
+    with album.as_worker({"storedBytes": most} if limit == "token" else {}) as client:
+        client.forward(album.albums, "c", [first.lease.id], album.albums, range(9), final_job=(album.zips, "zip"))
+        for part in album.take(album.albums, 9):
+            client.forward(album.albums, "c", [part.lease.id], album.photos, range(10))
+            photos = album.take(album.photos, 10)
+            client.settle(album.photos, "c", complete=[Completion(each.lease.id, result) for each in photos])
+    assert album.run_final() == [result] * 90
+    if limit != "token":  # A token's quota covers all stages, and its nodes learn of results a little later.
+        assert album.post_forward(following, album.albums) == 429
+    wait_for(
+        "there is room again",
+        lambda: [album.client.delete_outcomes(album.photos)] and album.post_forward(following, album.albums) == 200,
+    )
+
+
+@pytest.mark.parametrize("ended", [0, 1])
+def test_deleting_outcomes_leaves_a_flow_that_can_be_cancelled_until_all_its_final_jobs_have_ended(album, ended):
+    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    album.client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], album.albums, [0, 1])
+    for part in album.take(album.albums, 2):
+        album.forward(album.albums, part, [part.message], final_job=(album.zips, "zip"))
+    photos = album.take(album.photos, 2)
+    album.complete(photos[ended])
+    assert album.run_final() == [ended]
+    photos[1 - ended].release()
+    other = album.client.publish(album.albums, "other", keep_outcome_ms="1d").id
+    album.complete(*album.take(album.albums))
+    wait_for(
+        "it is deleted",
+        lambda: [album.client.delete_outcomes(album.albums)] and is_forgotten(album.client, album.albums, other),
+    )
+    album.cancel(first)
+    assert not album.client.pull(album.photos, "c")
 
 
 def test_no_step_of_a_cancelled_flow_starts_even_if_no_job_leads_to_it_any_more(album):

@@ -167,10 +167,10 @@ ROWS = [
         job_rows.FactsRow(
             7,
             flows=((3, job_rows.Flow(_JOB, 6, _JOB, True)),),
-            flow_states=((1, job_rows.FlowState(6, 2, 1, True, _JOB)),),
+            flow_states=((1, job_rows.FlowState(6, 2, 1, True, _JOB, True)),),
             awaited=((0, job_rows.Awaited(None, (1, 0))),),
         ),
-        "0197079090909192039494a1740907020694a174090702c391920195060201c394a17409070291920092c0920100",
+        "0197079090909192039494a1740907020694a174090702c391920196060201c394a174090702c391920092c0920100",
     ),
     (
         job_rows.NotesRow(steps=job_rows.Steps.of(_JOB), links=job_rows.Links((1, 0), _JOB, True)),

@@ -90,6 +90,7 @@ def _forward_kept(
         final = forward.add_final(result)
         _acknowledge(tx, operation, operation.workers if isinstance(operation, ForwardJobs) else {})
         forward.link(result, final)
+        forward.note_overrun()
     return result
 
 

@@ -22,13 +22,15 @@ from falconq_cluster.machine.delivery.flows import (
     published_as,
     put_state,
     state_of,
+    topic_of,
 )
 from falconq_cluster.machine.delivery.outcomes import keep_longer
 from falconq_cluster.machine.format.job_rows import Awaited, Flow, FlowTaskRow, JobRun, Links, Steps
-from falconq_cluster.machine.operations.admission import refusal_of_awaiting
+from falconq_cluster.machine.operations.admission import refusal_of_awaiting, refusal_of_overrun
 from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
+from falconq_cluster.machine.operations.open_flows import may_run
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
@@ -56,7 +58,7 @@ def kept_like(tx: Transaction, append: AppendMany, jobs: Iterable[JobRun], least
 class KeptForward:
     """Checks and applies the flows, final job and links of one forward, whose leases are known to be valid.
 
-    Only `add_final` and `link` change the state.
+    Only `add_final`, `link` and `note_overrun` change the state.
     """
 
     def __init__(self, tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]) -> None:
@@ -122,7 +124,7 @@ class KeptForward:
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
         job = self._jobs[0]
         if refusal is None and not self.is_awaited:
-            refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic))
+            refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic)) or self._refusal_of_later_stage()
         if refusal is not None or flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
             return refusal
         # If the final job goes to the forwarding job's own topic, the write is circular and gets extra room. Refusing
@@ -130,6 +132,14 @@ class KeptForward:
         tx.claim = replace(claim, is_circular=target is self._topic)
         refusal, tx.claim = refusal_of_more(tx, target, 1) or refusal_of_room(tx, final, target), claim
         return refusal
+
+    def _refusal_of_later_stage(self) -> Refused | None:
+        """Holds back a flow whose later steps would go where earlier flows have overrun a limit."""
+        tx = self._tx
+        first = topic_of(tx.state, self._flows[0].first)
+        if first is None or (refusal := refusal_of_overrun(tx, tx.state.topics.get(first.overrun_topic))) is None:
+            return None
+        return replace(refusal, detail=f"{refusal.detail}; until then, further flows of topic {first.name!r} wait")
 
     def _shared_flow(self) -> Flow | None:
         """Returns the flow of steps that several jobs forward together, or None unless all the jobs are in one flow."""
@@ -162,7 +172,9 @@ class KeptForward:
         steps = None if self._is_only_final else self._steps_of(appended)
         if final is not None and (flow := self._flows[0]).final is None:
             self._flows[0] = replace(flow, final=final)
-            self._states[flow.first] = replace(self._states[flow.first], final=final)
+            state = self._states[flow.first]
+            is_parallel = state.has_parallel_finals or (state.final is not None and may_run(tx, state.final))
+            self._states[flow.first] = replace(state, final=final, has_parallel_finals=is_parallel)
         places: dict[int, list[int]] = {}
         for lease, place in zip(self._sources, self._order or range(self._count), strict=False):
             places.setdefault(lease, []).append(place)
@@ -184,6 +196,18 @@ class KeptForward:
                 note_awaited(tx, final, Awaited(steps, order))
         for first, count in self._step_counts().items():
             put_state(tx, first, replace(self._states[first], step_count=self._states[first].step_count + count))
+
+    def note_overrun(self) -> None:
+        """Notes in the topic where a flow began that its steps overrun a limit, or that further flows pass again."""
+        tx, target = self._tx, self.append.topic
+        if not self.is_awaited and self._final is not None:
+            target = ""
+        elif not self.is_awaited or refusal_of_overrun(tx, tx.state.topics[target]) is None:
+            return
+        for first in self._states:
+            if (topic := topic_of(tx.state, first)) is not None and topic.overrun_topic != target:
+                topic.overrun_topic = target
+                tx.topic_changed(topic)
 
     def _steps_of(self, appended: Appended | AppendedMany) -> Steps:
         target = self._tx.state.topics[appended.topic]

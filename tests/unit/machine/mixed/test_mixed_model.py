@@ -178,6 +178,6 @@ def test_gaps_are_joined_after_a_cursor_has_caught_up_with_its_taken_messages():
 )
 def test_the_model_notices_a_flow_that_loses_a_result_or_its_cancellation(monkeypatch, guard, verdict, seed, finding):
     """`seed` finds it at once today. After a change of the generators, a later one does."""
-    monkeypatch.setattr(f"falconq_cluster.machine.{guard}", lambda *_: verdict)
+    monkeypatch.setattr(f"falconq_cluster.machine.{guard}", lambda *_, **__: verdict)
     with pytest.raises(AssertionError, match=finding):
         list(map(FlowRun.run, map(FlowRun, range(seed, 900, 10))))

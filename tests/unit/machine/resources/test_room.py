@@ -1,6 +1,7 @@
 """The rule for room, with a limit of 160 and a reserve of 80."""
 
 import pytest
+from msgspec.structs import replace
 
 from falconq_cluster.machine.room import NEW_WORK, Claim, Usage, count_that_fits, fits, leases_that_fit
 
@@ -59,6 +60,10 @@ def test_what_ended_jobs_have_left_holds_up_the_jobs_under_the_same_limit_only_a
     assert filled_by(FORWARD, remains=641) == 641
     assert not fits(Usage(MOST, 651, 10, 641), 5, FORWARD, freed=5)
     assert filled_by(ACCEPTED, remains=300) == 300
+
+
+def test_what_ended_jobs_have_left_never_holds_up_a_forward_that_a_final_job_awaits():
+    assert filled_by(replace(ACCEPTED, is_awaited=True), remains=6400) == 6400 + 200
 
 
 def test_a_claim_frees_nothing_under_a_limit_that_does_not_cover_its_source():
