@@ -118,7 +118,7 @@ kube-chaos: ## Chaos Mesh's kills, or the files in ARGS, on Kubernetes under the
 
 ##@ Long checks
 
-release-check: $(VENV)/.installed ## Every stage of CI, and all long checks with fresh seeds, in about two hours; needs root
+release-check: $(VENV)/.installed ## Every stage of CI, and all long checks with fresh seeds, in about three hours; needs root
 	$(BIN)/python -m tests.release_check $(ARGS)
 
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on; fails if a feature never ran
