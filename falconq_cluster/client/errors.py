@@ -27,8 +27,8 @@ class ProblemError(FalconQError):
     """
 
     kind: ClassVar[str] = "internal"
-    _new_work_topic = ""
-    """The topic of the refused publish, if that did not ask for the reserve (`reserve.Loan`)."""
+    _sender: tuple[str, int] | None = None
+    """The topic and the thread of the refused publish, if that did not ask for the reserve (`reserve.Loan`)."""
 
     def __init__(
         self, message: str, *, code: ErrorCode | None = None, details: Mapping[str, Any] | None = None

@@ -6,7 +6,7 @@ reserve. The nodes recognise it by the header `Use-Reserve`, which releases befo
 Rules:
 - A publish has the header if its call is built inside `use_reserve`. A producer builds its calls when it sends.
 - A handler may also publish through a thread that can't be traced to it. Once that has failed a job for lack of room,
-  the worker lends its header to the whole process, for that topic and while it has running jobs (`Loan`).
+  the worker lends its header to that thread, for that topic and while it has running jobs (`Loan`).
 - The header names the job's topic and consumer, so that the nodes can tell which consumer waits for room in which
   topic.
 - Beyond the reserve, the publish is refused like any other. Its sender keeps its lease, and tries again for as long
@@ -44,17 +44,17 @@ class Loan:
         self.headers, self.has_running_jobs = headers, has_running_jobs
 
     def cover(self, refusal: ProblemError) -> None:
-        """Covers the topic of a publish that was refused as new work, although it has failed one of the jobs."""
-        if topic := refusal._new_work_topic:  # noqa: SLF001
-            _loans[topic] = self
+        """Covers the thread and topic of a publish that was refused as new work, although a job needed it."""
+        if sender := refusal._sender:  # noqa: SLF001
+            _loans[sender] = self
 
 
-_loans = WeakValueDictionary[str, Loan]()
+_loans = WeakValueDictionary[tuple[str, int], Loan]()
 
 
-def headers_of_publish(topic: str) -> Mapping[str, str]:
-    """Returns the header of a publish to this topic that is built now, or no header if it is new work."""
-    if not (headers := reserve_headers.get()) and (loan := _loans.get(topic)) and loan.has_running_jobs():
+def headers_of_publish(sender: tuple[str, int]) -> Mapping[str, str]:
+    """Returns the header of a publish that is built now, by its topic and its thread's id. New work has none."""
+    if not (headers := reserve_headers.get()) and (loan := _loans.get(sender)) and loan.has_running_jobs():
         return loan.headers
     return headers
 

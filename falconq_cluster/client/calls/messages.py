@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import logging
 import struct
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -383,8 +384,8 @@ _decode_published: Callable[[Any], Published] = partial(msgspec.convert, type=Pu
 def _publish_call(
     topic: str, target: str, read: Callable[[Reply], T], content: bytes, headers: Mapping[str, str], **more: Any
 ) -> Call[T]:
-    reserve = headers_of_publish(topic)
-    return Call("POST", target, read, content, {**headers, **reserve}, new_work_topic="" if reserve else topic, **more)
+    reserve = headers_of_publish(sender := (topic, threading.get_ident()))
+    return Call("POST", target, read, content, {**headers, **reserve}, sender=None if reserve else sender, **more)
 
 
 def _published(reply: Reply) -> Published:
@@ -405,12 +406,13 @@ class _Batch:
     """Repeats a batch while a node's trouble has failed some messages. With the same key, a retry stores only those."""
 
     def __init__(self, topic: str) -> None:
-        self._topic, self._new_work_topic = topic, ""
+        self._topic = topic
+        self._sender: tuple[str, int] | None = None
         self._results: list[Published | ProblemError] = []
 
     def call(self, target: str, content: bytes, headers: Mapping[str, str]) -> Call[list[Published | ProblemError]]:
         call = _publish_call(self._topic, target, self._read, content, headers, salvage=self._salvage)
-        self._new_work_topic = call.new_work_topic
+        self._sender = call.sender
         return call
 
     def _read(self, reply: Reply) -> list[Published | ProblemError]:
@@ -418,7 +420,7 @@ class _Batch:
         self._results = list(map(_after_retry, self._results, latest)) or latest
         for known, result in zip(self._results, latest, strict=True):
             if isinstance(known, ProblemError) and isinstance(result, ProblemError):
-                result._new_work_topic = self._new_work_topic  # noqa: SLF001
+                result._sender = self._sender  # noqa: SLF001
                 if _is_trouble(result):
                     raise result
         return _logged(self._topic, self._results)
