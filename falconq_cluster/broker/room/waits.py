@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.operations.admission import LATER_STAGE
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, REMEMBERED_KEYS, STORED_BYTES
 from falconq_cluster.machine.operations.topics import TOPICS_MAX
 
@@ -33,7 +34,7 @@ class RoomWait(msgspec.Struct, frozen=True, gc=False):
     """
 
     target: str
-    """The topic that is written."""
+    """The topic that is written, or the later stage of a flow for whose room the write waits."""
     limit: str
     """The name of the limit that refuses the writes, such as `retention` or `disk_low_bytes`. See `limit_of`."""
     source: tuple[str, str] | None
@@ -69,6 +70,7 @@ class RoomWaits:
     def note(self, target: str, error: FalconQError, source: tuple[str, str] | None = None) -> None:
         """Records that a write into `target` waits, if `error` refused it for lack of room."""
         if (limit := limit_of(error)) is not None:
+            target = str(error.details.get(LATER_STAGE, target))
             wait = self._add(RoomWait(target, limit, source, error.message, self._clock.wall_ms()))
             if wait is not None and len(self._unannounced) < WAITS_MAX:
                 self._unannounced[target, limit, source] = wait

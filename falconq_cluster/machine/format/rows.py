@@ -414,8 +414,8 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The number of its `UniqueRow`s of superseded jobs. Pulls look for such jobs only if this is not 0."""
     has_flow_jobs: bool = False
     """Whether it has ever had a step, or a cancelled first job. Only then do pulls look for cancelled flows."""
-    overrun_topic: str = ""
-    """The topic to which one of its flows has forwarded steps although outcomes overran it. Further flows wait."""
+    overrun_topics: tuple[str, ...] = ()
+    """The topics to which its flows have forwarded steps although outcomes overran them. Further flows wait."""
 
     @property
     def later_settings(self) -> LaterTopicSettings:

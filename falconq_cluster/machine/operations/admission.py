@@ -29,6 +29,8 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
 
 TOPIC_FULL = "topic_full"
+LATER_STAGE = "laterStage"
+"""The detail of a refusal that names the topic without room, if that is not the one which is written."""
 
 
 def refusal_of_full(

@@ -357,6 +357,32 @@ def test_results_in_a_later_stage_hold_back_further_flows_and_never_their_own(al
     )
 
 
+def test_each_overrun_stage_holds_back_a_flow_that_begins_with_only_a_final_job(album):
+    def begin(job):
+        return brief.forward(album.albums, "c", [job.lease.id], album.zips, [], final_job=(album.zips, "zip"))
+
+    def stage_that_refuses(job):
+        with pytest.raises(QuotaExceeded) as refusal:
+            begin(job)
+        return refusal.value.details["laterStage"]
+
+    stages = album.photos, f"{album.albums}.scans"
+    for stage in stages:
+        album.client.put_topic(stage, {"workQueue": True, "quotas": {"storedBytes": 10_000}})
+    album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
+    first, following = album.take(album.albums, 2)
+    with Client(album.urls, token=ADMIN, timeout_s=3) as brief:
+        begin(first)
+        for stage in stages * 2:
+            [final] = album.take(album.zips)
+            album.client.forward(album.zips, "c", [final.lease.id], stage, [0], final_job=(album.zips, "zip"))
+            album.take(stage)[0].ack(result="x" * 50_000)
+        for stage in stages:
+            assert stage_that_refuses(following) == stage
+            album.client.put_topic(stage, {"quotas": {"storedBytes": 1_000_000}})
+    album.client.forward(album.albums, "c", [following.lease.id], album.zips, [], final_job=(album.zips, "zip"))
+
+
 @pytest.mark.parametrize("ended", [0, 1])
 def test_deleting_outcomes_leaves_a_flow_that_can_be_cancelled_until_all_its_final_jobs_have_ended(album, ended):
     first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id

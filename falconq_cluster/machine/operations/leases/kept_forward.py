@@ -26,7 +26,7 @@ from falconq_cluster.machine.delivery.flows import (
 )
 from falconq_cluster.machine.delivery.outcomes import keep_longer
 from falconq_cluster.machine.format.job_rows import Awaited, Flow, FlowTaskRow, JobRun, Links, Steps
-from falconq_cluster.machine.operations.admission import refusal_of_awaiting, refusal_of_overrun
+from falconq_cluster.machine.operations.admission import LATER_STAGE, refusal_of_awaiting, refusal_of_overrun
 from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
@@ -35,6 +35,8 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
 
+_OVERRUN_MAX = 16
+"""A topic names at most this many overrun stages. Any one holds its flows back, and others are noted afterwards."""
 _NOT_KEPT = (
     "a job with 'finalJob' needs a kept outcome, whose time is also the longest wait for its steps; "
     "publish it with 'keepOutcomeMs', or give its topic that setting"
@@ -99,7 +101,8 @@ class KeptForward:
                 text = f"the flow of job {first.id} in topic {first.topic!r} would have {total} steps"
                 advice = "give each step more work, or publish several jobs"
                 return Refused("precondition_failed", f"{text}, and flow_steps_max is {self._steps_max}; {advice}")
-        return None if self._final is None else self._refusal_of_final(self._final)
+        refusal = None if self._final is None else self._refusal_of_final(self._final)
+        return refusal or (self._refusal_of_later_stage() if self._joins and not self.is_awaited else None)
 
     def _mistake(self) -> str | None:
         lease_count, final = len(self._operation.leases), self.append if self._is_only_final else self._final
@@ -124,7 +127,7 @@ class KeptForward:
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
         job = self._jobs[0]
         if refusal is None and not self.is_awaited:
-            refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic)) or self._refusal_of_later_stage()
+            refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic))
         if refusal is not None or flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
             return refusal
         # If the final job goes to the forwarding job's own topic, the write is circular and gets extra room. Refusing
@@ -137,9 +140,11 @@ class KeptForward:
         """Holds back a flow whose later steps would go where earlier flows have overrun a limit."""
         tx = self._tx
         first = topic_of(tx.state, self._flows[0].first)
-        if first is None or (refusal := refusal_of_overrun(tx, tx.state.topics.get(first.overrun_topic))) is None:
-            return None
-        return replace(refusal, detail=f"{refusal.detail}; until then, further flows of topic {first.name!r} wait")
+        for name in first.overrun_topics if first else ():
+            if (refusal := refusal_of_overrun(tx, tx.state.topics.get(name))) is not None:
+                text = f"{refusal.detail}; until then, further flows whose steps may go there wait"
+                return Refused(refusal.code, text, {**refusal.details, LATER_STAGE: name})
+        return None
 
     def _shared_flow(self) -> Flow | None:
         """Returns the flow of steps that several jobs forward together, or None unless all the jobs are in one flow."""
@@ -200,13 +205,12 @@ class KeptForward:
     def note_overrun(self) -> None:
         """Notes in the topic where a flow began that its steps overrun a limit, or that further flows pass again."""
         tx, target = self._tx, self.append.topic
-        if not self.is_awaited and self._final is not None:
-            target = ""
-        elif not self.is_awaited or refusal_of_overrun(tx, tx.state.topics[target]) is None:
+        if not (refusal_of_overrun(tx, tx.state.topics[target]) if self.is_awaited else self._joins):
             return
-        for first in self._states:
-            if (topic := topic_of(tx.state, first)) is not None and topic.overrun_topic != target:
-                topic.overrun_topic = target
+        for topic in filter(None, (topic_of(tx.state, first) for first in self._states)):
+            names = tuple(dict.fromkeys((*topic.overrun_topics, target)))[:_OVERRUN_MAX] if self.is_awaited else ()
+            if names != topic.overrun_topics:
+                topic.overrun_topics = names
                 tx.topic_changed(topic)
 
     def _steps_of(self, appended: Appended | AppendedMany) -> Steps:
