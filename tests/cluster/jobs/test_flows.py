@@ -49,6 +49,10 @@ class Album:
             self.urls, token=self.client.create_token(f"{self.albums}-{len(self.client.tokens())}", roles).token
         )
 
+    def brief_client(self):
+        """Returns a client that soon gives up a write for which there is no room."""
+        return Client(self.urls, token=ADMIN, timeout_s=10)
+
     def as_worker(self, quotas):
         roles = [f"publish:{self.albums}*", f"consume:{self.albums}*"]
         self.token = self.client.create_token(f"{self.albums}-w", roles, quotas=quotas).token
@@ -358,12 +362,12 @@ def test_results_in_a_later_stage_hold_back_further_flows_and_never_their_own(al
 
 
 def test_each_overrun_stage_holds_back_a_flow_that_begins_with_only_a_final_job(album):
-    def begin(job):
-        return brief.forward(album.albums, "c", [job.lease.id], album.zips, [], final_job=(album.zips, "zip"))
+    def begin(client, job):
+        client.forward(album.albums, "c", [job.lease.id], album.zips, [], final_job=(album.zips, "zip"))
 
     def stage_that_refuses(job):
-        with pytest.raises(QuotaExceeded) as refusal:
-            begin(job)
+        with album.brief_client() as brief, pytest.raises(QuotaExceeded) as refusal:
+            begin(brief, job)
         return refusal.value.details["laterStage"]
 
     stages = album.photos, f"{album.albums}.scans"
@@ -371,16 +375,15 @@ def test_each_overrun_stage_holds_back_a_flow_that_begins_with_only_a_final_job(
         album.client.put_topic(stage, {"workQueue": True, "quotas": {"storedBytes": 10_000}})
     album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
     first, following = album.take(album.albums, 2)
-    with Client(album.urls, token=ADMIN, timeout_s=3) as brief:
-        begin(first)
-        for stage in stages * 2:
-            [final] = album.take(album.zips)
-            album.client.forward(album.zips, "c", [final.lease.id], stage, [0], final_job=(album.zips, "zip"))
-            album.take(stage)[0].ack(result="x" * 50_000)
-        for stage in stages:
-            assert stage_that_refuses(following) == stage
-            album.client.put_topic(stage, {"quotas": {"storedBytes": 1_000_000}})
-    album.client.forward(album.albums, "c", [following.lease.id], album.zips, [], final_job=(album.zips, "zip"))
+    begin(album.client, first)
+    for stage in stages * 2:
+        [final] = album.take(album.zips)
+        album.client.forward(album.zips, "c", [final.lease.id], stage, [0], final_job=(album.zips, "zip"))
+        album.take(stage)[0].ack(result="x" * 50_000)
+    for stage in stages:
+        assert stage_that_refuses(following) == stage
+        album.client.put_topic(stage, {"quotas": {"storedBytes": 1_000_000}})
+    begin(album.client, following)
 
 
 @pytest.mark.parametrize("ended", [0, 1])
@@ -514,9 +517,12 @@ def test_a_final_job_that_goes_on_without_a_failed_step_stands_for_it(album):
 def test_final_jobs_that_fill_their_topic_leave_room_for_those_that_they_wait_for(album):
     album.client.put_topic(album.zips, {"quotas": {"storedBytes": 2048}})
     firsts = []
-    with pytest.raises(QuotaExceeded):  # noqa: PT012 (it takes an unknown number of flows)
+    with album.brief_client() as brief, pytest.raises(QuotaExceeded):  # noqa: PT012 (the number of flows is unknown)
         while len(firsts) < 100:
-            firsts.append(album.begin(["part"]))
+            first = album.client.publish(album.albums, "album", keep_outcome_ms="1h", partition_key="acme").id
+            [job] = album.take(album.albums)
+            brief.forward(album.albums, "c", [job.lease.id], album.photos, ["part"], final_job=(album.zips, "zip"))
+            firsts.append(first)
     for part in album.take(album.photos, len(firsts)):
         album.forward(album.photos, part, [0], final_job=(album.zips, "inner"))
     for topic in (album.photos, album.zips, album.zips):
