@@ -1,7 +1,7 @@
 """Disk compaction: reclaims the space of trimmed messages and deleted outcomes, on each node independently.
 
 Rules:
-- One compaction of bounded size runs at a time, in the background, so a flush never waits longer than that.
+- One key range is compacted at a time, in the background. A flush, without which the journal grows, waits for no more.
 - Compaction waits while a backup or a transfer reads a snapshot, because the store would free nothing meanwhile.
 - Ranges too small to compact are left to LevelDB, which merges its tables as they grow. So are the ranges that are
   pending when the process ends.
@@ -9,7 +9,8 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import CorruptionError, StopProcess
@@ -111,11 +112,15 @@ class Compaction:
         ranges += (each for each in self._tables.values() if store.approximate_bytes(*each) > GAP_BYTES_MAX)
         self._ranges, self._tables, self._size_bytes, self._hole_count = [], {}, 0, 0
 
-        def compact() -> None:
-            for start, stop in ranges:
-                store.compact(start, stop)
+        self._compact_next(store, iter(ranges), None)
 
-        self._background.submit([compact], self._compacted)
+    def _compact_next(self, store: Store, ranges: Iterator[_Range], error: BaseException | None) -> None:
+        """Submits the next range. The rest is dropped if a snapshot has replaced the store, which is then closed."""
+        may_go_on = error is None and not self._is_stopped and store is self._store()
+        if may_go_on and (trimmed := next(ranges, None)) is not None:
+            self._background.submit([partial(store.compact, *trimmed)], partial(self._compact_next, store, ranges))
+        else:
+            self._compacted(error)
 
     def _compacted(self, error: BaseException | None) -> None:
         self._is_busy = False

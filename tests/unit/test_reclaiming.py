@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -218,3 +219,20 @@ def test_many_small_deletions_between_live_keys_start_a_compaction(node: Node, m
     for number in range(200):
         node.reclaiming.applied([Erased(((gap, gap + bytes((number,))),), 0, is_over=False, hole_count=count)])
     assert compacted == [(gap, gap + bytes((199,)))]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_flush_waits_for_only_one_range_and_a_replaced_store_gets_no_further_one(is_replaced) -> None:
+    queue, ran = [], []
+    stores = [SimpleNamespace(has_snapshots=False, compact=lambda start, _: ran.append(start[-1:]), drop_history=id)]
+    worker = SimpleNamespace(submit=lambda steps, done: queue.append((steps, done)))
+    reclaiming = Compaction(lambda: stores[-1], worker, ManualClock(), pytest.fail)
+    for name in (b"a", b"c", b"e"):
+        reclaiming._add((keys.BATCH + name, keys.BATCH + name + b"z"))
+    reclaiming._size_bytes = COMPACTED_BYTES_MIN
+    reclaiming._consider()
+    worker.submit([lambda: ran.append("flush")], lambda _: None)
+    stores += [SimpleNamespace(drop_history=id)] * is_replaced
+    while queue:
+        AtOnce().submit(*queue.pop(0))
+    assert ran == [b"a", "flush"] + ([] if is_replaced else [b"c", b"e"])
