@@ -218,7 +218,8 @@ def test_tasks_succeed_once_although_their_states_have_to_wait(application, kind
         application.go()
         application.outlast(*task_ids)
         end()
-        application.until("the chord has ended", lambda: application.states("total") <= states.READY_STATES)
+        # With early acks, the queue is empty long before the tasks end, and each of them retries at its own time.
+        application.until("all tasks have ended", lambda: {*task_ids, "total"} <= set(application.noted("ended")))
         assert_three_cases_succeeded(application, task_ids)
     assert 1 <= application.log().count("waits for the cluster") <= (8 if pool == "prefork" else 2)
 
