@@ -68,6 +68,7 @@ async def test_a_task_that_blocks_all_greenlets_for_longer_than_its_lease_runs_o
         application.send("note", "meanwhile")
         await asyncio.sleep(3)  # This is longer than the lease.
         (application.folder / "long").touch()
+        await application.until("the second task has run", lambda: "meanwhile" in application.ran())
         await application.until(
             "both tasks are settled", lambda: not application.client.topic(application.topic).stored_count
         )
