@@ -3,8 +3,9 @@
 Rules:
 - One key range is compacted at a time, in the background. A flush, without which the journal grows, waits for no more.
 - Compaction waits while a backup or a transfer reads a snapshot, because the store would free nothing meanwhile.
-- Ranges too small to compact are left to LevelDB, which merges its tables as they grow. So are the ranges that are
-  pending when the process ends.
+- A stop finishes the compaction that has begun, because nothing would find its ranges again.
+- Ranges too small to compact are left to LevelDB, which merges its tables as they grow. So are the ranges that still
+  wait for a compaction when the process ends.
 """
 
 from __future__ import annotations
@@ -52,6 +53,8 @@ class Compaction:
         self._ranges: list[_Range] = []
         self._tables: dict[bytes, _Range] = {}
         """The deleted keys that are not record batches, as one range for each pair of a table and a topic."""
+        self._steps: Iterator[Callable[[], None]] = iter(())
+        """The steps of the running compaction that have not been submitted, one for each range."""
         self._size_bytes = self._hole_count = 0
         self._is_over = False
         self._is_busy = False
@@ -71,8 +74,10 @@ class Compaction:
             self._consider()
 
     def stop(self) -> None:
-        """Starts no further compaction."""
+        """Submits the rest of the running compaction at once, and starts no further one."""
         self._is_stopped = True
+        if steps := list(self._steps):
+            self._background.submit(steps, self._compacted)
 
     def _add(self, trimmed: _Range) -> None:
         if not trimmed[0].startswith(keys.BATCH):
@@ -111,15 +116,15 @@ class Compaction:
             return
         ranges += (each for each in self._tables.values() if store.approximate_bytes(*each) > GAP_BYTES_MAX)
         self._ranges, self._tables, self._size_bytes, self._hole_count = [], {}, 0, 0
+        # The rest is dropped once a snapshot has replaced the store, which is then closed.
+        self._steps = (partial(store.compact, *each) for each in ranges if store is self._store())
+        self._compact_next(None)
 
-        self._compact_next(store, iter(ranges), None)
-
-    def _compact_next(self, store: Store, ranges: Iterator[_Range], error: BaseException | None) -> None:
-        """Submits the next range. The rest is dropped if a snapshot has replaced the store, which is then closed."""
-        may_go_on = error is None and not self._is_stopped and store is self._store()
-        if may_go_on and (trimmed := next(ranges, None)) is not None:
-            self._background.submit([partial(store.compact, *trimmed)], partial(self._compact_next, store, ranges))
+    def _compact_next(self, error: BaseException | None) -> None:
+        if error is None and (step := next(self._steps, None)) is not None:
+            self._background.submit([step], self._compact_next)
         else:
+            self._steps = iter(())
             self._compacted(error)
 
     def _compacted(self, error: BaseException | None) -> None:

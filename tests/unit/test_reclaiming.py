@@ -221,8 +221,17 @@ def test_many_small_deletions_between_live_keys_start_a_compaction(node: Node, m
     assert compacted == [(gap, gap + bytes((199,)))]
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_flush_waits_for_only_one_range_and_a_replaced_store_gets_no_further_one(is_replaced) -> None:
+def compaction_of_three_ranges():
+    """Returns a compaction that has begun, its list of stores, and two functions.
+
+    The first submits another job with a name. The second runs all jobs, and returns the names of the ranges and jobs.
+    """
+
+    def run_jobs():
+        while queue:
+            AtOnce().submit(*queue.pop(0))
+        return ran
+
     queue, ran = [], []
     stores = [SimpleNamespace(has_snapshots=False, compact=lambda start, _: ran.append(start[-1:]), drop_history=id)]
     worker = SimpleNamespace(submit=lambda steps, done: queue.append((steps, done)))
@@ -231,8 +240,21 @@ def test_a_flush_waits_for_only_one_range_and_a_replaced_store_gets_no_further_o
         reclaiming._add((keys.BATCH + name, keys.BATCH + name + b"z"))
     reclaiming._size_bytes = COMPACTED_BYTES_MIN
     reclaiming._consider()
-    worker.submit([lambda: ran.append("flush")], lambda _: None)
+    return reclaiming, stores, lambda name: worker.submit([lambda: ran.append(name)], lambda _: None), run_jobs
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_flush_waits_for_only_one_range_and_a_replaced_store_gets_no_further_one(is_replaced) -> None:
+    _, stores, submit, run_jobs = compaction_of_three_ranges()
+    submit("flush")
     stores += [SimpleNamespace(drop_history=id)] * is_replaced
-    while queue:
-        AtOnce().submit(*queue.pop(0))
-    assert ran == [b"a", "flush"] + ([] if is_replaced else [b"c", b"e"])
+    assert run_jobs() == [b"a", "flush"] + ([] if is_replaced else [b"c", b"e"])
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_stop_finishes_the_compaction_before_the_store_is_closed(is_replaced) -> None:
+    reclaiming, stores, submit, run_jobs = compaction_of_three_ranges()
+    stores += [SimpleNamespace(drop_history=id)] * is_replaced
+    reclaiming.stop()
+    submit("close")
+    assert run_jobs() == [b"a", *([] if is_replaced else [b"c", b"e"]), "close"]
