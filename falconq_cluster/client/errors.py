@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from falconq_cluster.client.reserve import current_sender
 from falconq_cluster.errors import ERROR_CODES, ErrorCode, FalconQError
 
 UNREACHABLE = ErrorCode("unreachable", 0, "No node responds", is_retryable=True)
@@ -27,14 +28,13 @@ class ProblemError(FalconQError):
     """
 
     kind: ClassVar[str] = "internal"
-    _sender: tuple[str, int] | None = None
-    """The topic and the thread of the refused publish, if that did not ask for the reserve (`reserve.Loan`)."""
 
     def __init__(
         self, message: str, *, code: ErrorCode | None = None, details: Mapping[str, Any] | None = None
     ) -> None:
         super().__init__("internal", message, details=dict(details or {}))
         self.code = code or CODES.get(self.kind, UNREACHABLE)
+        self._sender = current_sender()
 
 
 class Unreachable(ProblemError):

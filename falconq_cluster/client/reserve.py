@@ -5,8 +5,9 @@ reserve. The nodes recognise it by the header `Use-Reserve`, which releases befo
 
 Rules:
 - A publish has the header if its call is built inside `use_reserve`. A producer builds its calls when it sends.
-- A handler may also publish through a thread that can't be traced to it. Once that has failed a job for lack of room,
-  the worker lends its header to that thread, for that topic and while it has running jobs (`Loan`).
+- A handler may also publish through a thread or a task that can't be traced to it, which is called a *sender*. Every
+  error knows the sender in which it arose. Once a refusal for lack of room has ended a job's try, the worker lends its
+  header to that sender, while it has running jobs (`Loan`).
 - The header names the job's topic and consumer, so that the nodes can tell which consumer waits for room in which
   topic.
 - Beyond the reserve, the publish is refused like any other. Its sender keeps its lease, and tries again for as long
@@ -15,6 +16,7 @@ Rules:
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import sys
 import threading
@@ -26,7 +28,11 @@ from types import MethodType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from falconq_cluster.client.errors import ProblemError
+Sender = tuple[int, str]
+"""The id of a thread, and the name of the function that its current task runs, if it has one.
+
+The task itself would not do, because a sender may start a new one for each publish, as `asyncio.wait_for` does.
+"""
 
 reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_headers", default={})  # noqa: B039
 """The headers that publishes carry in this context. Nobody changes the default."""
@@ -43,20 +49,31 @@ class Loan:
     def __init__(self, headers: Mapping[str, str], has_running_jobs: Callable[[], bool]) -> None:
         self.headers, self.has_running_jobs = headers, has_running_jobs
 
-    def cover(self, refusal: ProblemError) -> None:
-        """Covers the thread and topic of a publish that was refused as new work, although a job needed it."""
-        if sender := refusal._sender:  # noqa: SLF001
+    def cover(self, sender: Sender | None) -> None:
+        """Covers a sender whose publish was refused, although a job needed it."""
+        if sender is not None:
             _loans[sender] = self
 
 
-_loans = WeakValueDictionary[tuple[str, int], Loan]()
+_loans = WeakValueDictionary[Sender, Loan]()
 
 
-def headers_of_publish(sender: tuple[str, int]) -> Mapping[str, str]:
-    """Returns the header of a publish that is built now, by its topic and its thread's id. New work has none."""
-    if not (headers := reserve_headers.get()) and (loan := _loans.get(sender)) and loan.has_running_jobs():
+def current_sender() -> Sender | None:
+    """Returns the sender that runs now, or None in a context that has the header already."""
+    if reserve_headers.get():
+        return None
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # This thread runs no event loop.
+        task = None
+    return threading.get_ident(), "" if task is None else getattr(task.get_coro(), "__qualname__", "")
+
+
+def headers_of_publish() -> Mapping[str, str]:
+    """Returns the header of a publish that is built now. New work has none."""
+    if _loans and (sender := current_sender()) and (loan := _loans.get(sender)) and loan.has_running_jobs():
         return loan.headers
-    return headers
+    return reserve_headers.get()
 
 
 @contextmanager

@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import logging
 import struct
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -182,7 +181,7 @@ def publish(
         expected_last_offset=expected_last_offset,
     )
     target = path("v1", "topics", topic, "messages")
-    return _publish_call(topic, target, _published, encode_message(new), {**JSON, **key_header(idempotency_key)})
+    return _publish_call(target, _published, encode_message(new), {**JSON, **key_header(idempotency_key)})
 
 
 def publish_batch(
@@ -272,7 +271,6 @@ def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int
     alone, and a retry after an unknown outcome may store it twice.
     """
     return _publish_call(
-        topic,
         path("v1", "topics", topic, "messages:batch", atomic=True if key else None),
         _nothing_failed if key else _failures,
         lines,
@@ -298,7 +296,7 @@ def publish_unique_lines(topic: str, lines: Sequence[bytes], stored: set[int]) -
         return failures
 
     target = path("v1", "topics", topic, "messages:batch")
-    return _publish_call(topic, target, read, b"\n".join(lines), {**LINES, **key_header(None)}, is_traced=False)
+    return _publish_call(target, read, b"\n".join(lines), {**LINES, **key_header(None)}, is_traced=False)
 
 
 def consume(
@@ -382,10 +380,9 @@ _decode_published: Callable[[Any], Published] = partial(msgspec.convert, type=Pu
 
 
 def _publish_call(
-    topic: str, target: str, read: Callable[[Reply], T], content: bytes, headers: Mapping[str, str], **more: Any
+    target: str, read: Callable[[Reply], T], content: bytes, headers: Mapping[str, str], **more: Any
 ) -> Call[T]:
-    reserve = headers_of_publish(sender := (topic, threading.get_ident()))
-    return Call("POST", target, read, content, {**headers, **reserve}, sender=None if reserve else sender, **more)
+    return Call("POST", target, read, content, {**headers, **headers_of_publish()}, **more)
 
 
 def _published(reply: Reply) -> Published:
@@ -407,22 +404,17 @@ class _Batch:
 
     def __init__(self, topic: str) -> None:
         self._topic = topic
-        self._sender: tuple[str, int] | None = None
         self._results: list[Published | ProblemError] = []
 
     def call(self, target: str, content: bytes, headers: Mapping[str, str]) -> Call[list[Published | ProblemError]]:
-        call = _publish_call(self._topic, target, self._read, content, headers, salvage=self._salvage)
-        self._sender = call.sender
-        return call
+        return _publish_call(target, self._read, content, headers, salvage=self._salvage)
 
     def _read(self, reply: Reply) -> list[Published | ProblemError]:
         latest = _results(reply)
         self._results = list(map(_after_retry, self._results, latest)) or latest
         for known, result in zip(self._results, latest, strict=True):
-            if isinstance(known, ProblemError) and isinstance(result, ProblemError):
-                result._sender = self._sender  # noqa: SLF001
-                if _is_trouble(result):
-                    raise result
+            if isinstance(known, ProblemError) and isinstance(result, ProblemError) and _is_trouble(result):
+                raise result
         return _logged(self._topic, self._results)
 
     def _salvage(self, error: ProblemError) -> list[Published | ProblemError] | None:

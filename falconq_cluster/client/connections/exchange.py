@@ -146,8 +146,6 @@ class Call(Generic[T]):
     """Takes the error with which this call was refused, and returns the smaller calls to send in its place."""
     salvage: Callable[[ProblemError], T | None] | None = None
     """Takes the error with which this call has ended, and returns what its earlier responses had achieved, or None."""
-    sender: tuple[str, int] | None = None
-    """The topic and the thread of a publish that does not ask for the reserve. Its refusals remember them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +231,6 @@ def exchange(
     try:
         result = yield from _retried(call, configured, homes, timeout_s=timeout_s, seeks_leader=seeks_leader)
     except ProblemError as refusal:
-        refusal._sender = call.sender  # noqa: SLF001
         if call.salvage is not None and (achieved := call.salvage(refusal)) is not None:
             return achieved
         if call.divide is None or not (division := call.divide(refusal)).calls:

@@ -206,7 +206,9 @@ class Reports:
         if error is not None:
             counted = "1 message was" if count == 1 else f"{count} messages were"
             text = f"{counted} not delivered; first error: {error.message}"
-            raise type(error)(text, code=error.code, details=error.details)
+            summary = type(error)(text, code=error.code, details=error.details)
+            summary._sender = error._sender  # noqa: SLF001 (an asynchronous producer sends in a task of its own)
+            raise summary
 
 
 def log_failures(failures: Sequence[BaseException]) -> None:

@@ -73,7 +73,7 @@ def conclude(topic: str, suspects: Suspects, loan: Loan, work: Work, raised: Exc
         context = job.__dict__.pop("context", None) or contextvars.copy_context()
         is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
         if refusal := refusal_for_room(error):
-            loan.cover(refusal)
+            loan.cover(refusal._sender)  # noqa: SLF001
             text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"
             # The traceback shows any other error that the refusal has led to, or has hidden.
             is_plain = error is refusal and refusal.__context__ is None

@@ -1,16 +1,18 @@
-"""A full queue drains although its handlers publish through a thread that they have not started."""
+"""A full queue drains although its handlers publish through a thread or a task that they have not started."""
 
+import asyncio
 from multiprocessing.pool import ThreadPool
 
 import pytest
 
-from falconq_cluster.client import Client
+from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.errors import ProblemError, TopicFull
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 JOB_COUNT = 8
+BRIEF_S = 2
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +29,21 @@ def publish_batch(client, topic, message):
         raise result
 
 
-@pytest.mark.parametrize("publish", [Client.publish, publish_batch])
+def produce(client, topic, message):
+    with client.producer(topic, delivery_s=BRIEF_S) as producer:
+        producer.publish(message)
+
+
+def produce_with_callback(client, topic, message):
+    errors = []
+    options = {"exactly_once": False, "on_delivery": lambda _, error: errors.append(error)}
+    with client.producer(topic, delivery_s=BRIEF_S, **options) as producer:
+        producer.publish(message)
+    if errors[0] is not None:
+        raise errors[0]
+
+
+@pytest.mark.parametrize("publish", [Client.publish, publish_batch, produce, produce_with_callback])
 def test_the_reserve_is_lent_only_to_that_thread_and_only_while_jobs_run(url, publish):
     def is_refused_in(pool):
         try:
@@ -39,7 +55,7 @@ def test_the_reserve_is_lent_only_to_that_thread_and_only_while_jobs_run(url, pu
     topic, done, refusals = publish.__name__, set(), []
     with (
         Client(url, timeout_s=DEADLINE_SECONDS) as client,
-        Client(url, timeout_s=2) as brief,
+        Client(url, timeout_s=BRIEF_S) as brief,
         ThreadPool(1) as sender,
         ThreadPool(1) as bystander,
     ):
@@ -63,3 +79,57 @@ def test_the_reserve_is_lent_only_to_that_thread_and_only_while_jobs_run(url, pu
         assert is_refused_in(sender)
         worker.drain()
     assert refusals == [True]
+
+
+async def publish_in_own_task(client, topic, message):
+    await asyncio.create_task(client.publish(topic, message))
+
+
+async def produce_async(client, topic, message):
+    async with client.producer(topic, delivery_s=BRIEF_S) as producer:
+        await producer.publish(message)
+
+
+@pytest.mark.parametrize("publish", [AsyncClient.publish, publish_in_own_task, produce_async])
+async def test_the_reserve_is_lent_to_no_other_task_of_the_loop(url, publish):
+    async def serve(requests, publish):
+        while True:
+            message, outcome = await requests.get()
+            try:
+                outcome.set_result(await publish(brief, topic, message))
+            except TopicFull as refusal:
+                outcome.set_exception(refusal)
+
+    async def serve_new_work(requests):
+        await serve(requests, AsyncClient.publish)
+
+    async def send_through(requests, message):
+        requests.put_nowait((message, outcome := asyncio.get_running_loop().create_future()))
+        await outcome
+
+    topic, pages, orders, refusals = f"async-{publish.__name__}", asyncio.Queue(), asyncio.Queue(), []
+    tasks = asyncio.create_task(serve(pages, publish)), asyncio.create_task(serve_new_work(orders))
+    async with AsyncClient(url, timeout_s=DEADLINE_SECONDS) as client, AsyncClient(url, timeout_s=BRIEF_S) as brief:
+        await client.put_topic(topic, {"workQueue": True, "retention": {"messages": JOB_COUNT}})
+        await client.publish_batch(topic, ["first"] + ["filler"] * (JOB_COUNT - 1))
+        worker = client.worker(topic, "c", concurrency=JOB_COUNT)
+        is_sent = asyncio.Event()
+
+        @worker.handler
+        async def fetch(job):
+            if job.message == "first":
+                await send_through(pages, "second")
+                refusals.extend(await asyncio.gather(send_through(orders, "new work"), return_exceptions=True))
+                is_sent.set()
+            await is_sent.wait()
+
+        running = asyncio.create_task(worker.run())
+        try:
+            await asyncio.wait_for(is_sent.wait(), DEADLINE_SECONDS)
+        finally:
+            is_sent.set()
+            worker.stop()
+            await running
+            for task in tasks:
+                task.cancel()
+    assert [type(each) for each in refusals] == [TopicFull]
