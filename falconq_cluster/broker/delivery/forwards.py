@@ -9,12 +9,18 @@ from msgspec.structs import asdict, replace
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch
 from falconq_cluster.broker.delivery.lease_ids import key_of, leases_of
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.errors import bad_field
+from falconq_cluster.broker.quotas.token_quotas import Account
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckAndAppendKept, ForwardJobs
 from falconq_cluster.machine.commands.flows import ForwardSteps
+from falconq_cluster.machine.operations.admission import LATER_STAGE
+from falconq_cluster.machine.room import NO_ROOM
 from falconq_cluster.machine.versions import require_version
+
+BLOCKS_FLOWS = "blocksFlows"
+"""The detail of a refusal that tells a worker to go on with further jobs while this one waits."""
 
 
 class Forwarding:
@@ -38,6 +44,19 @@ class Forwarding:
     def _accepted(self, batch: PublishBatch) -> PublishBatch:
         source = self._request.topic, self._request.consumer
         return replace(batch, uses_reserve=True, source=source, leases=self.leases)
+
+    def blocks_flows(self, refusal: FalconQError, account: Account | None) -> bool:
+        """Whether the forward waits for room that outcomes take, in a topic whose further jobs may belong to flows.
+
+        A flow's outcomes stay until it has ended, so a worker that held only such jobs might wait for ever.
+        """
+        views, source = self._engine.views(), self._request.topic
+        if refusal.code.code not in NO_ROOM or not views.has_flow_jobs(source):
+            return False
+        usage = None if account is None else account.usage
+        stage = str(refusal.details.get(LATER_STAGE, self.batch.topic))
+        is_filled = views.is_filled_by_outcomes(stage) or (usage is not None and usage.is_filled_by_remains)
+        return is_filled and not views.is_awaited(source, *self.leases[0][:2])
 
     def operation(self, append: AppendMany, indexes: Sequence[int]) -> AckAndAppend:
         engine, request, version = self._engine, self._request, self._engine.views().version

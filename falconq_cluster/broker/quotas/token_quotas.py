@@ -140,6 +140,11 @@ class Usage:
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
         self._mark_bytes = None if fits(usage, size, claim.ordinary) else mark_bytes
 
+    @property
+    def is_filled_by_remains(self) -> bool:
+        """Whether outcomes and dead letters alone took the whole quota when the stored bytes were last summed up."""
+        return 0 < self.quotas.stored_bytes <= self._remains_bytes
+
     def take_result(self, size: int) -> None:
         """Counts a job's result of `size` bytes, which no further work frees."""
         self._remains_bytes += size

@@ -160,6 +160,17 @@ class Views(StoredMessages):
         topic = self._topic(name)
         return 0 if topic is None else topic.retained_bytes + topic.delayed_bytes
 
+    def is_filled_by_outcomes(self, name: str) -> bool:
+        """Whether the topic's outcomes alone take as many bytes as its retention or its quota allows."""
+        if (topic := self._topic(name)) is None:
+            return False
+        limits = topic.config.retention.bytes, topic.quotas.stored_bytes
+        return any(0 < most <= topic.outcomes.size_bytes for most in limits)
+
+    def has_flow_jobs(self, name: str) -> bool:
+        """Whether the topic has ever had a step or a final job."""
+        return (topic := self._topic(name)) is not None and topic.has_flow_jobs
+
     def claim_of_forward(
         self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim
     ) -> Claim:

@@ -59,7 +59,7 @@ class Album:
         return Client(self.urls, token=self.token, timeout_s=DEADLINE_SECONDS)
 
     def post_forward(self, job, topic=None):
-        """Sends a forward with a final job once, with the token of `as_worker`, and returns the response's status."""
+        """Sends a forward with a final job once, with the token of `as_worker`, and returns the response."""
         body = {"ack": [job.lease.id], "topic": topic or self.photos, "messages": [{"message": 0}]}
         body["finalJob"] = {"topic": topic or self.photos, "job": {"message": "z" * 9000}}
         url = f"{self.nodes[self.client.cluster().leader].url}/v1/topics/{self.albums}/consumers/c/forward"
@@ -70,7 +70,7 @@ class Album:
             headers={"Authorization": f"Bearer {self.token}"},
             retries=False,
             timeout=DEADLINE_SECONDS,
-        ).status
+        )
 
     def cancel(self, album):
         wait_for("it has taken effect", lambda: self.client.cancel_flow(self.albums, album).cancellation == "effective")
@@ -330,9 +330,10 @@ def test_results_that_a_final_job_awaits_exceed_a_limit_and_further_flows_wait_f
         for job in album.take(album.photos, 80):
             client.settle(album.photos, "c", complete=[Completion(job.lease.id, result)])
     assert album.run_final() == [result] * 80
-    assert album.post_forward(following) == 429
+    refusal = album.post_forward(following)
+    assert (refusal.status, "blocksFlows" in refusal.json().get("details", {})) == (429, False)
     album.client.delete_outcomes(album.photos)
-    wait_for("there is room again", lambda: album.post_forward(following) == 200)
+    wait_for("there is room again", lambda: album.post_forward(following).status == 200)
 
 
 @pytest.mark.parametrize("limit", ["retention", "dropping", "quota", "token"])
@@ -354,11 +355,26 @@ def test_results_in_a_later_stage_hold_back_further_flows_and_never_their_own(al
             client.settle(album.photos, "c", complete=[Completion(each.lease.id, result) for each in photos])
     assert album.run_final() == [result] * 90
     if limit != "token":  # A token's quota covers all stages, and its nodes learn of results a little later.
-        assert album.post_forward(following, album.albums) == 429
-    wait_for(
-        "there is room again",
-        lambda: [album.client.delete_outcomes(album.photos)] and album.post_forward(following, album.albums) == 200,
-    )
+        refusal = album.post_forward(following, album.albums)
+        assert (refusal.status, refusal.json()["details"]["blocksFlows"]) == (429, True)
+
+    def is_forwarded():
+        album.client.delete_outcomes(album.photos)
+        return album.post_forward(following, album.albums).status == 200
+
+    wait_for("there is room again", is_forwarded)
+
+
+def test_a_forward_that_waits_for_the_outcomes_under_a_token_says_that_it_blocks_flows(album):
+    album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
+    first, following = album.take(album.albums, 2)
+    album.forward(album.albums, first, [0], final_job=(album.albums, "zip"))
+    album.take(album.photos)[0].ack(result="x" * 60_000)
+    album.take(album.albums)
+    with album.as_worker({"storedBytes": 10_000}) as client:
+        client.topics(fresh=True)
+    refusal = album.post_forward(following)
+    assert (refusal.status, refusal.json()["details"]) == (429, {"storedBytes": 10_000, "blocksFlows": True})
 
 
 def test_each_overrun_stage_holds_back_a_flow_that_begins_with_only_a_final_job(album):
@@ -495,7 +511,7 @@ def test_a_final_job_does_not_use_up_the_rate_that_its_own_forward_needs(album, 
     album.client.put_topic(album.photos, {"quotas": rate} if owner == "topic" else {})
     album.client.publish(album.albums, "album", keep_outcome_ms="1h")
     with album.as_worker(rate if owner == "token" else {}):
-        assert album.post_forward(*album.take(album.albums)) == 200
+        assert album.post_forward(*album.take(album.albums)).status == 200
 
 
 def test_a_final_job_that_goes_on_without_a_failed_step_stands_for_it(album):
