@@ -3,7 +3,8 @@
 Rules:
 - One key range is compacted at a time, in the background. A flush, without which the journal grows, waits for no more.
 - Compaction waits while a backup or a transfer reads a snapshot, because the store would free nothing meanwhile.
-- A stop finishes the compaction that has begun, because nothing would find its ranges again.
+- A stop finishes the compaction that has begun, because nothing would find its ranges again. If that outlasts the time
+  that the process waits for its store, the next start recovers as after a crash.
 - Ranges too small to compact are left to LevelDB, which merges its tables as they grow. So are the ranges that still
   wait for a compaction when the process ends.
 """
