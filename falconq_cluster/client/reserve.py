@@ -7,7 +7,7 @@ Rules:
 - A publish has the header if its call is built inside `use_reserve`. A producer builds its calls when it sends.
 - A handler may also publish through a thread or a task that can't be traced to it, which is called a *sender*. Every
   error knows the sender in which it arose. Once a refusal for lack of room has ended a job's try, the worker lends its
-  header to that sender, while it has running jobs (`Loan`).
+  header to that sender, for that topic and while it has running jobs (`Loan`).
 - The header names the job's topic and consumer, so that the nodes can tell which consumer waits for room in which
   topic.
 - Beyond the reserve, the publish is refused like any other. Its sender keeps its lease, and tries again for as long
@@ -28,14 +28,16 @@ from types import MethodType
 from typing import Any
 from weakref import WeakValueDictionary
 
-Sender = tuple[int, str]
-"""The id of a thread, and the name of the function that its current task runs, if it has one.
+Sender = tuple[str, int, str]
+"""A topic, the id of a thread that publishes to it, and the name of the function of its current task, if it has one.
 
 The task itself would not do, because a sender may start a new one for each publish, as `asyncio.wait_for` does.
 """
 
 reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_headers", default={})  # noqa: B039
 """The headers that publishes carry in this context. Nobody changes the default."""
+_topic: ContextVar[str] = ContextVar("falconq_published_topic", default="")
+"""The topic of this context's latest publish, to which its errors belong."""
 
 
 def headers_for(source: tuple[str, str] | None) -> dict[str, str]:
@@ -66,11 +68,12 @@ def current_sender() -> Sender | None:
         task = asyncio.current_task()
     except RuntimeError:  # This thread runs no event loop.
         task = None
-    return threading.get_ident(), "" if task is None else getattr(task.get_coro(), "__qualname__", "")
+    return _topic.get(), threading.get_ident(), "" if task is None else getattr(task.get_coro(), "__qualname__", "")
 
 
-def headers_of_publish() -> Mapping[str, str]:
+def headers_of_publish(topic: str) -> Mapping[str, str]:
     """Returns the header of a publish that is built now. New work has none."""
+    _topic.set(topic)
     if _loans and (sender := current_sender()) and (loan := _loans.get(sender)) and loan.has_running_jobs():
         return loan.headers
     return reserve_headers.get()

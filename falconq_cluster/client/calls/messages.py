@@ -181,7 +181,7 @@ def publish(
         expected_last_offset=expected_last_offset,
     )
     target = path("v1", "topics", topic, "messages")
-    return _publish_call(target, _published, encode_message(new), {**JSON, **key_header(idempotency_key)})
+    return _publish_call(topic, target, _published, encode_message(new), {**JSON, **key_header(idempotency_key)})
 
 
 def publish_batch(
@@ -271,6 +271,7 @@ def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int
     alone, and a retry after an unknown outcome may store it twice.
     """
     return _publish_call(
+        topic,
         path("v1", "topics", topic, "messages:batch", atomic=True if key else None),
         _nothing_failed if key else _failures,
         lines,
@@ -296,7 +297,7 @@ def publish_unique_lines(topic: str, lines: Sequence[bytes], stored: set[int]) -
         return failures
 
     target = path("v1", "topics", topic, "messages:batch")
-    return _publish_call(target, read, b"\n".join(lines), {**LINES, **key_header(None)}, is_traced=False)
+    return _publish_call(topic, target, read, b"\n".join(lines), {**LINES, **key_header(None)}, is_traced=False)
 
 
 def consume(
@@ -380,9 +381,9 @@ _decode_published: Callable[[Any], Published] = partial(msgspec.convert, type=Pu
 
 
 def _publish_call(
-    target: str, read: Callable[[Reply], T], content: bytes, headers: Mapping[str, str], **more: Any
+    topic: str, target: str, read: Callable[[Reply], T], content: bytes, headers: Mapping[str, str], **more: Any
 ) -> Call[T]:
-    return Call("POST", target, read, content, {**headers, **headers_of_publish()}, **more)
+    return Call("POST", target, read, content, {**headers, **headers_of_publish(topic)}, **more)
 
 
 def _published(reply: Reply) -> Published:
@@ -407,7 +408,7 @@ class _Batch:
         self._results: list[Published | ProblemError] = []
 
     def call(self, target: str, content: bytes, headers: Mapping[str, str]) -> Call[list[Published | ProblemError]]:
-        return _publish_call(target, self._read, content, headers, salvage=self._salvage)
+        return _publish_call(self._topic, target, self._read, content, headers, salvage=self._salvage)
 
     def _read(self, reply: Reply) -> list[Published | ProblemError]:
         latest = _results(reply)

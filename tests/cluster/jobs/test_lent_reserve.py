@@ -44,15 +44,15 @@ def produce_with_callback(client, topic, message):
 
 
 @pytest.mark.parametrize("publish", [Client.publish, publish_batch, produce, produce_with_callback])
-def test_the_reserve_is_lent_only_to_that_thread_and_only_while_jobs_run(url, publish):
-    def is_refused_in(pool):
+def test_the_reserve_is_lent_only_to_that_thread_and_topic_and_only_while_jobs_run(url, publish):
+    def is_refused_in(pool, topic):
         try:
             pool.apply(publish, (brief, topic, "new work"))
         except TopicFull:
             return True
         return False
 
-    topic, done, refusals = publish.__name__, set(), []
+    topic, other, done, refusals = publish.__name__, f"{publish.__name__}-other", set(), []
     with (
         Client(url, timeout_s=DEADLINE_SECONDS) as client,
         Client(url, timeout_s=BRIEF_S) as brief,
@@ -71,14 +71,16 @@ def test_the_reserve_is_lent_only_to_that_thread_and_only_while_jobs_run(url, pu
                 case [number, 2]:
                     done.add(number)
                 case "last":
-                    refusals.append(is_refused_in(bystander))
+                    refusals.extend([is_refused_in(bystander, topic), is_refused_in(sender, other)])
 
         wait_for("all second pages are done", lambda: [worker.drain()] and len(done) == JOB_COUNT)
         client.put_topic(topic, {"retention": {"messages": 1}})
+        client.put_topic(other, {"workQueue": True, "retention": {"messages": JOB_COUNT}})
+        client.publish_batch(other, range(JOB_COUNT))
         client.publish(topic, "last")
-        assert is_refused_in(sender)
+        assert is_refused_in(sender, topic)
         worker.drain()
-    assert refusals == [True]
+    assert refusals == [True, True]
 
 
 async def publish_in_own_task(client, topic, message):
