@@ -139,6 +139,11 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     return depth <= claim.depth_allowed(most, usage.backlog, added, freed * is_credited)
 
 
+def is_blocked_by(remains: int, most: int, claim: Claim) -> bool:
+    """Whether what ended jobs have left would make a limit refuse the claim even without any message. 0 is no limit."""
+    return most > 0 and not fits(Usage(most, remains, 0, remains), 1, claim)
+
+
 def count_that_fits(most: int, used: int, claim: Claim) -> int:
     """Returns how many more things of one kind fit, such as idempotency keys. It is negative beyond the limit."""
     return most - used + (max(_reserve(most, claim) // 2, 1) if claim.is_accepted else 0)

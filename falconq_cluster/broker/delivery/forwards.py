@@ -16,7 +16,7 @@ from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckAndAppendKept, ForwardJobs
 from falconq_cluster.machine.commands.flows import ForwardSteps
 from falconq_cluster.machine.operations.admission import LATER_STAGE
-from falconq_cluster.machine.room import NO_ROOM
+from falconq_cluster.machine.room import NO_ROOM, Claim
 from falconq_cluster.machine.versions import require_version
 
 BLOCKS_FLOWS = "blocksFlows"
@@ -46,17 +46,20 @@ class Forwarding:
         return replace(batch, uses_reserve=True, source=source, leases=self.leases)
 
     def blocks_flows(self, refusal: FalconQError, account: Account | None) -> bool:
-        """Whether the forward waits for room that outcomes take, in a topic whose further jobs may belong to flows.
+        """Whether the forward waits until outcomes are gone, in a topic whose further jobs may belong to flows.
 
         A flow's outcomes stay until it has ended, so a worker that held only such jobs might wait for ever.
         """
         views, source = self._engine.views(), self._request.topic
         if refusal.code.code not in NO_ROOM or not views.has_flow_jobs(source):
             return False
-        usage = None if account is None else account.usage
-        stage = str(refusal.details.get(LATER_STAGE, self.batch.topic))
-        is_filled = views.is_filled_by_outcomes(stage) or (usage is not None and usage.is_filled_by_remains)
-        return is_filled and not views.is_awaited(source, *self.leases[0][:2])
+        claim, usage = Claim(self._engine.limits.reserve_percent, source), None if account is None else account.usage
+        is_blocked = (
+            LATER_STAGE in refusal.details
+            or views.is_blocked_by_outcomes(self.batch.topic, claim, has_final_job=self.final_batch is not None)
+            or (usage is not None and usage.is_blocked_by_remains(claim))
+        )
+        return is_blocked and not views.is_awaited(source, *self.leases[0][:2])
 
     def operation(self, append: AppendMany, indexes: Sequence[int]) -> AckAndAppend:
         engine, request, version = self._engine, self._request, self._engine.views().version

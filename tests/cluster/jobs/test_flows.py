@@ -377,6 +377,18 @@ def test_a_forward_that_waits_for_the_outcomes_under_a_token_says_that_it_blocks
     assert (refusal.status, refusal.json()["details"]) == (429, {"storedBytes": 10_000, "blocksFlows": True})
 
 
+def test_a_forward_that_waits_for_a_backlog_blocks_no_flow_although_outcomes_exceed_a_limit(album):
+    album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
+    first, following = album.take(album.albums, 2)
+    album.forward(album.albums, first, range(9), final_job=(album.albums, "zip"))
+    album.take(album.photos)[0].ack(result="x" * 60_000)
+    album.client.put_topic(album.photos, {"retention": {"messages": 2}, "quotas": {"storedBytes": 55_000}})
+    with album.as_worker({}) as client:
+        client.topics(fresh=True)
+    refusal = album.post_forward(following)
+    assert (refusal.status, "blocksFlows" in refusal.json().get("details", {})) == (429, False)
+
+
 def test_each_overrun_stage_holds_back_a_flow_that_begins_with_only_a_final_job(album):
     def begin(client, job):
         client.forward(album.albums, "c", [job.lease.id], album.zips, [], final_job=(album.zips, "zip"))
