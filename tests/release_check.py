@@ -26,7 +26,8 @@ def checks(seed: int) -> dict[str, list[str]]:
     return {
         # The kept seeds take about five minutes. The rarest features then need about a hundred fresh seeds to occur.
         "prove": [f"FROM={seed}", "SECONDS=1200"],
-        "model": [f"FROM={seed}", "SECONDS=120"],
+        # The rarest operations take effect only in some of a few hundred seeds.
+        "model": [f"FROM={seed}", "SECONDS=600"],
         "fuzz": [f"SEED={seed}", "CASES=30000", "SECONDS=60"],
         "soak": ["SECONDS=240", seeded],
         "stress": ["SECONDS=90"],
