@@ -207,6 +207,8 @@ Before, such a cancellation made the consumer build all its key queues again.
 """
 STARTS_VERSION = 12
 """A redelivery stores the log time at which it began."""
+CONTINUED_SWEEPS_VERSION = 12
+"""A request to delete outcomes continues a running sweep instead of restarting it."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

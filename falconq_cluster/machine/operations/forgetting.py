@@ -42,6 +42,7 @@ from falconq_cluster.machine.operations.unique_rows import check_row, drop_needl
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import CONTINUED_SWEEPS_VERSION
 
 BEHIND_MS = 5000
 """The leader is behind if a timer has been due for this long."""
@@ -177,7 +178,10 @@ def delete_outcomes(tx: Transaction, operation: DeleteOutcomes) -> Done | Refuse
     topic = tx.state.topics.get(operation.topic)
     if topic is None or tx.is_expired(operation.not_after_ms):
         return refused_early(tx, operation.not_after_ms, operation.topic)
-    topic.sweep = Sweep(max(tx.elapsed_ms, 1), tx.log_time_ms)
+    running, topic.sweep = topic.sweep, Sweep(max(tx.elapsed_ms, 1), tx.log_time_ms)
+    if running is not None and tx.state.cluster.version >= CONTINUED_SWEEPS_VERSION:
+        # If each request began at the first row, frequent ones would keep the sweep from ever reaching the last rows.
+        topic.sweep = replace(topic.sweep, at=running.at, has_deleted=True)
     tx.topic_changed(topic)
     tx.state.watch(topic)
     tx.events.append(TopicOverfull(topic.name))

@@ -46,6 +46,8 @@ from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import OutcomeTotals
 from falconq_cluster.machine.later_settings import LaterTopicSettings
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.forgetting import BEHIND_MS
 from falconq_cluster.machine.stored_settings import (
     DROP_LOWEST,
@@ -72,8 +74,8 @@ HOUR_MS = 3_600_000
 class Jobs:
     """A node with the topic `t`, whose failed messages wait for a minute."""
 
-    def __init__(self, version=LATEST_VERSION, **config):
-        self.node = node_of_version(version)
+    def __init__(self, version=LATEST_VERSION, limits=DEFAULT_LIMITS, **config):
+        self.node = node_of_version(version, limits)
         self.node.add_topic("t", TopicConfig(retry=Retry(60_000, 60_000), **config))
 
     def publish(self, count=1, keep_ms=HOUR_MS, key=None, **timing):
@@ -576,6 +578,17 @@ def test_a_deletion_of_outcomes_does_not_wait_for_the_erasure_of_settled_message
         node.command(retention_command(["t"], [], []))
     assert jobs.topic.has_unerased
     assert (jobs.topic.sweep, jobs.topic.outcomes.size_bytes) == (None, 0)
+
+
+def test_a_deletion_of_outcomes_ends_although_it_is_requested_again_after_each_step():
+    jobs = Jobs(limits=MachineLimits(trim_keys_max=5))
+    for _ in range(10):
+        jobs.publish()
+        jobs.settle(SettleKind.ACK, *jobs.pull(), b"1")
+    for _ in range(200):
+        jobs.node.result(DeleteOutcomes(0, "t"))
+        jobs.node.command(retention_command(["t"], [], []))
+    assert jobs.topic.outcomes.size_bytes == 0
 
 
 def test_a_deletion_of_outcomes_spares_a_job_that_ends_after_the_clock_is_set_back():
